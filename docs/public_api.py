@@ -12,7 +12,7 @@ __all__ = ["HideInternalMembers", "is_internal"]
 INTERNAL = {
     # The core
     "Authorizer": "enforce denial",
-    "BaseTables": "__init__",
+    "BaseTables": "__init__ start_with_new_id",
     "Batch": "submit",
     "Codec": "screen",
     "Connection": "__init__",
@@ -39,7 +39,7 @@ INTERNAL = {
     "Task": "__init__ check_awaited delay of as_step call inputs errors job step_of",
     "Transaction": "__init__ resource enlist",
     "Transactional": "__init__",
-    "Workflow": "check_awaited staged to_start authorize_start result_of id_prefix on_schedule runs",
+    "Workflow": "check_awaited staged to_start authorize_start digest_of result_of on_schedule runs",
     "WorkflowDefinition": "*",
     # Extensions
     "ActorSpec": "__init__ method method_at",

@@ -8,10 +8,10 @@ from coterie._core.effects import TRIES
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.ports.store import ChangeBatch
+from coterie._core.runs.encoding import decode_run
 from coterie._core.runs.journal import START_SUFFIX, read_journal
 from coterie._core.runs.keys import RunKeys
 from coterie._core.runs.payloads import is_verbatim
-from coterie._core.runs.state import decode_run
 from coterie._core.schedules import TickStatus
 from coterie._core.schedules.policy import read_record
 from coterie._core.storage.names import unquoted

@@ -28,7 +28,13 @@ from coterie._core.node.moved import Ends, Move, is_engine_metadata, read_move, 
 from coterie._core.node.moved_log import MovedLog, copied
 from coterie._core.ports import Log, Store, mask_url
 from coterie._core.ports.log import Record, Stored
+from coterie._core.ports.run_table import is_run_key
 from coterie._core.ports.store import Commit, Put
+from coterie._core.runs.encoding import decode_readable
+from coterie._core.runs.keys import RunKeys
+from coterie._core.runs.storage import RunStorage
+from coterie._core.runs.store_storage import StoreStorage
+from coterie._core.runs.table_storage import open_storage
 from coterie._core.sql.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
 from coterie._core.sql.tables import BaseTables
 from coterie._core.storage.commits import erase, items_per_commit, piece_bytes
@@ -69,16 +75,27 @@ class _Data:
         self.app = app.name
         self.store: Store = opened.store
         self.log: Log | None = opened.log
-        self.name: str = mask_url(config.store or config.engine_url(app.name))
+        self._url = config.store or config.engine_url(app.name)
+        self.name: str = mask_url(self._url)
         self._config = config
+        self._runs: RunStorage = open_storage(next(iter(opened.engines), None), opened.store, app.name)
+        self._is_index = StoreStorage(opened.store, RunKeys(app.name)).is_index
         self._blocks: tuple[type[Block], ...] = (*blocks_of(app), WorkflowBlock)
 
-    async def entries(self) -> AsyncIterator[_Item]:
-        """Yield the entries in the order of their keys."""
+    def indexes_of(self, item: _Item) -> list[str]:
+        """Return the keys of the index entries that this engine needs if `item` is the record of a run."""
+        if not is_run_key(item.key):
+            return []
+        return [key for run in decode_readable({item.key: item.value}) for key in self._runs.indexes(run)]
+
+    async def entries(self, *, with_indexes: bool = False) -> AsyncIterator[_Item]:
+        """Yield the entries in the order of their keys. The index entries of runs depend on the engine."""
         after, limit, more = "", 100, True
         while more:
             page = await self.store.scan(f"{self.app}/", after=after, limit=limit)
             for entry in page.entries:
+                if self._is_index(entry.key) and not with_indexes:
+                    continue
                 retentions = (block.retention_s(self.app, self._config, entry) for block in self._blocks)
                 kept_s = math.ceil(max(retentions)) if entry.lease else 0
                 if (kept_s or not entry.lease) and not is_engine_metadata(self.app, entry.key):
@@ -102,7 +119,7 @@ class _Data:
     async def identity(self) -> EngineIdentity:
         """Return the identity by which the application's databases know this engine."""
         await check_format(self.store, self.app)  # The format marker must be the first entry.
-        return EngineIdentity(await engine_id(self.store, self.app, SystemEntropy()), self.name)
+        return EngineIdentity.of(await engine_id(self.store, self.app, SystemEntropy()), self._url)
 
     async def check_stopped(self) -> None:
         """Raise `Conflict` if any node of the app is still a member of the cluster."""
@@ -160,7 +177,7 @@ async def copy_data(
         await _for_each_outbox(app, EngineRecord.check_move, source, target)
         await _prepare(source, target, topics)
         amount = Copied()
-        await _copy_entries(source, target.store, amount, progress)
+        await _copy_entries(source, target, amount, progress)
         # The events stay where they are, so carry over the offset shifts of earlier moves.
         if topics is None:
             ends = move.ends if (move := await read_move(source.store, app.name)) else {}
@@ -228,23 +245,28 @@ async def _prepare(source: _Data, target: _Data, topics: dict[str, int] | None) 
         await check_format(target.store, target.app)
         await write_move(target.store, target.app, Move(0, done=False))
         return
-    await erase(target.store, [item.key async for item in target.entries()])
+    await erase(target.store, [item.key async for item in target.entries(with_indexes=True)])
     for topic in left_topics:
         assert target.log is not None  # noqa: S101 - it has topics
         await target.log.delete(topic)
 
 
 async def _copy_entries(
-    source: _Data, store: Store, amount: Copied, progress: Callable[[Copied], None]
+    source: _Data, target: _Data, amount: Copied, progress: Callable[[Copied], None]
 ) -> None:
+    store = target.store
     retentions: dict[int, Retention] = {}
     puts, size, last_kind = list[Put](), 0, ("", False)
-    async for key, value, kept_s in source.entries():
+    async for item in source.entries():
+        key, value, kept_s = item
+        indexes = target.indexes_of(item)
         # Entries of different kinds go into different commits, because a step's record must not have the same
         # version as the data that the step wrote.
         kind = key.split("/", 2)[1], kept_s > 0
         if puts and (
-            kind != last_kind or len(puts) >= items_per_commit(store) or size > piece_bytes(store) // 2
+            kind != last_kind
+            or len(puts) + len(indexes) >= items_per_commit(store)
+            or size > piece_bytes(store) // 2
         ):
             # A relaxed commit is safe here: the commit that completes the move is durable, and makes all
             # earlier commits durable too.
@@ -254,6 +276,7 @@ async def _copy_entries(
             retentions.clear()
         lease = await retentions.setdefault(kept_s, Retention(store, kept_s)).lease() if kept_s else 0
         puts.append(Put(key, value, lease))
+        puts.extend(Put(index, b"", lease) for index in indexes)
         size, last_kind = size + len(value), kind
         amount.entries += 1
         progress(amount)

@@ -23,7 +23,7 @@ from coterie._core.ranges import DAY_S
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import ImplicitQueues, run_queues_of
 from coterie._core.runs.starting import Start
-from coterie._core.sql.outbox import apply_row, of_start
+from coterie._core.sql.outbox import apply_row, checked_start, of_start
 from coterie._core.sql.tables import AnyWorkflow
 from coterie.errors import CoterieError, InvalidArgument
 
@@ -68,9 +68,9 @@ class Broker:
         """Start a Coterie task or workflow from a Celery task, even in a worker process. This blocks."""
         starter: Any = run.options() if isinstance(run, Workflow) else run
         if is_worker_process():
-            row, handle = of_start(self.app.authorizer.enforce, starter, args, kwargs)
-            requests.ask(requests.StartRun(row.body))
-            return handle
+            start = checked_start(self.app.authorizer.enforce, starter, args, kwargs)
+            requests.ask(requests.StartRun(of_start(self.app.payload_hook, start).body))
+            return Handle(starter.workflow, start.id)
         return starter.workflow.handle(starter.sync.start(*args, **kwargs).id)  # type: ignore[no-any-return]
 
     # Hooks that a framework integration, such as Django's, may override.

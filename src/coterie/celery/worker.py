@@ -82,7 +82,7 @@ class CeleryWorker(Broker):
         for name, task in self.celery.tasks.items():
             self._declare(name).pool = WORKERS if needs_process(task) else THREADS
         for name in sorted({*map(queue_name, self._named_queues())} - self.app.declared(Queue).keys()):
-            self.app.queue(name, concurrency=10_000)
+            self.app.queue(name)
         vars(self).pop("queues", None)
         self.app.presence.imports.update(self._modules())
         self._is_loaded = True

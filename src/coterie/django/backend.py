@@ -28,6 +28,7 @@ from django.utils.json import normalize_json
 from coterie import Handle, Queue
 from coterie._core.concurrency.synchronous.plain import in_thread
 from coterie._core.ports.context import current
+from coterie._core.runs.history import with_result_loaded
 from coterie._core.runs.ready_queues import THREADS
 from coterie._core.runs.state import Status
 from coterie._core.sql.outbox import arguments_in, lane_of
@@ -191,7 +192,7 @@ async def _look_up(run: Handle[str]) -> tuple[Any, ...]:
         is_running = record.status is Status.RUNNING
         return call, TaskResultStatus.RUNNING if is_running else TaskResultStatus.READY, attempts
     ended = datetime.fromtimestamp(record.outcome.ended, UTC) if record.has_ended else None
-    record = msgspec.structs.replace(record, result=await runs.payloads(run.path).read(record.outcome.result))
+    record = await with_result_loaded(runs, record)
     try:
         return call, TaskResultStatus.SUCCESSFUL, attempts, ended, django_task.result_of(record)
     except (TaskFailed, CoterieError) as error:  # The run may also be parked or cancelled.

@@ -175,5 +175,8 @@ class DjangoConnector(Connector):
             return ""
         return database_url(connection.settings_dict)
 
+    def is_in_test_case(self) -> bool:
+        return bool(in_test_case(self._thread_connection()))
+
     def is_in_transaction(self) -> bool:
         return in_transaction(self._thread_connection())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
 from asgiref.sync import sync_to_async
@@ -49,13 +49,20 @@ class DjangoTables(BaseTables):
     def start(self, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a task or a workflow if and only if the open transaction commits.
 
-        If no transaction is open, the start is committed immediately. This method inserts an outbox row, and
-        does not contact the engine. Pass options with `run.options(...)`.
+        If no transaction is open, the start is committed immediately. This method inserts one row, and
+        needs no other connection. Pass options with `run.options(...)`.
 
         Raises `InvalidArgument` for an invalid argument, or if the only open transaction belongs to another
         database. Raises `PermissionDenied` or `TooLarge` as a direct start would.
         """
         return self._start(None, run, args, kwargs)
+
+    def start_many(self, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /) -> list[Handle[R]]:
+        """Like `start`, but start a run for each tuple of arguments, with one statement for 100 runs.
+
+        Each run gets a generated id. If any arguments are refused, no run is started.
+        """
+        return self._start_many(None, run, many)
 
     def add(self, message: Staged) -> None:
         """Send `message` once, if and only if the open transaction commits.

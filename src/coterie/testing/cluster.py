@@ -27,7 +27,7 @@ from coterie._core.ports import Clock, Durability, Engine, Log, Store
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.replay.definition import Definitions
-from coterie._core.runs.state import decode_run
+from coterie._core.runs.encoding import decode_run
 from coterie._core.sql.block import TablesBlock
 from coterie._core.storage.reading import read_all
 from coterie._core.system import SystemClock, SystemEntropy

@@ -17,16 +17,18 @@ from coterie import App, Retry, receive
 from coterie._core.ports.store import ABSENT
 from coterie._core.runs import transitions
 from coterie._core.runs.causes import Cause
+from coterie._core.runs.encoding import decode_run
 from coterie._core.runs.keys import RunKeys
 from coterie._core.runs.ready_queues import ReadyQueue
-from coterie._core.runs.state import Routing, RunRecord, RunRequest, Status, decode_run, encode
+from coterie._core.runs.state import Routing, RunRecord, RunRequest, Status, encode
+from coterie._core.runs.store_storage import StoreStorage
 from coterie._core.runs.transitions import TRANSITIONS, InvalidTransition
 from coterie._core.runs.writer import RunWriter
 from coterie.errors import Cancelled, Outcome
 from coterie.testing import Cluster
 
 NOW = 1000.0
-KEYS = RunKeys("shop")
+STORAGE = StoreStorage(None, RunKeys("shop"))
 REQUEST = RunRequest(arguments=b"", digest=b"", created=NOW, deadline=NOW + 60, attributes={"user": "ada"})
 ERROR = Cause("broken", "", "", Outcome.UNKNOWN)
 CANCELLED = Cause(Cancelled.code, "", "", Outcome.UNKNOWN)
@@ -39,6 +41,7 @@ ARGUMENTS: dict[str, dict[str, object]] = {
     "set_unroutable": {"is_unroutable": True},
     "borrow_slot": {"lender": "mail/0"},
     "claim": {"owner": "a1", "node": "a", "now": NOW},
+    "unclaim": {"before": transitions.create("mail", "1", REQUEST, Routing())},
     "set_pivot": {"step": "ship"},
     "begin_undo": {"cause": ERROR},
     "continue_as_new": {"workflow": "mail@2", "patches": (), "arguments": b"", "context": None, "now": NOW},
@@ -84,9 +87,10 @@ def check_invariants(run: RunRecord) -> None:
 
 def check_index(stored_keys: set[str], run: RunRecord) -> None:
     """The run is found under its state only, and has a timer and a slot exactly if it needs them."""
+    being_cleaned_up = run.status in ENDED and bool(run.ownership.owner)
     for status in Status:
-        entries = [key for key in stored_keys if key.startswith(KEYS.with_status(status))]
-        assert len(entries) == (status is run.status)
+        entries = [key for key in stored_keys if key.startswith(STORAGE.with_status(status))]
+        assert len(entries) == (status is run.status or (status == "running" and being_cleaned_up))
     timers = [key for key in stored_keys if "/timer/" in key and "/timeout/" not in key]
     assert len(timers) == (run.status in ON_TIMER)
     assert len([key for key in stored_keys if "/slot/" in key]) == run.ownership.has_slot
@@ -102,7 +106,7 @@ def test_any_sequence_of_transitions_keeps_a_run_consistent(
     routing: Routing, delay_s: int, choices: list[int]
 ) -> None:
     run = transitions.create("mail", "1", REQUEST, routing, begins_at=NOW + delay_s)
-    stored_keys = {put.key for put in KEYS.change(None, ABSENT, run).puts}
+    stored_keys = {put.key for put in STORAGE.change(None, ABSENT, run).puts}
     for choice in choices:
         successors = []
         for name, allowed in TRANSITIONS.items():
@@ -118,7 +122,7 @@ def test_any_sequence_of_transitions_keeps_a_run_consistent(
             assert run.status == "done"
             return
         successor = successors[choice % len(successors)]
-        commit = KEYS.change(run, 1, successor)
+        commit = STORAGE.change(run, 1, successor)
         stored_keys.difference_update(commit.deletes)
         stored_keys.update(put.key for put in commit.puts)
         run = successor

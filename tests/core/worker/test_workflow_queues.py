@@ -167,7 +167,7 @@ async def test_runs_that_no_node_knows_any_more_do_not_hold_up_the_others(
     async def forgotten(number: int) -> None:
         await sleep(3600)
 
-    monkeypatch.setattr("coterie._core.worker.fetcher.PAGE", 20)
+    monkeypatch.setattr("coterie._core.worker.store_fetcher.PAGE", 20)
     async with Cluster(before, nodes=1) as cluster:
         await forgotten.start_many([(number,) for number in range(100)], id=str, queue=narrow)
         await deploy(cluster, app)

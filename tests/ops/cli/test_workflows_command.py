@@ -217,7 +217,9 @@ def park(count: int, **facts: Any) -> None:
                 )
                 for number in range(count)
             )
-            await asyncio.gather(*(runs.store.commit(runs.keys.change(None, ABSENT, head)) for head in heads))
+            await asyncio.gather(
+                *(runs.store.commit(runs.storage.change(None, ABSENT, head)) for head in heads)
+            )
 
     Path(".coterie").mkdir(exist_ok=True)
     asyncio.run(work())

@@ -95,6 +95,7 @@ class MovedStore:
     def __init__(self, inner: Store, base: int) -> None:
         self._inner = inner
         self._base = base
+        self.version_offset: int = base
         self.grant: Callable[[float], Coroutine[Any, Any, int]] = inner.grant
         self.renew: Callable[[int], Coroutine[Any, Any, None]] = inner.renew
         self.revoke: Callable[[int], Coroutine[Any, Any, None]] = inner.revoke

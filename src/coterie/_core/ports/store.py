@@ -57,6 +57,7 @@ __all__ = [
     "validate_scan",
     "validate_ttl",
     "version_of",
+    "version_offset",
 ]
 
 ABSENT = 0
@@ -70,6 +71,12 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
     value: bytes
     version: int
     lease: int = 0
+
+
+def version_offset(store: Store) -> int:
+    """Return how much higher the versions of a Store are than its engine's own. See `MovedStore`."""
+    offset: int = getattr(store, "version_offset", 0)
+    return offset
 
 
 def version_of(entry: Entry | None) -> int:

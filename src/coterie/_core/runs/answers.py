@@ -7,7 +7,7 @@ from contextlib import aclosing
 
 from ..codec import record_decoder
 from .client import Runs
-from .state import decode_run
+from .encoding import decode_run
 from .watching import watch_changes
 
 __all__ = ["follow_answer", "read_answer", "read_answers"]

@@ -21,19 +21,21 @@ from ..kernel.runtime import Runtime
 from ..maps.draft import Draft
 from ..ports import Entropy, Store
 from ..ports.context import CURRENT, Principal, principal_in
-from ..ports.store import ABSENT, Commit, Put
-from ..storage.commits import joined
+from ..ports.store import ABSENT
 from ..storage.contention import Attempts
 from ..storage.retention import Retention
 from .causes import Cause
+from .encoding import decode_run
 from .hints import RunHints
 from .keys import RunKeys
 from .local_worker import LocalWorker
 from .payloads import Payloads
 from .queues import Queue, run_queues_of
-from .state import RunRecord, Status, StoredRun, decode_run
+from .state import RunRecord, StoredRun
+from .storage import RunStorage
+from .table_storage import open_storage
 
-__all__ = ["Runs", "StillEnding", "caller", "is_caller", "run_not_found"]
+__all__ = ["Runs", "StillEnding", "caller", "check_cleaned_up", "is_caller", "run_not_found"]
 
 
 class StartOutbox(Protocol):
@@ -65,7 +67,8 @@ class Runs:
         self.payload_hook: PayloadHook = runtime.app.payload_hook
         self.queues: Mapping[str, Queue] = run_queues_of(runtime.app)
         self.keys: RunKeys = RunKeys(runtime.app.name)
-        self.hints: RunHints = RunHints(runtime)
+        self.storage: RunStorage = open_storage(runtime.ports.store_engine, self.store, runtime.app.name)
+        self.hints: RunHints = RunHints(runtime, self.storage)
         self.worker: LocalWorker | None = None
         self.outboxes: list[StartOutbox] = []
         """One outbox for each of the application's SQL databases."""
@@ -125,7 +128,7 @@ class Runs:
 
     async def replace(self, before: StoredRun, after: RunRecord) -> int:
         """Store a run's next record, and return its version. Raises `Conflict` if the run has changed."""
-        return await self.store.commit(self.keys.change(before.run, before.version, after))
+        return await self.store.commit(self.storage.change(before.run, before.version, after))
 
     async def update(
         self, path: str, change: Callable[[RunRecord], RunRecord | None], step: Step = PLAIN
@@ -140,27 +143,14 @@ class Runs:
             if changed is None:
                 await step.record_read(b"")
                 return False
-            await self.check_cleaned_up(run)
-            commit = self.keys.change(run, version, changed)
-            if changed.status is Status.RUNNING:
-                # Mark the index entry too, so that an owner that misses the hint notices when it polls.
-                mark = Put(self.keys.index(changed), b"changed")
-                commit = joined(commit, Commit((mark,)))
+            check_cleaned_up(run)
+            commit = self.storage.change(run, version, changed)
             with suppress(Conflict):
                 await step.commit(commit, self.store.commit)
                 self.hints.notify_owner(changed)
                 self.hints.announce(changed)
                 return True
         raise Conflict(f"the run {path} changed during each attempt to change its state")
-
-    async def check_cleaned_up(self, run: RunRecord) -> None:
-        """Raise `StillEnding` if a run has ended, but its last owner is still deleting its pages."""
-        if not run.has_ended or not run.ownership.owner:
-            return
-        if await self.store.get(self.keys.owned_by(run.ownership.owner) + run.path) is not None:
-            raise StillEnding(
-                f"the journal of {run.path} is still being deleted", hint="try again in a moment"
-            )
 
     # Storing a transition as a part of a transaction.
 
@@ -175,7 +165,7 @@ class Runs:
         """Create a record, or replace one that `draft` has read, and update the run's index entries."""
         if before is None:
             draft.reads.setdefault(self.keys.record(after.path), None)
-        change = self.keys.change(before, ABSENT, after)
+        change = self.storage.change(before, ABSENT, after)
         for put in change.puts:
             draft.put(put.key, put.value)
         for index in change.deletes:
@@ -217,6 +207,12 @@ class Runs:
         if reason and self.operations.is_restricted:
             self.runtime.audit.denial(str(principal), "manage", workflow, reason)
         return not reason
+
+
+def check_cleaned_up(run: RunRecord) -> None:
+    """Raise `StillEnding` if a run has ended, but its last owner is still deleting its pages."""
+    if run.has_ended and run.ownership.owner:
+        raise StillEnding(f"the journal of {run.path} is still being deleted", hint="try again in a moment")
 
 
 def caller() -> Principal | None:

@@ -1,8 +1,7 @@
 """Ends a run: stores its outcome under a lease, and deletes the pages of its journal and outputs.
 
-One commit usually does all of that. If there are too many pages, they are deleted afterwards, and the index
-entry that names the owner is deleted last. While that entry exists, another node will call `finish_cleanup`
-if the owner dies.
+One commit usually does all of that. If there are too many pages, the run keeps its owner until they are
+deleted. So another node will call `finish_cleanup` if the owner dies.
 """
 
 from __future__ import annotations
@@ -10,15 +9,16 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from ..effects import StepRecord, read_record
-from ..errors import LeaseLost
+from ..errors import Conflict, LeaseLost
 from ..ports.store import ABSENT, Check, Commit, Put
-from ..storage.commits import erase, size_of
+from ..storage.commits import erase, joined, size_of
 from ..storage.reading import read_all
 from . import transitions
 from .client import Runs
@@ -69,6 +69,8 @@ async def _try_to_end(writer: RunWriter, run: RunRecord, mailbox_check: Check) -
         if ending is None:
             lease = retention.lease_nowait() or await writer.retry_outages(retention.lease)
             ending = await _retain(writer, run, mailbox_check, lease)
+        if writer.on_ending is not None:
+            writer.on_ending()
         version = await writer.commit_with_retries(ending.commit)
     except LeaseLost:
         retention.forget()
@@ -78,13 +80,14 @@ async def _try_to_end(writer: RunWriter, run: RunRecord, mailbox_check: Check) -
     writer.adopt(ending.run, version)
     if ending.delete_later:
         await writer.delete(ending.delete_later)
+        await writer.retry_outages(partial(_remove_owner, writer.runs, StoredRun(ending.run, version)))
     return True
 
 
 async def _discard(writer: RunWriter, run: RunRecord, mailbox_check: Check) -> _Ending | None:
     """Prepare to delete the whole run. Return None if that does not fit in one commit."""
     keys = writer.runs.keys
-    deletes = [writer.key, *keys.indexes(writer.stored)]
+    deletes = [writer.key, *writer.runs.storage.indexes(writer.stored)]
     if writer.answers:
         deletes.append(keys.answers(writer.path))
     if mailbox_check.version != ABSENT:
@@ -103,12 +106,9 @@ async def _retain(writer: RunWriter, run: RunRecord, mailbox_check: Check, lease
     garbage = await writer.garbage(final.request.arguments, final.outcome.result, final.progress.journal)
     if writer.output is not None:
         garbage += await writer.keys_under(keys.output_pages(writer.path))
-    if not garbage:
-        final = transitions.without_owner(final)
-    change = keys.change(writer.stored, writer.version, final, lease=lease)
-    puts = change.puts
-    deletes = change.deletes
-    checks = (*change.checks, mailbox_check)
+    puts: tuple[Put, ...] = ()
+    deletes: tuple[str, ...] = ()
+    checks: tuple[Check, ...] = (mailbox_check,)
     if writer.answers:
         puts += (writer.put_answers(lease),)
     if writer.output is not None:
@@ -119,14 +119,12 @@ async def _retain(writer: RunWriter, run: RunRecord, mailbox_check: Check, lease
         copy = await writer.retry_outages(partial(_copy_to_parent, writer, run.request.parent, run))
         puts += copy.puts
         checks += copy.checks
-    if not garbage:
-        return _Ending(final, Commit(puts, deletes, checks))
-    whole = Commit(puts, (*deletes, *garbage), checks)
-    if writer.stored is None or size_of(whole) <= writer.runs.store.guarantees.max_commit_keys:
-        return _Ending(final, whole)
-    owner_index = keys.index(writer.stored)
-    deletes = tuple(key for key in deletes if key != owner_index)
-    return _Ending(final, Commit(puts, deletes, checks), delete_later=[*garbage, owner_index])
+    change_to = partial(writer.runs.storage.change, writer.stored, writer.version, lease=lease)
+    cleaned = transitions.without_owner(final)
+    whole = joined(change_to(cleaned), Commit(puts, (*deletes, *garbage), checks))
+    if not garbage or writer.stored is None or size_of(whole) <= writer.runs.store.guarantees.max_commit_keys:
+        return _Ending(cleaned, whole)
+    return _Ending(final, joined(change_to(final), Commit(puts, deletes, checks)), delete_later=garbage)
 
 
 async def _store_payloads(writer: RunWriter, run: RunRecord, lease: int) -> RunRecord:
@@ -177,5 +175,14 @@ async def finish_cleanup(runs: Runs, stored: StoredRun) -> None:
         garbage.extend(entry.key for entry in await read_all(runs.store, prefix))
     payloads = runs.payloads(run.path)
     garbage += await payloads.unused_parts(run.request.arguments, run.outcome.result, run.progress.journal)
-    garbage.append(keys.owned_by(run.ownership.owner) + run.path)
     await erase(runs.store, garbage, (Check(keys.record(run.path), stored.version),))
+    await _remove_owner(runs, stored)
+
+
+async def _remove_owner(runs: Runs, stored: StoredRun) -> None:
+    entry = await runs.store.get(runs.keys.record(stored.run.path))
+    if entry is None or not stored.run.ownership.owner:
+        return
+    cleaned = transitions.without_owner(stored.run)
+    with suppress(Conflict, LeaseLost):  # Another attempt was first, or the run has expired.
+        await runs.store.commit(runs.storage.change(stored.run, stored.version, cleaned, lease=entry.lease))

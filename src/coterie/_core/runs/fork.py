@@ -50,7 +50,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
     )
     run = transitions.fork(original, new_id, request, journal=await payloads.keep(encode(copies)))
     try:
-        await runs.store.commit(runs.keys.change(None, ABSENT, run))
+        await runs.store.commit(runs.storage.change(None, ABSENT, run))
     except Conflict:
         raise Conflict(f"the run {run.path} already exists", hint="give the new one another id") from None
     runs.hints.announce(run)

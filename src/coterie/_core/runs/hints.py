@@ -12,6 +12,8 @@ from ..kernel.runtime import Runtime
 from .local_worker import LocalWorker
 from .ready_queues import Need, ReadyQueue
 from .state import RunRecord, Status
+from .storage import RunStorage
+from .table_storage import TableStorage
 
 __all__ = ["POLL_S", "RUN_CHANGED", "RUN_READY", "TIMER_SET", "RunHints"]
 
@@ -29,11 +31,12 @@ POLL_S = 5.0
 class RunHints:
     """Sends hints to other nodes, and passes them directly to the worker in this process."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, storage: RunStorage) -> None:
         self.worker: LocalWorker | None = None
         self.timekeeping: MaintenanceJob = MaintenanceJob(runtime, lambda node: (node.workflows, node.queues))
         """Only the owners of this job, the timekeepers, wake up for timers and poll frequently."""
         self._runtime = runtime
+        self._storage = storage
         self._clock = runtime.bindings[ClusterClock]
         self._membership = runtime.block(MembershipBlock)
 
@@ -101,7 +104,10 @@ class RunHints:
             self._runtime.inbox.send_hint(TIMER_SET, text=self._choose(others))
 
     def _send_ready(self, ready: ReadyQueue, workflow: str, first: str) -> None:
-        self._runtime.inbox.send_hint(RUN_READY, f"{ready.encode()}/{workflow}", first)
+        if isinstance(self._storage, TableStorage):  # Its claims do not conflict, so no node has to go first.
+            self._storage.table.send_hint(self._runtime.app.name)
+        else:
+            self._runtime.inbox.send_hint(RUN_READY, ready.group(workflow), first)
 
     def _choose(self, ids: Sequence[str]) -> str:
         return ids[self._runtime.ports.entropy.randbelow(len(ids))]

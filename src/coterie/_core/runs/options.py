@@ -98,6 +98,14 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidArgument(f"a run must begin before {datetime.fromtimestamp(LATEST, UTC):%Y}")
         return begins_at
 
+    def expires_at(self, begins_at: float) -> float:
+        """Return when the run expires if it has not begun, or 0 for never."""
+        if self.expires is None:
+            return 0
+        if isinstance(self.expires, datetime):
+            return max(1.0, self.expires.timestamp())
+        return begins_at + self.expires
+
 
 def _is_time(seconds: object) -> bool:
     return isinstance(seconds, int | float) and 0 <= seconds < math.inf

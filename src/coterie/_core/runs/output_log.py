@@ -24,8 +24,9 @@ from ..errors import TooLarge
 from ..ports.store import ABSENT, Check, Put
 from ..storage.reading import pages
 from .client import Runs
+from .encoding import decode_run
 from .payloads import INLINE_BYTES
-from .state import decode_run, encode
+from .state import encode
 from .watching import watch_changes
 
 __all__ = [

@@ -40,7 +40,7 @@ class Queue:
     def __init__(
         self,
         name: str,
-        concurrency: int = 1000,
+        concurrency: int | None = None,
         per_key: int | None = None,
         per_s: float | None = None,
         per_node: int | None = None,
@@ -48,25 +48,31 @@ class Queue:
         self.name: str = checked_name("a queue", name)
         slots = Range(1, _MAX_SLOTS, unit="runs at once")
         of = f"of the queue {name!r}"
-        slots.whole(f"concurrency {of}", concurrency)
+        if concurrency is not None:
+            slots.whole(f"concurrency {of}", concurrency)
         if per_key is not None:
             slots.whole(f"per_key {of}", per_key)
         if per_node is not None:
             slots.whole(f"per_node {of}", per_node)
         if per_s is not None:
             Range(1e-5, 1e5, unit="starts per second").number(f"per_s {of}", per_s)
-        self.concurrency: int = concurrency
+        self.concurrency: int | None = concurrency
         self.per_key: int | None = per_key
         self.per_node: int | None = per_node
         self.rate: Rate | None = None
         if per_s is not None:
             self.rate = Rate(rate=per_s, burst=max(1, round(per_s)))
 
+    @property
+    def has_limits(self) -> bool:
+        """Whether the queue has a limit that spans nodes, so that their claims have to take turns."""
+        return self.concurrency is not None or self.per_key is not None or self.rate is not None
+
     def __repr__(self) -> str:
         return f"<queue {self.name}>"
 
 
-TICKS = Queue("schedules", _MAX_SLOTS, per_key=1)
+TICKS = Queue("schedules", per_key=1)
 """The queue for scheduled functions whose ticks must not overlap. A run's key is its schedule."""
 TICKS.name = ".schedules"  # No app can declare this name.
 
@@ -99,7 +105,7 @@ class _AnyQueues(Mapping[str, Queue]):
         if not name[:1].isalpha() or len(self._implicit) >= _MAX_IMPLICIT:
             raise KeyError(name)
         try:
-            return self._implicit.setdefault(name, Queue(name, _MAX_SLOTS))
+            return self._implicit.setdefault(name, Queue(name))
         except InvalidConfiguration:
             raise KeyError(name) from None
 

@@ -6,10 +6,10 @@ import enum
 from typing import NamedTuple
 
 from ..cluster.members import Member, MemberState
-from .queues import served_as
+from .queues import HIGHEST, served_as
 from .state import RunRecord
 
-__all__ = ["ASYNC", "THREADS", "WORKERS", "Need", "ReadyQueue", "pool_for"]
+__all__ = ["ASYNC", "THREADS", "WORKERS", "Need", "ReadyQueue", "pool_for", "rank_of"]
 
 # The per-node pools in which a task may need room. These names cannot clash with a queue's name.
 ASYNC = "~async"
@@ -26,6 +26,11 @@ def pool_for(declared_pool: str, queue: str) -> str:
     if queue and declared_pool == ASYNC:
         return ""
     return declared_pool
+
+
+def rank_of(run: RunRecord) -> int:
+    """Return a run's priority as a number from 0 to 18. The lowest rank goes first."""
+    return HIGHEST - run.routing.priority
 
 
 class Need(enum.IntEnum):
@@ -90,6 +95,16 @@ class ReadyQueue(NamedTuple):
             return cls(Need.ROOM, queue)
         return cls(Need.SLOT, queue)
 
+    def group(self, workflow: str) -> str:
+        """Return the name for the runs of one workflow in this ready queue."""
+        return f"{self.encode()}/{workflow}"
+
+    @classmethod
+    def of_group(cls, group: str) -> _Group:
+        """Return the ready queue and the workflow for a result of `group`."""
+        name, _, workflow = group.partition("/")
+        return _Group(cls.decode(name), workflow)
+
     def is_served_by(self, node: Member, workflow: str = "") -> bool:
         """Return whether a node may claim a run of `workflow`, or of any workflow, from this ready queue."""
         if node.state is not MemberState.SERVING or not node.workflows:
@@ -99,3 +114,8 @@ class ReadyQueue(NamedTuple):
         if not node.queues or self.need in {Need.CODE, Need.ANY_NODE}:
             return True
         return served_as(self.queue) in node.queues
+
+
+class _Group(NamedTuple):
+    ready: ReadyQueue
+    workflow: str

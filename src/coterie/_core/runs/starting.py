@@ -21,7 +21,7 @@ from ..ports.context import context_of, principal_in
 from ..storage.contention import Attempts
 from ..telemetry.logs import request_id
 from . import transitions
-from .client import Runs, StillEnding, caller, is_caller
+from .client import Runs, StillEnding, caller, check_cleaned_up, is_caller
 from .mailbox import SignalMessage, draft_signal
 from .options import RunOptions
 from .payloads import INLINE_BYTES
@@ -29,7 +29,7 @@ from .ready_queues import pool_for
 from .state import PENDING, Chunk, Parent, Routing, RunRecord, RunRequest, Status, path_of
 from .tracing import trace_start
 
-__all__ = ["Start", "draft_start", "start_run"]
+__all__ = ["Start", "draft_start", "new_record", "start_run"]
 
 _ENDING_POLLS = 15
 """How many times a start checks whether an earlier run has released its id: about five seconds in all."""
@@ -133,7 +133,7 @@ async def _draft_deduplicated(runs: Runs, draft: Draft, start: Start, *, may_cla
         if not replaces_it:
             _check_same_arguments(existing, start)
             return existing
-        await _draft_removal(runs, draft, existing)
+        _draft_removal(runs, draft, existing)
     run = await _new_run(runs, start)
     if may_claim and runs.worker is not None:
         run = runs.worker.claim_new(run)
@@ -154,7 +154,7 @@ def _check_same_arguments(existing: RunRecord, start: Start) -> None:
         )
 
 
-async def _draft_removal(runs: Runs, draft: Draft, run: RunRecord) -> None:
+def _draft_removal(runs: Runs, draft: Draft, run: RunRecord) -> None:
     """Make way for another run with this id. Raises `StillEnding` while there is work to stop or undo."""
     has_not_begun = run.status in PENDING and not run.progress.began
     if not run.has_ended and not has_not_begun:
@@ -162,7 +162,7 @@ async def _draft_removal(runs: Runs, draft: Draft, run: RunRecord) -> None:
             f"the run {run.path} is being cancelled, and still has its id",
             hint="wait for its result(), and then start the next one",
         )
-    await runs.check_cleaned_up(run)
+    check_cleaned_up(run)
     draft.delete(runs.keys.answers(run.path))
     draft.delete(runs.keys.output_state(run.path))
     draft.delete(runs.keys.mailbox(run.path))
@@ -210,18 +210,48 @@ async def _new_run(runs: Runs, start: Start) -> RunRecord:
 
 
 async def _create(runs: Runs, start: Start, id_: str, now: float, begins_at: float) -> RunRecord:
-    workflow = start.workflow
     options = start.options
     arguments = start.arguments
     if runs.payload_hook.is_active or len(arguments) > INLINE_BYTES:
-        arguments = await runs.payloads(path_of(workflow.name, id_)).keep(arguments)
+        arguments = await runs.payloads(path_of(start.workflow.name, id_)).keep(arguments)
+    lenders: Mapping[str, str] = {}
+    if start.awaited and runs.worker is not None:
+        lenders = runs.worker.lenders()
+    delay_s = max(0.0, begins_at - now)
+    deadline = await _time_limit(runs, options.timeout_s, delay_s)
+    expires = await _time_limit(runs, options.expires, delay_s)
+    return new_record(
+        start,
+        id_,
+        arguments,
+        now=now,
+        begins_at=begins_at,
+        deadline=deadline,
+        expires=expires,
+        lenders=lenders,
+    )
+
+
+def new_record(
+    start: Start,
+    id_: str,
+    arguments: bytes,
+    *,
+    now: float,
+    begins_at: float,
+    deadline: float = 0,
+    expires: float = 0,
+    lenders: Mapping[str, str] = {},
+) -> RunRecord:
+    """Return the record for a start by the calling code. `arguments` is their stored form."""
+    workflow = start.workflow
+    options = start.options
     keep_s = workflow.keep_s
     if keep_s is not None and start.awaited:
         keep_s = max(keep_s, _MIN_AWAITED_KEEP_S)
     salt = now
     if start.is_unique:
         salt = 0
-    delay_s = max(0.0, begins_at - now)
     request = RunRequest(
         arguments=arguments,
         digest=start.digest,
@@ -235,10 +265,15 @@ async def _create(runs: Runs, start: Start, id_: str, now: float, begins_at: flo
         unique=options.unique,
         keep_s=keep_s,
         timeout_s=options.timeout_s or 0,
-        deadline=await _time_limit(runs, options.timeout_s, delay_s),
-        expires=await _time_limit(runs, options.expires, delay_s),
+        deadline=deadline,
+        expires=expires,
     )
-    return transitions.create(workflow.name, id_, request, _routing(runs, start), begins_at=begins_at)
+    queue = ""
+    if options.queue is not None:
+        queue = options.queue.name
+    pool = pool_for(workflow.pool, queue)
+    routing = Routing(pool=pool, queue=queue, key=options.key, priority=options.priority, lenders=lenders)
+    return transitions.create(workflow.name, id_, request, routing, begins_at=begins_at)
 
 
 async def _time_limit(runs: Runs, limit: float | datetime | None, delay_s: float) -> float:
@@ -248,15 +283,3 @@ async def _time_limit(runs: Runs, limit: float | datetime | None, delay_s: float
     if isinstance(limit, datetime):
         return max(1.0, limit.timestamp())
     return await runs.clock.after(delay_s + limit)
-
-
-def _routing(runs: Runs, start: Start) -> Routing:
-    options = start.options
-    queue = ""
-    if options.queue is not None:
-        queue = options.queue.name
-    lenders: Mapping[str, str] = {}
-    if start.awaited and runs.worker is not None:
-        lenders = runs.worker.lenders()
-    pool = pool_for(start.workflow.pool, queue)
-    return Routing(pool=pool, queue=queue, key=options.key, priority=options.priority, lenders=lenders)

@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..codec import record_decoder
 from ..errors import InvalidArgument
 from ..ports.context import Carrier, RunInfo
 from ..storage.names import quoted
@@ -41,7 +40,6 @@ __all__ = [
     "StoredRun",
     "Wait",
     "checked_id",
-    "decode_run",
     "encode",
     "path_of",
 ]
@@ -68,7 +66,7 @@ class Status(enum.StrEnum):
     RETRYING = "retrying"
     """An attempt of a task has failed, and the task waits out the backoff before the next one."""
     WAITING = "waiting"
-    """A workflow waits for a timer, a signal or a child, and occupies no node meanwhile."""
+    """A workflow waits for a timer or a signal, and occupies no node meanwhile."""
     PARKED = "parked"
     """The run cannot continue until a person intervenes."""
     DONE = "done"
@@ -298,6 +296,13 @@ class RunRecord(_Part, frozen=True, kw_only=True):
         """How often a task was claimed again for another reason than a retry, such as a crash."""
         return max(0, self.ownership.claims - self.progress.attempts)
 
+    @property
+    def failed_inputs(self) -> int:
+        """How many inputs of a finished chunk have failed. If the chunk itself did not succeed, all have."""
+        if self.request.chunk is not None and self.status is not Status.DONE:
+            return self.request.chunk.inputs
+        return self.outcome.failed_inputs
+
     def has_claim_of(self, other: RunRecord) -> bool:
         """Return whether this record and `other` belong to the same claim, so the owner has not changed."""
         return (
@@ -335,6 +340,5 @@ def checked_id(of: str, id_: str) -> str:
     return id_
 
 
-decode_run: Callable[[bytes], RunRecord] = record_decoder(RunRecord, "a run of a workflow")
 encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode
 """Encodes any of the record types in this package."""

@@ -41,6 +41,7 @@ TRANSITIONS: Mapping[str, Mapping[Status, Status]] = {
     "set_unroutable": {Status.QUEUED: Status.QUEUED},
     "borrow_slot": {Status.QUEUED: Status.QUEUED},
     "claim": {Status.QUEUED: Status.RUNNING},
+    "unclaim": {Status.RUNNING: Status.QUEUED},
     # While the owner works on it.
     "set_pivot": {Status.RUNNING: Status.RUNNING},
     "begin_undo": {Status.RUNNING: Status.RUNNING},
@@ -87,6 +88,7 @@ __all__ = [
     "succeed",
     "suspend",
     "terminate",
+    "unclaim",
     "wake",
     "with_journal",
     "with_payloads",
@@ -204,6 +206,11 @@ def claim(run: RunRecord, *, owner: str, node: str, now: float) -> RunRecord:
     if not progress.began and run.outcome.cause is None:
         progress = replace(progress, began=now)
     return replace(run, status=status, wait=_NO_WAIT, ownership=ownership, progress=progress)
+
+
+def unclaim(run: RunRecord, before: RunRecord) -> RunRecord:
+    """Restore the queued record from `before` a claim, because the owner cannot begin the run after all."""
+    return replace(before, status=_next_status("unclaim", run))
 
 
 # While the owner works on the run.

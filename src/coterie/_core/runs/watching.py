@@ -16,8 +16,9 @@ from ..errors import Conflict, DeadlineExceeded, Outcome, Parked, Unavailable
 from ..ports.context import current
 from ..ports.store import Change
 from .client import Runs, run_not_found
+from .encoding import decode_run
 from .mailbox import read_receipt
-from .state import RunRecord, Status, decode_run
+from .state import RunRecord, Status
 
 __all__ = [
     "fetch_from_outbox",

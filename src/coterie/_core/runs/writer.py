@@ -32,13 +32,14 @@ from ..storage.reading import read_all
 from . import transitions
 from .answers import read_answers
 from .client import Runs
+from .encoding import decode_run
 from .exceptions import MustPark
 from .history import load_journal
 from .journal import START_SUFFIX, ordered_records, read_journal
 from .mailbox import Mailbox, read_mailbox
 from .output_log import OutputWriter, read_items, read_output_state
 from .payloads import MAX_BYTES, Payloads, RunJournal, is_verbatim
-from .state import RunRecord, decode_run, encode
+from .state import RunRecord, encode
 from .transitions import Transition
 
 __all__ = ["NewRecord", "RunWriter"]
@@ -111,6 +112,8 @@ class RunWriter:
         self.payloads: Payloads = runs.payloads(self.path, self)
         self.journal: Journal = self._open_journal()
         """The journal in which the executions of steps store their own pages."""
+        self.on_ending: Callable[[], None] | None = None
+        """Called right before the commit that ends the run is sent."""
         self._buffered: dict[str, StepRecord] = {}
         self._pages = 0  # How many pages this owner has prepared, or 1 if only earlier owners spilled.
         self._stored_answers: Mapping[str, bytes] = {}
@@ -271,7 +274,7 @@ class RunWriter:
         return _Write(joined(self._replacement_by(run), commit), run, records)
 
     def _replacement_by(self, run: RunRecord) -> Commit:
-        return self.runs.keys.change(self.stored, self.version, run)
+        return self.runs.storage.change(self.stored, self.version, run)
 
     def _mark_stored(self, write: _Write, version: int) -> None:
         for position, record in write.records.items():

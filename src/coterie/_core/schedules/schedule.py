@@ -303,7 +303,7 @@ def time_of(tick: float) -> str:
 
 
 def _outcome(tick: float, run: RunRecord) -> TickRecord:
-    """Build the `TickRecord` of a tick from the run of its run."""
+    """Build the `TickRecord` of a tick from the record of its run."""
     if run.status in {Status.FAILED, Status.CANCELLED}:
         status = (
             TickStatus.CRASHED

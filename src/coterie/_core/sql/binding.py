@@ -10,8 +10,7 @@ from ..concurrency.threads import Threads
 from ..effects.error_registry import ErrorRegistry
 from ..errors import Unavailable
 from ..kernel.runtime import Runtime
-from ..ports import mask_url
-from .connector import Connector, Dialect, Sql, SqlResult
+from .connector import Connector, Dialect, OwnSql, Sql, SqlResult
 from .engine_record import EngineIdentity, EngineRecord, engine_id
 from .outbox import apply_row, is_plain_start, lane_of
 from .schema import listed
@@ -38,6 +37,12 @@ class StuckRow(NamedTuple):
     id: int
     subject: str
     error: str
+
+
+_USE_INDEXES = """
+SELECT set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true),
+  set_config('jit', 'off', true)
+"""
 
 
 class TablesBinding:
@@ -72,6 +77,20 @@ class TablesBinding:
 
         return await self._call_connected(execute)
 
+    async def execute_by_index(self, *statements: str) -> SqlResult:
+        """Like `execute`, but in one transaction in which PostgreSQL avoids reading whole tables.
+
+        It would do so for a table that has grown since autovacuum last found it empty.
+        """
+
+        def execute(sql: OwnSql) -> SqlResult:
+            with sql.atomic():
+                sql.execute(_USE_INDEXES)
+                results = [sql.execute(each, source=self.source) for each in statements]
+            return results[-1]
+
+        return await self._call_connected(execute)
+
     async def claim_outbox(self) -> None:
         """Record that this engine drains the outbox. Raises `InvalidConfiguration` if another one does."""
         if not self._ignores_record:
@@ -97,7 +116,7 @@ class TablesBinding:
         is_other = f"engine_id NOT IN {listed([engine.id])}"
         return f"NOT EXISTS (SELECT 1 FROM coterie_engine WHERE source = :source AND {is_other})"
 
-    async def _call_connected(self, work: Callable[[Sql], T]) -> T:
+    async def _call_connected(self, work: Callable[[OwnSql], T]) -> T:
         def run() -> T:
             with self.connector.connected() as sql, self.connector.needing_tables():
                 return work(sql)
@@ -109,7 +128,7 @@ class TablesBinding:
             runtime = self.runtime
             id_ = await engine_id(runtime.ports.store, runtime.app.name, runtime.ports.entropy)
             url = runtime.config.store or runtime.config.engine_url(runtime.app.name)
-            self._engine = EngineIdentity(id_, mask_url(url))
+            self._engine = EngineIdentity.of(id_, url)
         return self._engine
 
     async def has_pending(self, path: str = "") -> bool:

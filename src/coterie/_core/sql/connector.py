@@ -120,6 +120,10 @@ class Connector(ABC):
         """Run blocking code in a greenlet instead of a thread. Only available if `is_async` is true."""
         raise NotImplementedError
 
+    def is_in_test_case(self) -> bool:
+        """Return whether a test framework will roll back all that the current thread writes."""
+        return False
+
     def is_in_transaction(self) -> bool:
         """Return whether the current thread has an open transaction. Most libraries cannot tell."""
         return False

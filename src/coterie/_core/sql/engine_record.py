@@ -8,12 +8,13 @@ to the same engine, and a new SQLite file at the old path does not.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from ..errors import Conflict, InvalidConfiguration
-from ..ports import Entropy
+from ..ports import Entropy, mask_url
 from ..ports.store import ABSENT, Check, Commit, Put, Store
 from .connector import Connector, Dialect, Sql
 
@@ -21,12 +22,30 @@ __all__ = ["EngineIdentity", "EngineRecord", "engine_id", "engine_id_key", "run_
 
 T = TypeVar("T")
 
+_SCHEMA_OPTION = re.compile(r"[?&]schema=([a-z_][a-z0-9_]*)(?:&|$)")
+
 
 class EngineIdentity(NamedTuple):
     """An engine's random id, and its URL without secrets."""
 
     id: str
     url: str
+
+    @classmethod
+    def of(cls, id_: str, url: str) -> EngineIdentity:
+        """Return the identity of the engine at `url`. Of the URL's options, only `schema` is kept."""
+        option = _SCHEMA_OPTION.search(url)
+        if option is None:
+            return cls(id_, mask_url(url))
+        return cls(id_, f"{mask_url(url)}?schema={option[1]}")
+
+    @property
+    def schema(self) -> str:
+        """The schema in which the engine has its tables, if it is a SQL server."""
+        option = _SCHEMA_OPTION.search(self.url)
+        if option is None:
+            return "coterie"
+        return option[1]
 
     def __str__(self) -> str:
         return f"{self.url} (id {self.id[:8]})"

@@ -24,7 +24,7 @@ from ..runs.client import Runs
 from ..runs.mailbox import SignalMessage
 from ..runs.options import RunOptions
 from ..runs.payloads import check_size
-from ..runs.starting import draft_start
+from ..runs.starting import Start, draft_start
 from ..system import SystemClock, SystemEntropy
 from ..tasks.handle import Handle, defer_as_caller
 from ..tasks.workflow import Starter, Workflow
@@ -34,6 +34,7 @@ __all__ = [
     "OutboxRow",
     "apply_row",
     "arguments_in",
+    "checked_start",
     "is_plain_start",
     "lane_of",
     "of_message",
@@ -99,26 +100,42 @@ def lane_of(name: str) -> str:
     return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
 
-def of_start(
+def checked_start(
     authorize: Authorize, starter: Starter[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[OutboxRow, Handle[Any]]:
-    """Return the row that starts a run, and the run's handle. Raises the same errors as a direct start."""
-    workflow, options = starter.workflow, starter.chosen
-    workflow.authorize_start(authorize, options.id, args, kwargs)
+) -> Start:
+    """Authorize and encode a start without the engine. Raises the same errors as a direct start."""
+    workflow = starter.workflow
+    options = starter.chosen
+    given = workflow.authorize_start(authorize, options.id, args, kwargs)
     starter.check_staged()
-    check_size(arguments := workflow.encode_call(args, kwargs))
+    arguments = workflow.encode_call(args, kwargs)
+    check_size(arguments)
+    options.begins_at(SystemClock().time())  # Raises if that is too late.
+    id_ = options.id or _entropy().identifier()
+    return Start(
+        workflow,
+        id_,
+        arguments,
+        workflow.digest_of(given),
+        options,
+        starter.message,
+        is_unique=not options.id,
+    )
+
+
+def of_start(hook: PayloadHook, start: Start) -> OutboxRow:
+    """Return the row that starts a run."""
+    options = start.options
     now = datetime.fromtimestamp(SystemClock().time(), UTC)
-    options.begins_at(now.timestamp())
     at = now + timedelta(seconds=options.after_s) if options.after_s else options.at
     expires = options.expires
     if isinstance(expires, int | float):
         expires = max(now, at or now) + timedelta(seconds=expires)
-    handle, queue = Handle(workflow, options.id or _entropy().identifier()), options.queue
-    start = _Start(
-        arguments, starter.message, handle.id, at, "" if queue is None else queue.name,
+    content = _Start(
+        start.arguments, start.message, start.id, at, "" if options.queue is None else options.queue.name,
         options.key, options.priority, options.attributes, options.timeout_s, expires, options.unique,
     )  # fmt: skip
-    return _row(workflow.payload_hook, workflow.name, start, handle.path, f"start {handle.path}"), handle
+    return _row(hook, start.workflow.name, content, start.path, f"start {start.path}")
 
 
 def of_signal(run: Handle[Any], message: SignalMessage) -> OutboxRow:

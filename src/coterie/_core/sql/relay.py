@@ -103,6 +103,7 @@ class Relay:
         """The receipt as it was before the current batch was read."""
         self._applied: list[tuple[int, str]] = []
         """The ids and tokens of the rows in the receipt. Empty once those rows are known to be deleted."""
+        self._has_backlog = False
         self._wakeup = asyncio.Event()
         self._next_retry = 0.0
         """When to check next for failed rows to retry, on the event loop's clock."""
@@ -161,6 +162,7 @@ class Relay:
         delete = [f"{begin} WHERE id IN ({ids}) AND token IN {listed(tokens)}"] if ids else []
         untried = f"retry_at = 0 AND lane NOT IN ({HELD_LANES})"
         rows = await self._read(untried, most, *delete)
+        self._has_backlog = len(rows) == most
         keep_coming, self._applied = bool(self._applied), []
         if len(rows) < most and asyncio.get_running_loop().time() >= self._next_retry:
             rows += await self._read_retries(min(_RETRY_BATCH, most - len(rows)))
@@ -187,7 +189,11 @@ class Relay:
             f"SELECT id, token, lane, subject, error, {body} FROM coterie_outbox "
             f"WHERE source = :source AND {condition} AND {may_drain} ORDER BY id LIMIT {most}"
         )
-        rows = (_Row(*row) for row in (await self._tables.execute(*before, select)).rows)
+        if self._has_backlog and self._tables.connector.dialect is Dialect.POSTGRESQL:
+            result = await self._tables.execute_by_index(*before, select)
+        else:
+            result = await self._tables.execute(*before, select)
+        rows = (_Row(*row) for row in result.rows)
         return [row._replace(body=row.body and bytes(row.body)) for row in rows]
 
     async def _read_retries(self, most: int) -> list[_Row]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import (
@@ -20,6 +20,8 @@ from typing import (
     overload,
 )
 
+from msgspec.structs import replace
+
 from ..concurrency.synchronous import sync_types, unwrapped
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel.declarations import Declarations, checked_name
@@ -27,6 +29,8 @@ from ..locks.leaders import LeaderFunction
 from ..maps.staged import Destinations, Staged
 from ..ports.context import bound
 from ..ranges import Range
+from ..runs.queues import run_queues_of
+from ..runs.starting import Start
 from ..system import SystemClock
 from ..tasks.handle import Handle, WorkflowOfHandle
 from ..tasks.signals import Signal
@@ -34,7 +38,8 @@ from ..tasks.updates import message_of
 from ..tasks.workflow import Starter, Workflow
 from .binding import TablesBinding
 from .connector import Connector, Connectors, Dialect, Isolation
-from .outbox import OutboxRow, of_message, of_signal, of_start
+from .direct_starts import DirectStarts, Insertion, can_insert
+from .outbox import OutboxRow, checked_start, of_message, of_signal, of_start
 from .relay import CHANNEL, Relay
 from .steps import SqlStep
 
@@ -53,10 +58,10 @@ AnyHandle: TypeAlias = "Handle[Any] | sync_types.BlockingHandle[Any]"
 
 _log = logging.getLogger("coterie.tables")
 
-_INSERT = (
-    "INSERT INTO coterie_outbox (source, token, lane, subject, body, retry_at) "
-    "VALUES (:source, :token, :lane, :subject, :body, 0)"
-)
+_INSERT = "INSERT INTO coterie_outbox (source, token, lane, subject, body, retry_at) VALUES "
+_ROW = "(:source, :token_{0}_, :lane_{0}_, :subject_{0}_, :body_{0}_, 0)"
+_ROWS_PER_STATEMENT = 100
+_NOTIFY = "SELECT set_config('synchronous_commit', 'off', true), pg_notify(:channel, :text)"
 _QUIET_S = 0.02
 """After sending a notification, a process sends no other for this long."""
 
@@ -72,7 +77,8 @@ class BaseTables:
         self._app = app
         self._wakers: set[Callable[[], object]] = set()
         self._clock = SystemClock()
-        self._notified = -math.inf
+        self._notified_at: dict[str, float] = {}
+        self._direct = DirectStarts(app, connector, self.source)
         app.declare("own tables", self, BaseTables)
         app.state(Connectors)[name] = connector
         app.declare("leader", LeaderFunction(checked_name("its relay", f"outbox-{name}"), self._relay))
@@ -97,48 +103,112 @@ class BaseTables:
         return declare if function is None else declare(function)
 
     def _start(self, session: Any, run: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[Any]:
-        starter = run.options() if isinstance(run := unwrapped(run), Workflow) else run
+        starter = self._starter_of(run)
+        start = checked_start(self._app.authorizer.enforce, starter, args, kwargs)
+        self._insert_starts(session, [start])
+        return Handle(starter.workflow, start.id)
+
+    def start_with_new_id(self, session: Any, run: object, *args: object) -> None:
+        """Like `start`, for an id that the caller has just generated, and that needs no deduplication."""
+        start = checked_start(self._app.authorizer.enforce, self._starter_of(run), args, {})
+        self._insert_starts(session, [replace(start, is_unique=True)])
+
+    def _start_many(self, session: Any, run: object, many: Iterable[object]) -> list[Handle[Any]]:
+        starter = self._starter_of(run)
+        if starter.chosen.id:
+            raise InvalidArgument("start_many generates an id for each run", hint="to choose ids, call start")
+        starts = []
+        for args in many:  # Check all of them first, so that an error leaves no rows behind.
+            if not isinstance(args, tuple):
+                raise InvalidArgument(
+                    f"start_many takes a tuple of arguments for each run, not {args!r:.60}",
+                    hint="write [(user.id,) for user in users]",
+                )
+            starts.append(checked_start(self._app.authorizer.enforce, starter, args, {}))
+        for first in range(0, len(starts), _ROWS_PER_STATEMENT):
+            self._insert_starts(session, starts[first : first + _ROWS_PER_STATEMENT])
+        return [Handle(starter.workflow, start.id) for start in starts]
+
+    def _starter_of(self, run: object) -> Starter[..., Any]:
+        starter = unwrapped(run)
+        if isinstance(starter, Workflow):
+            starter = starter.options()
         if not isinstance(starter, Starter):
             raise InvalidArgument(
-                f"start takes a task or a workflow, and then its arguments; not {run!r:.60}"
+                f"start takes a task or a workflow, and then its arguments; not {starter!r:.60}"
             )
-        row, handle = of_start(self._app.authorizer.enforce, starter, args, kwargs)
-        self._insert(session, row, starter.workflow)
-        return handle
+        self._check_declared(starter.workflow)
+        queue = starter.chosen.queue
+        if queue is not None and queue.name not in run_queues_of(self._app):
+            raise InvalidArgument(f"{queue!r} is not declared by the app {self._app.name!r}")
+        return starter
+
+    def _check_declared(self, workflow: WorkflowOfHandle[object]) -> None:
+        if workflow.presence is not self._app.presence:
+            raise InvalidArgument(f"{workflow!r} is not declared by the app {self._app.name!r}")
+
+    def _insert_starts(self, session: Any, starts: Sequence[Start]) -> None:
+        if all(can_insert(start) for start in starts) and self._insert_runs(session, starts):
+            return
+        rows = [of_start(self._app.payload_hook, start) for start in starts]
+        if all(start.is_simple for start in starts):
+            self._insert(session, rows)
+            return
+        for row in rows:  # Together they may exceed the size limit of a statement.
+            self._insert(session, [row])
+
+    def _insert_runs(self, session: Any, starts: Sequence[Start]) -> bool:
+        """Insert runs into the engine's own table. Return False if this database is not the engine."""
+        insertion = Insertion.REFUSED
+
+        def after_commit() -> None:
+            if insertion is Insertion.UNANNOUNCED and self._direct.schema:
+                self._notify(self._direct.schema, "inserting")
+
+        if self._direct.may_be_possible():
+            with self.connector.needing_tables():
+                insertion = self._direct.insert(self.connector.joined(session, after_commit), starts)
+        return insertion is not Insertion.REFUSED
 
     def _signal(self, session: Any, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
         handle: Handle[Any] = unwrapped(run)
-        self._insert(session, of_signal(handle, message_of(signal, value, id_)), handle.workflow)
+        self._check_declared(handle.workflow)
+        self._insert(session, [of_signal(handle, message_of(signal, value, id_))])
 
     def _add(self, session: Any, message: Staged) -> None:
         serialized = message.serialize(self._app.authorizer.enforce)
         if self._app.state(Destinations).get(serialized.destination.address) is not serialized.destination:
             raise InvalidArgument(f"{serialized.destination!r} is not declared by the app {self._app.name!r}")
-        self._insert(session, of_message(self._app.payload_hook, serialized))
+        self._insert(session, [of_message(self._app.payload_hook, serialized)])
 
-    def _insert(self, session: Any, row: OutboxRow, workflow: WorkflowOfHandle[object] | None = None) -> None:
-        if workflow is not None and workflow.presence is not self._app.presence:
-            raise InvalidArgument(f"{workflow!r} is not declared by the app {self._app.name!r}")
+    def _insert(self, session: Any, rows: Sequence[OutboxRow]) -> None:
+        values = ", ".join(_ROW.format(number) for number in range(len(rows)))
+        parameters = {}
+        for number, row in enumerate(rows):
+            for column, value in row._asdict().items():
+                parameters[f"{column}_{number}_"] = value
         with self.connector.needing_tables():
-            self.connector.joined(session, self._notify_relay).execute(
-                _INSERT, source=self.source, **row._asdict()
-            )
+            sql = self.connector.joined(session, self._notify_relay)
+            sql.execute(_INSERT + values, source=self.source, **parameters)
 
     def _notify_relay(self) -> None:
         """Wake the relay after a commit. A `NOTIFY` inside the transaction would serialize all commits."""
         for wake in (wakers := tuple(self._wakers)):
             with suppress(RuntimeError):  # The relay's event loop has closed.
                 wake()
+        if self.connector.dialect is Dialect.POSTGRESQL and not wakers:
+            self._notify(CHANNEL, "")
+
+    def _notify(self, channel: str, text: str) -> None:
         now = self._clock.monotonic()
-        if self.connector.dialect is Dialect.POSTGRESQL and not wakers and now > self._notified + _QUIET_S:
-            self._notified = now
-            try:
-                with self.connector.connect() as sql:
-                    sql.execute(
-                        f"SELECT set_config('synchronous_commit', 'off', true), pg_notify('{CHANNEL}', '')"
-                    )
-            except Exception as error:  # noqa: BLE001 - the caller has committed, and the relay also polls
-                _log.info("the relay could not be notified: %s", error)
+        if now <= self._notified_at.get(channel, -math.inf) + _QUIET_S:
+            return
+        self._notified_at[channel] = now
+        try:
+            with self.connector.connect() as sql:
+                sql.execute(_NOTIFY, channel=channel, text=text)
+        except Exception as error:  # noqa: BLE001 - the caller has committed, and the nodes also poll
+            _log.info("the nodes could not be notified: %s", error)
 
 
 class _Declaring(Protocol[S_co]):
@@ -174,12 +244,21 @@ class Tables(BaseTables, Generic[S]):
     def start(self, session: S, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Start a task or a workflow if, and only if, the session's transaction commits.
 
-        This inserts an outbox row and does not contact the engine. Pass options with `run.options(...)`. The
+        This inserts one row, and needs no other connection. Pass options with `run.options(...)`. The
         returned handle works once the transaction has committed. Raises `InvalidArgument` for an invalid
         argument or a session of another database, and `PermissionDenied` or `TooLarge` as a direct start
         would.
         """
         return self._start(session, run, args, kwargs)
+
+    def start_many(
+        self, session: S, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
+    ) -> list[Handle[R]]:
+        """Like `start`, but start a run for each tuple of arguments, with one statement for 100 runs.
+
+        Each run gets a generated id. If any arguments are refused, no run is started.
+        """
+        return self._start_many(session, run, many)
 
     def add(self, session: S, message: Staged) -> None:
         """Send `message` once if, and only if, the session's transaction commits.
@@ -217,6 +296,12 @@ class AsyncTables(BaseTables, Generic[S]):
     ) -> Handle[R]:
         """Start a task or a workflow if, and only if, the session's transaction commits."""
         return await self.connector.bridged(partial(self._start, session, run, args, kwargs))
+
+    async def start_many(
+        self, session: S, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
+    ) -> list[Handle[R]]:
+        """Like `start`, but start a run for each tuple of arguments."""
+        return await self.connector.bridged(partial(self._start_many, session, run, many))
 
     async def add(self, session: S, message: Staged) -> None:
         """Send `message` once if, and only if, the session's transaction commits."""

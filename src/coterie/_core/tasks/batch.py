@@ -34,7 +34,6 @@ from ..runs.starting import Start, draft_start
 from ..runs.state import Chunk, RunRecord, checked_id, encode, path_of
 from ..runs.watching import in_time, wait_until_settled
 from ..storage.contention import Attempts
-from ..storage.reading import read_all
 from .chunks import Chunks, Outcomes
 from .handle import in_several_commits
 from .steps import digest
@@ -282,12 +281,9 @@ class Batch(Synchronous, Generic[R]):
 
 
 async def progress_of(runs: Runs, path: str, record: BatchRecord) -> Progress:
-    """Return a batch's progress. This reads one short key for each chunk that has ended."""
-    counts = [runs.keys.read_tally(each.key) for each in await read_all(runs.store, runs.keys.tallies(path))]
-    failed = sum(failed for _, failed in counts)
-    return Progress(
-        sum(inputs for inputs, _ in counts) - failed, failed, record.inputs if record.is_whole else None
-    )
+    """Return a batch's progress."""
+    tally = await runs.storage.tally(path)
+    return Progress(tally.inputs - tally.failed, tally.failed, record.inputs if record.is_whole else None)
 
 
 def _with_link(record: BatchRecord, link: bytes, **changes: Any) -> BatchRecord:

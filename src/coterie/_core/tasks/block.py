@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ..cluster.timers import Timers
 from ..kernel.declarations import Declarations
 from ..kernel.requirement import Requirement
 from ..kernel.runtime import Block, Runtime
@@ -16,8 +15,9 @@ from ..ports.usage import Usage
 from ..processes import WorkerProgram, Workers
 from ..replay.definition import Definitions
 from ..runs.client import Runs
-from ..runs.keys import RunKeys, path_in_index
+from ..runs.keys import RunKeys
 from ..runs.queues import OwnDeclarations
+from ..runs.search import due_runs
 from ..runs.state import Status
 from ..telemetry import WorkKind
 from .task import Task
@@ -91,9 +91,10 @@ class WorkflowBlock(Block):
 
     async def unfinished(self) -> Iterable[str]:
         runs = self.runtime.bindings[Runs]
-        due = await Timers(runs.store, runs.clock, runs.keys.timers).due(1)
-        found = list(due.entries)
-        for status in (Status.QUEUED, Status.RUNNING, Status.RETRYING):
-            page = await runs.store.scan(runs.keys.with_status(status), limit=1)
-            found.extend(page.entries)
-        return [f"the run {path_in_index(entry.key)}" for entry in found]
+        paths = [timer.path for timer in await due_runs(runs, await runs.clock.now(), limit=1)]
+        for ready in await runs.storage.ready_queues():
+            paths.extend(run.path for run in await runs.storage.queued(ready, limit=1))
+        for owner in await runs.storage.owners():
+            paths.extend(run.path for run in (await runs.storage.owned_by(owner))[:1])
+        retrying = await runs.storage.count(Status.RETRYING, limit=1)
+        return [f"the run {path}" for path in paths] + [f"the retry of {task}" for task in retrying]

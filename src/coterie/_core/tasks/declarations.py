@@ -234,7 +234,7 @@ class WorkflowDeclarations(Declarations):
         self,
         name: str,
         *,
-        concurrency: int = 1000,
+        concurrency: int | None = None,
         per_key: int | None = None,
         per_node: int | None = None,
         per_s: float | None = None,
@@ -245,5 +245,8 @@ class WorkflowDeclarations(Declarations):
         one node works on at most `per_node` of them. At most `per_s` runs start per second (`1 / 60` is one
         per minute), in bursts of up to `per_s`. `coterie run --queues NAME` starts a node that works only on
         this queue.
+
+        All limits are optional. Without `concurrency` and `per_node`, a node works on up to 1,000 runs of the
+        queue, if it has the threads or processes for them.
         """
         return self.declare("queue", Queue(name, concurrency, per_key, per_s, per_node))

@@ -29,9 +29,10 @@ from ..runs.client import Runs
 from ..runs.mailbox import SignalMessage
 from ..runs.options import RunOptions, check_attributes
 from ..runs.queues import Queue
-from ..runs.search import Filter, find_runs
+from ..runs.search import find_runs
 from ..runs.starting import Start, draft_start, start_run
 from ..runs.state import RunRecord, Status, checked_id
+from ..runs.storage import Filter
 from .handle import Handle, defer_as_caller
 from .signals import Signal
 from .status import RunStatus
@@ -317,18 +318,22 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         if options.queue is not None and runs.queues.get(options.queue.name) is not options.queue:
             raise InvalidArgument(f"{options.queue!r} is not declared by the app that runs here")
         given = self.authorize_start(runs.operations.authorize, options.id, args, kwargs)
-        changed = {name: value for name, value in given.items() if value != self._defaults[name]}
-        arguments, recognized = self._encode(given), digest(f"the workflow {self.name}", changed)
+        arguments = self._encode(given)
         return Start(
             self,
             id_ or runs.entropy.identifier(),
             arguments,
-            recognized,
+            self.digest_of(given),
             options,
             message,
             awaited,
             is_unique=not id_,
         )
+
+    def digest_of(self, given: Mapping[str, object]) -> bytes:
+        """Return the digest by which a repeated start is recognized. Default values do not count."""
+        changed = {name: value for name, value in given.items() if value != self._defaults[name]}
+        return digest(f"the workflow {self.name}", changed)
 
     def authorize_start(
         self, authorize: Authorize, id_: str, args: tuple[Any, ...], kwargs: dict[str, Any]

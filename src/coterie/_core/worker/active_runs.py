@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from .run_executor import RunExecutor
 
 __all__ = ["ActiveRuns"]
 
 
 class ActiveRuns:
-    """Only the `Claimer` changes this registry."""
+    """Only the `Claimer` adds and removes runs."""
 
     def __init__(self) -> None:
         self.executors: dict[str, RunExecutor] = {}
         """The runs that this node works on, by path."""
         self.claiming: set[str] = set()
         """The paths of the runs that this node is claiming, while the commit is in flight."""
+        self.knows_all_claims: asyncio.Event = asyncio.Event()
+        """Cleared while the engine is choosing runs for this node, which are therefore not in `claiming`."""
+        self.knows_all_claims.set()
         self.claimed_while_leaving: list[RunExecutor] = []
         """The runs whose claim was in flight when the shutdown began. They execute no step."""
 

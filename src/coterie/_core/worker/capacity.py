@@ -26,6 +26,8 @@ MAX_RUNS = 20_000
 """The most runs that one node works on. Further runs wait for a node that has room."""
 _MAX_ASYNC_TASKS = 100
 """The most `async` tasks without a queue on a node. Otherwise a whole backlog would begin at once."""
+_MAX_RUNS_PER_QUEUE = 1000
+"""The default for `per_node` of a queue without `concurrency`."""
 _MAX_SIGNAL_WATCHES = 32
 """The most runs that wait for a signal in memory. Thousands of watches would overload any engine."""
 _RATE_S = 30.0
@@ -52,6 +54,8 @@ class Capacity:
         """How many waits for a signal are keeping their run in memory."""
         self.on_room: Callable[[], None] = lambda: None
         """Called when the node, a pool or a queue was full, and has room again."""
+        self.releases: int = 0
+        """How often a run has freed its room in a pool or a queue."""
         self._active = active
         self._config = runtime.config
         self._definitions = runtime.bindings[Definitions]
@@ -91,9 +95,9 @@ class Capacity:
             case Need.CODE if ready.workflow in self._definitions:
                 return room
             case Need.ROOM if self.serves(ready.queue):
-                return int(min(room, self._free(ready.pool)))
+                return int(min(room, self.free(ready.pool)))
             case Need.SLOT if self.serves(ready.queue) and ready.queue in self._queues:
-                return int(min(room, self._free(ready.queue)))
+                return int(min(room, self.free(ready.queue)))
             case _:
                 return 0
 
@@ -103,7 +107,7 @@ class Capacity:
         for other in besides:
             reserved += self.needs(other)
         for name in self.needs(run):
-            if self._free(name) <= reserved.count(name):
+            if self.free(name) <= reserved.count(name):
                 return False
         return not self.is_leaving and len(self._active) < MAX_RUNS
 
@@ -121,7 +125,8 @@ class Capacity:
             names.append(run.routing.queue)
         return names
 
-    def _free(self, name: str) -> float:
+    def free(self, name: str) -> float:
+        """Return how many more runs the node has room for in a pool or a queue."""
         return self._limit(name) - self._used[name]
 
     def _limit(self, name: str) -> float:
@@ -132,9 +137,11 @@ class Capacity:
         if name == WORKERS:
             return self._config.worker_count
         queue = self._queues.get(name)
-        if queue is None or queue.per_node is None:
-            return math.inf
-        return queue.per_node
+        if queue is not None and queue.per_node is not None:
+            return queue.per_node
+        if queue is not None and queue.concurrency is None:
+            return _MAX_RUNS_PER_QUEUE
+        return math.inf
 
     @property
     def is_crowded(self) -> bool:
@@ -160,13 +167,14 @@ class Capacity:
         """Free the room that `acquire` has taken."""
         for name in needs:
             self._used[name] -= 1
+            self.releases += 1
             self._last_activity[name] = self._time()
             self._announce_room(name)
         if len(self._active) == MAX_RUNS - 1:
             self.on_room()
 
     def _announce_room(self, name: str) -> None:
-        if self._free(name) == 1:  # It was full until now.
+        if self.free(name) == 1:  # It was full until now.
             self.on_room()
 
     @contextmanager

@@ -21,13 +21,14 @@ from ..ports.store import ABSENT, Check
 from ..replay.commands import Arguments
 from ..runs.causes import Cause
 from ..runs.control import cancel
+from ..runs.encoding import decode_run
 from ..runs.exceptions import MustPark
 from ..runs.history import with_result_loaded
 from ..runs.journal import CHILD, UNDO
 from ..runs.options import RunOptions
 from ..runs.payloads import blob_prefix
 from ..runs.starting import Start, start_run
-from ..runs.state import Parent, RunRecord, Status, decode_run
+from ..runs.state import Parent, RunRecord, Status
 from ..runs.watching import wait_until_settled
 from ..runs.writer import RunWriter
 from ..tasks.running_step import RunningStep, StepKind

@@ -1,13 +1,13 @@
 """Claims runs: writes this node into their records as the owner, and starts an executor for each.
 
-A node claims the queued runs that its `Fetcher` finds. It also claims a run that it starts itself, if it has
+A node claims the queued runs that its fetcher finds. It also claims a run that it starts itself, if it has
 room, so that such a run is never queued.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context, copy_context
 from functools import partial
 from typing import NamedTuple
@@ -34,8 +34,8 @@ __all__ = ["Claimer"]
 class _Claim(NamedTuple):
     run: RunRecord
     """The record that names this node as the owner."""
-    needs: Sequence[str]
-    """The pool and the queue in which the run takes up room."""
+    needs: list[str]
+    """The pool and the queue in which the run takes up room, until it frees that room."""
     is_recovered: bool = False
     """Whether the run may have stored state to recover."""
 
@@ -48,6 +48,9 @@ class Claimer:
     ) -> None:
         self.context: Context = copy_context()
         """The context in which runs begin, so that a run does not see the variables of its starter."""
+        self.on_run_ending: Callable[[], None] | None = None
+        """If set, a run frees its room right before its last commit, and this function is called."""
+        self.on_slot_freed: Callable[[str], None] = runs.hints.announce_free_slot
         self._runs = runs
         self._active = active
         self._capacity = capacity
@@ -69,10 +72,18 @@ class Claimer:
         for before, version in queued:
             run = self._owned_here(before)
             claims.append(_Claim(run, self._capacity.needs(run), _may_have_stored_state(before)))
-            commits.append(self._runs.keys.change(before, version, run))
+            commits.append(self._runs.storage.change(before, version, run))
         await self._commit(self._runs.store.commit(joined(*commits, *also)), claims)
         for claim in claims:
             self._metrics.count(claim.run, "adopted")
+
+    def begin_claimed(self, before: RunRecord, claimed: StoredRun) -> None:
+        """Begin a run that the table of runs has claimed for this node."""
+        claim = _Claim(claimed.run, self._capacity.needs(claimed.run), _may_have_stored_state(before))
+        self._capacity.acquire(claim.needs)
+        self._rescuer.record_activity()
+        self._metrics.count(claim.run, "adopted")
+        self._begin_unless_outdated(claim, claimed.version)
 
     # Runs that are started on this node. `LocalWorker` documents these methods.
 
@@ -108,6 +119,7 @@ class Claimer:
 
     async def wait_for_claims(self) -> None:
         """Wait until no claim is in flight."""
+        await self._active.knows_all_claims.wait()
         while self._active.claiming:
             self._claim_ended.clear()
             await self._claim_ended.wait()
@@ -151,6 +163,8 @@ class Claimer:
     def _begin(self, claim: _Claim, version: int) -> RunExecutor:
         definition = self._definitions[claim.run.workflow].of(claim.run)
         writer = RunWriter(self._runs, claim.run, version)
+        if self.on_run_ending is not None:
+            writer.on_ending = partial(self._free_room_early, claim.needs, self.on_run_ending)
         owned = OwnedRun(writer, definition, self._capacity, is_recovered=claim.is_recovered)
         executor = self.context.run(RunExecutor, owned)
         executor.task.add_done_callback(
@@ -160,6 +174,11 @@ class Claimer:
         if self._capacity.is_leaving:
             self._active.claimed_while_leaving.append(executor)
         return executor
+
+    def _free_room_early(self, needs: list[str], then: Callable[[], None]) -> None:
+        self._capacity.release(needs)
+        needs.clear()
+        then()
 
     def _on_stopped(self, executor: RunExecutor, needs: Sequence[str], _task: object) -> None:
         writer = executor.writer
@@ -181,7 +200,7 @@ class Claimer:
             return
         self._metrics.record_stop(run, executor.steps.last_undeclared_error)
         if run.routing.queue:
-            self._runs.hints.announce_free_slot(run.routing.queue)
+            self.on_slot_freed(run.routing.queue)
         if run.status in PENDING:
             self._runs.hints.announce(run)
 

@@ -16,7 +16,6 @@ from ..runs.client import Runs
 from ..runs.queues import DEFAULT, Queue
 from ..runs.search import waiting_since
 from ..runs.state import RunRecord, Status
-from ..storage.reading import read_all
 from ..tasks.block import RUNS
 from ..telemetry import Counter, Family, Key, Meter, gauges
 
@@ -86,19 +85,19 @@ class BacklogSampler:
 
     async def _sample(self) -> None:
         runs = self._runs
-        parked = await runs.store.scan(runs.keys.parked, limit=_MAX_PARKED)
-        self._parked[()] = len(parked.entries)
+        parked = await runs.storage.count(Status.PARKED, limit=_MAX_PARKED)
+        self._parked[()] = parked.total()
         declared = runs.runtime.app.declared(Queue)
-        indexes = {name: [runs.keys.waiting_for_slot(name)] for name in declared}
-        indexes.setdefault(DEFAULT, []).extend(runs.keys.default_backlog)
-        for name, prefixes in indexes.items():
-            since = await waiting_since(runs, prefixes, _MAX_QUEUED)
-            now = runs.clock.time()
+        waiting = {name: await waiting_since(runs, name, _MAX_QUEUED) for name in declared}
+        waiting.setdefault(DEFAULT, []).extend(await waiting_since(runs, "", _MAX_QUEUED))
+        now = runs.clock.time()
+        for name, since in waiting.items():
             self._queued[name,] = min(len(since), _MAX_QUEUED)
             self._lag_s[name,] = max(0.0, now - min(since, default=now))
         for name, queue in declared.items():
-            taken = await read_all(runs.store, runs.keys.slots(name))
-            self.slots[name] = Usage("workflow_queue", name, len(taken), queue.concurrency)
+            if queue.concurrency is not None:
+                taken = await runs.storage.slots(name)
+                self.slots[name] = Usage("workflow_queue", name, len(taken), queue.concurrency)
 
     def collect(self) -> Iterable[Family]:
         """Yield the latest samples."""

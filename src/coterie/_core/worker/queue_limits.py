@@ -12,6 +12,8 @@ however many there are.
 A run that waits for another run in the same queue lends that run its slot. Otherwise waiting runs could fill
 the queue and deadlock. The borrower has a slot entry too, which counts against the limit only once the
 lender's entry is gone.
+
+On PostgreSQL, claims follow the same rules in SQL (`engines/postgres/run_functions.py`).
 """
 
 from __future__ import annotations
@@ -24,33 +26,26 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..codec import record_decoder
 from ..kernel.rate import grant_units
-from ..ports.store import Check, Commit, Put, Store, version_of
-from ..runs.keys import RunKeys, after_all_under, first_segment
+from ..ports.store import Check, Commit, Put, version_of
+from ..runs.client import Runs
 from ..runs.queues import Queue
-from ..runs.state import RunRecord, StoredRun, encode
+from ..runs.ready_queues import rank_of
+from ..runs.state import RunRecord, StoredRun
+from ..runs.storage import Slot
+from ..runs.store_storage import after_all_under, first_segment
 from ..storage.names import quoted
-from ..storage.reading import read_all
 
 __all__ = ["Slots"]
 
 
-class _QueueState(msgspec.Struct, frozen=True, array_like=True):
-    """The stored state of a queue's rate limit and of its round-robin."""
+class QueueState(msgspec.Struct, frozen=True):
+    """The stored state of a queue's rate limit and round-robin. It is JSON, so that SQL can read it."""
 
     due: float = 0.0
     """When the rate limit allows another run, in seconds since 1970; see `grant_units`."""
-    last: Mapping[str, str] = {}
+    last: Mapping[int, str] = {}
     """By rank (the encoded priority), the key that was served last."""
-
-
-class _Slot(NamedTuple):
-    """A queue slot that a run holds."""
-
-    key: str
-    lender: str
-    """The path of the run that the slot is borrowed from, if any."""
 
 
 class _Candidate(NamedTuple):
@@ -60,46 +55,46 @@ class _Candidate(NamedTuple):
     key: str
 
 
-_read_state = record_decoder(_QueueState, "a queue of workflows")
+_read_state = msgspec.json.Decoder(QueueState).decode
 
 
 class Slots:
     """The slots of a queue, as seen by one node that wants to claim runs."""
 
-    def __init__(self, store: Store, keys: RunKeys, queue: Queue) -> None:
+    def __init__(self, runs: Runs, queue: Queue) -> None:
         self.free_at: float = math.inf
         """When the rate limit lets the next run begin, if runs are waiting for the rate limit."""
         self.passed_over: set[str] = set()
         """The index entries of the runs that this node cannot claim."""
-        self._store = store
-        self._keys = keys
+        self._store = runs.store
+        self._storage = runs.storage
         self._queue = queue
-        self._waiting = keys.waiting_for_slot(queue.name)
-        self._taken = keys.slots(queue.name)
-        self._state_key = keys.queue_state(queue.name)
-        self._state = _QueueState()
+        self._state_key = runs.keys.queue_state(queue.name)
+        self._state = QueueState()
         self._version = 0
         self._now = 0.0
         self._running: Counter[str] = Counter()
 
-    async def next(self, now: float, most: int) -> list[str]:
-        """Return the index entries of up to `most` runs that are next and fit the queue's limits."""
+    async def next(self, waiting: str, now: float, most: int) -> list[str]:
+        """Return up to `most` of the index entries under `waiting` that are next and fit the limits."""
         self.free_at = math.inf
-        page = await self._store.scan(self._waiting, limit=1)
+        page = await self._store.scan(waiting, limit=1)
         if not page.entries:
             return []
-        slots = await self._read(now)
+        slots = await self._read(now, with_slots=self._queue.has_limits)
         counted = [slot for slot in slots.values() if slot.lender not in slots]
-        free = min(most, self._queue.concurrency - len(counted))
+        free = most
+        if self._queue.concurrency is not None:
+            free = min(most, self._queue.concurrency - len(counted))
         if free > 0:
             free = self._within_rate(free)
         if free <= 0:
             return []
-        return await self._choose(free)
+        return await self._choose(waiting, free)
 
     async def may_lend(self, now: float, lender: str, borrower: RunRecord) -> bool:
         """Return whether a queued run may borrow the slot of the run `lender` now."""
-        slots = await self._read(now)
+        slots = await self._read(now, with_slots=True)
         if lender not in slots or any(slot.lender == lender for slot in slots.values()):
             return False
         key = quoted(borrower.routing.key)
@@ -114,12 +109,13 @@ class Slots:
             _, due, _ = grant_units(self._queue.rate, due, self._now, least=len(queued), most=len(queued))
         last = dict(self._state.last)
         for stored in queued:
-            rank = first_segment(self._keys.index(stored.run), self._waiting)
-            last[rank] = quoted(stored.run.routing.key)
-        put = Put(self._state_key, encode(_QueueState(due, last)))
+            last[rank_of(stored.run)] = quoted(stored.run.routing.key)
+        if not self._queue.has_limits and last == self._state.last:
+            return Commit()
+        put = Put(self._state_key, msgspec.json.encode(QueueState(due, last)))
         return Commit((put,), checks=(Check(self._state_key, self._version),))
 
-    async def _read(self, now: float) -> dict[str, _Slot]:
+    async def _read(self, now: float, *, with_slots: bool) -> Mapping[str, Slot]:
         """Read the state of the queue, and return the occupied slots by run path."""
         # Read the state before the slots, so that a grant fails if another node grants a slot in between.
         entry = await self._store.get(self._state_key)
@@ -127,10 +123,9 @@ class Slots:
             self._state = _read_state(entry.value)
         self._version = version_of(entry)
         self._now = now
-        slots = {}
-        for entry in await read_all(self._store, self._taken):
-            key, workflow, id_, *lender = entry.key.removeprefix(self._taken).split("/")
-            slots[f"{workflow}/{id_}"] = _Slot(key, "/".join(lender))
+        if not with_slots:
+            return {}
+        slots = await self._storage.slots(self._queue.name)
         self._running.clear()
         for slot in slots.values():
             if slot.lender not in slots or slots[slot.lender].key != slot.key:
@@ -149,15 +144,15 @@ class Slots:
             self.free_at = self._now + wait_s
         return granted
 
-    async def _choose(self, most: int) -> list[str]:
+    async def _choose(self, waiting: str, most: int) -> list[str]:
         chosen: list[str] = []
         after = ""
         while True:
-            page = await self._store.scan(self._waiting, after=after, limit=1)
+            page = await self._store.scan(waiting, after=after, limit=1)
             if not page.entries:
                 return chosen
-            rank = first_segment(page.entries[0].key, self._waiting)
-            async with aclosing(self._round_robin(rank, page_size=most)) as candidates:
+            rank = first_segment(page.entries[0].key, waiting)
+            async with aclosing(self._round_robin(waiting, rank, page_size=most)) as candidates:
                 async for candidate in candidates:
                     if candidate.index_entry in self.passed_over:
                         continue
@@ -165,14 +160,14 @@ class Slots:
                     chosen.append(candidate.index_entry)
                     if len(chosen) == most:
                         return chosen
-            after = after_all_under(self._waiting, rank)
+            after = after_all_under(waiting, rank)
 
-    async def _round_robin(self, rank: str, page_size: int) -> AsyncGenerator[_Candidate, None]:
+    async def _round_robin(self, waiting: str, rank: str, page_size: int) -> AsyncGenerator[_Candidate, None]:
         """Yield the runs of a rank whose key is not full. Start after the key served last, and wrap."""
-        prefix = f"{self._waiting}{rank}/"
+        prefix = f"{waiting}{rank}/"
         start = ""
-        if rank in self._state.last:
-            start = after_all_under(prefix, self._state.last[rank])
+        if int(rank) in self._state.last:
+            start = after_all_under(prefix, self._state.last[int(rank)])
         after = start
         has_wrapped = False
         while True:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import deque
 from collections.abc import Mapping
 from functools import partial
 from typing import NoReturn
@@ -22,12 +23,11 @@ from ..runs import transitions
 from ..runs.client import Runs
 from ..runs.ending import finish_cleanup
 from ..runs.hints import POLL_S
-from ..runs.keys import after_all_under, first_segment, path_in_index
 from ..runs.ready_queues import ReadyQueue
 from ..runs.state import Status, StoredRun
-from ..storage.reading import read_all
+from ..runs.storage import PAGE
 from .active_runs import ActiveRuns
-from .work_sharing import PAGE, for_each, shares
+from .work_sharing import for_each, shares
 
 __all__ = ["Rescuer"]
 
@@ -37,6 +37,7 @@ _SEARCHERS = 3
 """How many nodes, on average, scan for departed owners in each poll interval."""
 _RECHECK_S = 0.5
 """How often a node checks whether an owner that has dropped out of the cluster counts as gone by now."""
+_MAX_LOST_CLAIMS = 1000
 _IDLE_S = 60.0
 """A node that has had no run for this long checks only at this interval whether the Store assigns it any."""
 
@@ -47,8 +48,7 @@ class Rescuer:
     def __init__(self, runs: Runs, active: ActiveRuns) -> None:
         self._runs = runs
         self._active = active
-        self._store = runs.store
-        self._keys = runs.keys
+        self._storage = runs.storage
         self._me = runs.runtime.id
         self._membership = runs.runtime.block(MembershipBlock)
         self._time = runs.runtime.ports.clock.monotonic
@@ -57,6 +57,9 @@ class Rescuer:
         """The ids of the nodes that have left the cluster and may still own runs."""
         self._doubtful: dict[str, int] = {}
         """The runs that this node may own although it is not working on them. See `check`."""
+        self._lost_claims: deque[bytes] = deque(maxlen=_MAX_LOST_CLAIMS)
+        """The notes of the table's claims whose response was lost."""
+        self._must_reconcile = False
         self._worked_at = -math.inf
 
     async def run(self) -> NoReturn:
@@ -67,14 +70,15 @@ class Rescuer:
             self._woken.clear()
             now = self._time()
             await self._release_doubtful()
-            if now >= reconciled_at + self._reconcile_interval_s():
+            if self._must_reconcile or now >= reconciled_at + self._reconcile_interval_s():
                 await self._reconcile_owned()
                 reconciled_at = now
             if self._membership.membership.joined:
                 for owner in list(self._departed):
                     await self._release_all_of(owner)
                 if now >= search_at:
-                    await self._search_owners()
+                    for owner in await self._storage.owners():
+                        await self._release_all_of(owner)
                     search_at = now + self._search_interval_s()
             if self._departed:
                 await wait_at_most(self._woken, _RECHECK_S)
@@ -102,39 +106,26 @@ class Rescuer:
         mean_polls = len(self._runs.nodes) / _SEARCHERS - 1
         return POLL_S * max(1.0, mean_polls * 2 * self._runs.entropy.random())
 
-    async def _search_owners(self) -> None:
-        after = ""
-        while True:
-            page = await self._store.scan(self._keys.owned, after=after, limit=1)
-            if not page.entries:
-                return
-            owner = first_segment(page.entries[0].key, self._keys.owned)
-            await self._release_all_of(owner)
-            after = after_all_under(self._keys.owned, owner)
-
     async def _release_all_of(self, owner: str) -> None:
         """Release the runs of `owner` if it is gone. It stays in `_departed` until it owns no runs."""
         self._departed.pop(owner, None)
         if owner == self._me or owner in self._membership.membership.view.members:
             return
         self._departed[owner] = None
-        nodes = [node.id for node in self._runs.nodes]
-        prefix = self._keys.owned_by(owner)
-        page = await self._store.scan(prefix, limit=PAGE)
-        if not page.entries:
+        paths = [each.path for each in await self._storage.owned_by(owner)]
+        if not paths:
             del self._departed[owner]
-            return
-        while await self._membership.liveness.is_gone(owner):
-            _log.info("the node %s is gone: its runs continue elsewhere", owner)
-            owner_died = await self._store.get(self._keys.shutdown(owner)) is None
-            for share in shares(page.entries, nodes, self._me):
-                await for_each(partial(self._release_orphan, owner=owner, owner_died=owner_died), share)
-            if not page.more:
+        nodes = [node.id for node in self._runs.nodes]
+        for first in range(0, len(paths), PAGE):
+            if not await self._membership.liveness.is_gone(owner):
                 return
-            page = await self._store.scan(prefix, after=page.entries[-1].key, limit=PAGE)
+            _log.info("the node %s is gone: its runs continue elsewhere", owner)
+            owner_died = await self._runs.store.get(self._runs.keys.shutdown(owner)) is None
+            for share in shares(paths[first : first + PAGE], nodes, self._me):
+                await for_each(partial(self._release_orphan, owner=owner, owner_died=owner_died), share)
 
-    async def _release_orphan(self, index: str, *, owner: str, owner_died: bool) -> None:
-        stored = await self._runs.find(path_in_index(index))
+    async def _release_orphan(self, path: str, *, owner: str, owner_died: bool) -> None:
+        stored = await self._runs.find(path)
         if stored.run.ownership.owner == owner:
             await self._release(stored, owner_died=owner_died, was_interrupted=True)
 
@@ -149,8 +140,16 @@ class Rescuer:
         self._doubtful[path] = unused_claim or self._doubtful.get(path, 0)
         self._woken.set()
 
+    def check_lost_claim(self, note: bytes) -> None:
+        """Release the runs that the table may have claimed with this note. None of them has begun."""
+        self._lost_claims.append(note)
+        self._must_reconcile = True
+        self.record_activity()
+        self._woken.set()
+
     async def refresh(self, path: str) -> None:
         """React to a change that another party may have made to a run that this node owns."""
+        await self._active.knows_all_claims.wait()
         executor = self._active.executors.get(path)
         if executor is None:
             self.check(path)
@@ -160,7 +159,7 @@ class Rescuer:
     @property
     def may_own_runs(self) -> bool:
         """Whether the Store may assign runs to this node on which it has stopped working."""
-        return bool(self._doubtful)
+        return bool(self._doubtful or self._lost_claims)
 
     def record_activity(self) -> None:
         """Record that this node has just claimed a run, or stopped working on one."""
@@ -178,6 +177,8 @@ class Rescuer:
 
     async def release_unused_claims(self) -> None:
         """Release the runs whose claim got no response. Only this node knows that they have not begun."""
+        if self._lost_claims:
+            await retry_during_outage(self._reconcile_owned, self._runs.entropy.random)
         unused = {path: claim for path, claim in self._doubtful.items() if claim}
         release = partial(self.release_own, unused_claims=unused)
         await retry_during_outage(partial(for_each, release, list(unused)), self._runs.entropy.random)
@@ -193,22 +194,30 @@ class Rescuer:
         The two differ if a claim was applied late, or if a run was changed and the hint about it was lost.
         """
         in_memory = set(self._active.executors)
-        entries = await read_all(self._store, self._keys.owned_by(self._me))
-        assigned = {path_in_index(entry.key) for entry in entries}
-        unchanged = {path_in_index(entry.key) for entry in entries if not entry.value}  # See `Runs.update`.
+        assigned = await self._storage.owned_by(self._me)
+        await self._active.knows_all_claims.wait()
+        self._must_reconcile = False
+        unchanged = {each.path for each in assigned if not each.may_be_cancelled}
+        unused = {each.path for each in assigned if each.note in self._lost_claims}
+        dropped = {each.path for each in assigned} - in_memory - unused
         await for_each(self.refresh, sorted(in_memory - unchanged))
-        await for_each(self.release_own, sorted(assigned - in_memory)[:PAGE])
+        await for_each(partial(self.release_own, is_unused=True), sorted(unused))
+        await for_each(self.release_own, sorted(dropped)[:PAGE])
 
-    async def release_own(self, path: str, unused_claims: Mapping[str, int] = {}) -> None:
+    async def release_own(
+        self, path: str, unused_claims: Mapping[str, int] = {}, *, is_unused: bool = False
+    ) -> None:
         """Release a run that the Store assigns to this node, unless the node is working on it."""
         if path in self._active:
             return
         stored = await self._runs.find(path)
+        await self._active.knows_all_claims.wait()
         if path in self._active:
             return
         run = stored.run
         if run.ownership.owner == self._me:
-            is_unused = unused_claims.get(path) == run.ownership.claims
+            if run.ownership.claims in {unused_claims.get(path), self._doubtful.get(path)}:
+                is_unused = True
             await self._release(stored, owner_died=False, was_interrupted=not is_unused)
         elif run.status is Status.QUEUED:  # The fetcher skipped the run while this node still worked on it.
             self._runs.hints.announce(run)

@@ -10,27 +10,27 @@ import asyncio
 import itertools
 import math
 from collections.abc import Sequence
+from contextlib import aclosing
+from functools import partial
 from typing import NoReturn
 
 from ..cluster.members import MemberEvent
-from ..cluster.timers import Timers
 from ..concurrency.background import wait_at_most
-from ..ports.store import Entry
 from ..runs import transitions
 from ..runs.client import Runs
-from ..runs.expiry import time_out
+from ..runs.expiry import has_timed_out, time_out
 from ..runs.hints import POLL_S
-from ..runs.keys import path_in_index
 from ..runs.ready_queues import ReadyQueue
 from ..runs.state import ON_TIMER
-from .work_sharing import PAGE, for_each, shares
+from ..runs.storage import TimedRun
+from .work_sharing import for_each, shares
 
 __all__ = ["Scheduler"]
 
 _GRACE_S = 0.02
 """How long other nodes leave a due timer to the timekeeper that it is assigned to."""
-_FIRST_PAGE = 32
-"""The size of a poll's first read. Most polls find only a few due timers ahead of many later ones."""
+_ROUNDING_S = 1e-6
+"""The precision of the time in an index entry."""
 
 
 class Scheduler:
@@ -39,12 +39,20 @@ class Scheduler:
     def __init__(self, runs: Runs) -> None:
         self._runs = runs
         self._timekeeping = runs.hints.timekeeping
-        self._timers = Timers(runs.store, runs.clock, runs.keys.timers)
+        self._next_at = math.inf
+        """When the earliest timer that this node knows is due."""
+        self._expected = math.inf
         self._woken = asyncio.Event()
 
     def wake(self) -> None:
         """Read the timers now, because one may be due before the next poll."""
         self._woken.set()
+
+    def expect(self, due_at: float) -> None:
+        """Read the timers now, if one is due at a time that this node would otherwise sleep through."""
+        if self._timekeeping.is_mine and due_at < self._next_at and due_at != self._expected:
+            self._expected = due_at
+            self.wake()
 
     def on_member_event(self, _event: MemberEvent) -> None:
         """Read the timers now if the change has perhaps made this node a timekeeper."""
@@ -55,44 +63,45 @@ class Scheduler:
         """Fire due timers, forever."""
         while True:
             self._woken.clear()
-            wake_at = await self._fire_due()
+            self._next_at = await self._fire_due()
             wait_s = POLL_S * self._timekeeping.rounds
             if self._timekeeping.is_mine:
-                wait_s = min(wait_s, wake_at - self._runs.clock.time())
+                wait_s = min(wait_s, self._next_at - self._runs.clock.time())
             await wait_at_most(self._woken, wait_s)
 
     async def _fire_due(self) -> float:
         """Fire the timers that are due, and return the time at which to check again."""
-        wake_at = math.inf
-        due = await self._timers.due(PAGE, first=_FIRST_PAGE)
-        while True:
-            if due.entries:
-                wake_at = min(wake_at, await self._fire_share(due.entries))
-            if not due.more:
-                return min(wake_at, due.next_at)
-            due = await self._timers.due(PAGE, after=due.entries[-1].key, first=PAGE)
+        check_at = math.inf
+        async with aclosing(self._runs.storage.timers(self._runs.clock)) as pages:
+            async for timers in pages:
+                now = await self._runs.clock.now()
+                due = [timer for timer in timers if timer.time <= now]
+                if due:
+                    check_at = min(check_at, await self._fire_share(due, now))
+                later = [timer.time for timer in timers if timer.time > now]
+                check_at = min([check_at, *later])
+        return check_at
 
-    async def _fire_share(self, entries: Sequence[Entry]) -> float:
+    async def _fire_share(self, due: Sequence[TimedRun], now: float) -> float:
         """Fire this node's share of due timers, and overdue ones. Return when the next one is overdue."""
-        own, *others = shares(entries, self._runs.hints.timekeepers(), self._runs.runtime.id)
+        overdue_at = {timer.path: timer.time + _GRACE_S for timer in due}
+        own, *others = shares(list(overdue_at), self._runs.hints.timekeepers(), self._runs.runtime.id)
         next_overdue_at = math.inf
-        for key in itertools.chain(*others):
-            due_at, _ = self._timers.read(key)
-            if due_at + _GRACE_S <= self._runs.clock.time():
-                own.append(key)
+        for path in itertools.chain(*others):
+            if overdue_at[path] <= now:
+                own.append(path)
             else:
-                next_overdue_at = min(next_overdue_at, due_at + _GRACE_S)
-        await for_each(self._fire, own)
+                next_overdue_at = min(next_overdue_at, overdue_at[path])
+        await for_each(partial(self._fire, now=now), own)
         return next_overdue_at
 
-    async def _fire(self, key: str) -> None:
+    async def _fire(self, path: str, *, now: float) -> None:
         runs = self._runs
-        if runs.keys.is_timeout(key):
-            await time_out(runs, path_in_index(key))
-            return
-        stored = await runs.find(path_in_index(key))
+        stored = await runs.find(path)
         run = stored.run
-        if run.status in ON_TIMER and runs.keys.timer(run) == key:
+        if has_timed_out(run, now + _ROUNDING_S):
+            await time_out(runs, path)
+        elif run.status in ON_TIMER and run.wait.wake_at <= now + _ROUNDING_S:
             queued = transitions.wake(run, at=run.wait.wake_at)
             await runs.replace(stored, queued)
             runs.hints.offer_to_all(ReadyQueue.of(queued), queued.workflow)

@@ -94,11 +94,11 @@ class SlotLender:
         runs = self._runs
         if stored.run.status is not Status.QUEUED or ReadyQueue.of(stored.run).need is not Need.SLOT:
             return False
-        slots = Slots(runs.store, runs.keys, queue)
+        slots = Slots(runs, queue)
         if not await slots.may_lend(runs.clock.time(), lender, stored.run):
             return False
         borrower = transitions.borrow_slot(stored.run, lender=lender)
-        change = runs.keys.change(stored.run, stored.version, borrower)
+        change = runs.storage.change(stored.run, stored.version, borrower)
         await runs.store.commit(joined(change, slots.grant_to([stored])))
         runs.hints.announce(borrower)
         return True

@@ -1,4 +1,4 @@
-"""Helpers for index entries that several nodes find at once, and of which only one node can handle each."""
+"""Helpers for runs that several nodes find at once, and of which only one node can handle each."""
 
 from __future__ import annotations
 
@@ -9,25 +9,21 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from ..errors import Conflict, CorruptData, NotFound
-from ..ports.store import Entry
 
-__all__ = ["PAGE", "for_each", "shares"]
+__all__ = ["for_each", "shares"]
 
 _log = logging.getLogger("coterie.workflows")
 T = TypeVar("T")
 
-PAGE = 500
-"""The maximum number of runs that a node handles in one batch."""
 
-
-def shares(entries: Sequence[Entry], nodes: Sequence[str], me: str) -> list[list[str]]:
-    """Divide the keys of `entries` among `nodes`, so that they rarely conflict. `me` gets the first share."""
+def shares(keys: Sequence[str], nodes: Sequence[str], me: str) -> list[list[str]]:
+    """Divide `keys` among `nodes`, so that they rarely conflict. `me` gets the first share."""
     ids = sorted({me, *nodes})
     rank = ids.index(me)
     divided: list[list[str]] = [[] for _ in ids]
-    for entry in entries:
-        share = (zlib.crc32(entry.key.encode()) - rank) % len(ids)
-        divided[share].append(entry.key)
+    for key in keys:
+        share = (zlib.crc32(key.encode()) - rank) % len(ids)
+        divided[share].append(key)
     return divided
 
 

@@ -7,28 +7,48 @@ from collections.abc import Awaitable, Mapping
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import partial
+from typing import NoReturn, Protocol, cast
 
 from ..cluster.membership import MembershipBlock
 from ..concurrency.background import Background, cancel_and_wait
 from ..replay.definition import Definitions
 from ..runs.client import Runs
 from ..runs.hints import RUN_CHANGED, RUN_READY, TIMER_SET
-from ..runs.ready_queues import Need, ReadyQueue
+from ..runs.ready_queues import ReadyQueue
 from ..runs.state import RunRecord
+from ..runs.store_storage import StoreStorage
+from ..runs.table_storage import TableStorage
 from .active_runs import ActiveRuns
 from .capacity import PACE, Capacity
 from .claimer import Claimer
-from .fetcher import Fetcher
 from .metrics import RunMetrics
 from .rescuer import Rescuer
 from .scheduler import Scheduler
 from .shutdown import Shutdown
 from .slot_lending import SlotLender
+from .store_fetcher import StoreFetcher
+from .table_fetcher import TableFetcher
 
 __all__ = ["Worker"]
 
 _CLAIM_WAIT_S = 10.0
 """How long a node that is shutting down waits for the responses to its claims."""
+
+
+class Fetcher(Protocol):
+    """Gets queued runs for this node. There is one for each `RunStorage`."""
+
+    async def run(self) -> NoReturn:
+        """Claim runs, forever."""
+        ...
+
+    def wake(self) -> None:
+        """React to the node having room again."""
+        ...
+
+    def offer(self, ready: ReadyQueue, workflow: str, first: str) -> None:
+        """Implement `LocalWorker.check_queue`."""
+        ...
 
 
 class Worker:
@@ -45,16 +65,40 @@ class Worker:
         self._scheduler = Scheduler(runs)
         self._rescuer = Rescuer(runs, self.active)
         self._claimer = Claimer(runs, self.active, self.capacity, self._rescuer, self.metrics)
-        self._fetcher = Fetcher(runs, self.active, self.capacity, self._claimer, self._rescuer)
+        self._fetcher = self._create_fetcher(runs)
         self._lender = SlotLender(runs, self.capacity, self._background)
         self._shutdown = Shutdown(runs, self.active, self._rescuer)
+
+    def _create_fetcher(self, runs: Runs) -> Fetcher:
+        if isinstance(runs.storage, TableStorage):
+            from_table = TableFetcher(
+                runs,
+                runs.storage.table,
+                active=self.active,
+                capacity=self.capacity,
+                claimer=self._claimer,
+                rescuer=self._rescuer,
+                scheduler=self._scheduler,
+            )
+            self._claimer.on_run_ending = from_table.on_run_ending
+            self._claimer.on_slot_freed = from_table.on_slot_freed
+            return from_table
+        from_store = StoreFetcher(
+            runs,
+            cast("StoreStorage", runs.storage),
+            active=self.active,
+            capacity=self.capacity,
+            claimer=self._claimer,
+            rescuer=self._rescuer,
+        )
+        self._runtime.inbox.on_hint(RUN_READY, from_store.on_hint)
+        return from_store
 
     # The lifecycle of the node.
 
     def prepare(self) -> None:
         """Register the handlers through which this node learns of work."""
         runtime = self._runtime
-        runtime.inbox.on_hint(RUN_READY, self._on_run_ready)
         runtime.inbox.on_hint(TIMER_SET, self._on_timer_set)
         runtime.inbox.on_hint(RUN_CHANGED, self._on_run_changed)
         PACE.answer(runtime, self.capacity.pace)
@@ -100,10 +144,6 @@ class Worker:
 
     # Hints from other processes.
 
-    def _on_run_ready(self, subject: str, first: str) -> None:
-        name, _, workflow = subject.partition("/")
-        self._fetcher.check_in_turn(ReadyQueue.decode(name), workflow, first)
-
     def _on_timer_set(self, _subject: str, timekeeper: str) -> None:
         if timekeeper == self._runtime.id:
             self.check_timers()
@@ -147,9 +187,7 @@ class Worker:
         return workflow in self._runtime.bindings[Definitions] and self.capacity.room_in(ready) > 0
 
     def check_queue(self, ready: ReadyQueue, workflow: str, first: str) -> None:
-        self._fetcher.check_in_turn(ready, workflow, first)
-        if ready.need is Need.SLOT:  # A free slot must not stay unused while the hint is on its way.
-            self._fetcher.check_later(ready)
+        self._fetcher.offer(ready, workflow, first)
 
     def check_timers(self) -> None:
         self._scheduler.wake()

@@ -18,8 +18,9 @@ from coterie._core.runs.client import Runs
 from coterie._core.runs.control import cancel, restart, resume, retry, terminate
 from coterie._core.runs.fork import fork
 from coterie._core.runs.mailbox import send_signal
-from coterie._core.runs.search import Filter, find_runs, runs_in_pages
+from coterie._core.runs.search import find_runs, runs_in_pages
 from coterie._core.runs.state import PENDING, RunRecord, Status
+from coterie._core.runs.storage import Filter
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.updates import Update
 

@@ -19,9 +19,9 @@ from coterie._core.runs.journal import read_detail, read_journal
 from coterie._core.runs.output_log import last_items
 from coterie._core.runs.payloads import blob_prefix
 from coterie._core.runs.queues import Queue
-from coterie._core.runs.search import Filter, count_runs, find_runs, waiting_since
-from coterie._core.runs.state import RunRecord, Status
-from coterie._core.storage.reading import read_all
+from coterie._core.runs.search import find_runs, waiting_since
+from coterie._core.runs.state import FOREVER_S, RunRecord, Status
+from coterie._core.runs.storage import Filter
 from coterie._core.tasks.batch import progress_of, read_batch
 from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.signals import Signal
@@ -195,7 +195,7 @@ def runs_of(runtime: Runtime) -> Runs:
 async def run_counts(runtime: Runtime) -> RunCounts:
     """Count the runs by status. Counting stops at 1,000 runs for each status."""
     names = sorted({each.base for each in definitions_of(runtime.app).values()})
-    found = {each: await count_runs(runs_of(runtime), each, limit=_MAX_COUNTED) for each in Status if names}
+    found = {each: await runs_of(runtime).storage.count(each, limit=_MAX_COUNTED) for each in Status if names}
     counts = {each: found[each].total() if names else 0 for each in Status}
     shares = {name: {each: found[each][name] for each in Status} for name in names}
     return RunCounts(counts, _MAX_COUNTED, shares, sorted(runtime.app.declared(Signal)))
@@ -249,15 +249,15 @@ async def queues(runtime: Runtime) -> list[QueueSummary]:
     found, declared = [], definitions_of(runtime.app).values()
     for queue in runtime.app.declared(Queue).values():
         runs = runs_of(runtime)
-        summary = await _backlog(runs, queue.name, runs.keys.waiting_for_slot(queue.name))
-        summary.running = len(await read_all(runs.store, runs.keys.slots(queue.name)))
+        summary = await _backlog(runs, queue.name)
+        summary.running = len(await runs.storage.slots(queue.name))
         summary.concurrency = queue.concurrency
         summary.per_key = queue.per_key
         summary.per_node = queue.per_node
         summary.starts_per_s = None if queue.rate is None else queue.rate.rate
         found.append(summary)
     if any(each.queue is None for each in declared):
-        found.append(await _backlog(runs := runs_of(runtime), "(none)", *runs.keys.default_backlog))
+        found.append(await _backlog(runs_of(runtime), ""))
     return found
 
 
@@ -286,10 +286,10 @@ async def batches(runtime: Runtime, *, limit: CliLimit = 20) -> list[BatchSummar
     return found
 
 
-async def _backlog(runs: Runs, name: str, *indexes: str) -> QueueSummary:
-    since = await waiting_since(runs, indexes, _MAX_WAITING)
+async def _backlog(runs: Runs, queue: str) -> QueueSummary:
+    since = await waiting_since(runs, queue, _MAX_WAITING)
     oldest_s = max(0.0, runs.clock.time() - min(since)) if since else None
-    return QueueSummary(name, min(len(since), _MAX_WAITING), len(since) >= _MAX_WAITING, oldest_s)
+    return QueueSummary(queue or "(none)", len(since), len(since) >= _MAX_WAITING, oldest_s)
 
 
 @query("workflows show")
@@ -389,6 +389,13 @@ def _try_decode(runs: Runs, kept: bytes) -> bytes | None:
     return None
 
 
+def _wake_time(run: RunRecord) -> float | None:
+    has_no_timeout = run.wait.wake_at > run.request.created + FOREVER_S / 2
+    if not run.wait.wake_at or has_no_timeout:
+        return None
+    return run.wait.wake_at
+
+
 async def _summary(runs: Runs, run: RunRecord, note: str, with_arguments: bool = False) -> RunSummary:
     return RunSummary(
         run=run.path,
@@ -397,7 +404,7 @@ async def _summary(runs: Runs, run: RunRecord, note: str, with_arguments: bool =
         status=run.status,
         node=run.ownership.node or None,
         started=run.request.created,
-        due=run.wait.wake_at or None,
+        due=_wake_time(run),
         ended=run.outcome.ended or None,
         took_s=max(0.0, (run.outcome.ended or runs.clock.time()) - run.progress.began)
         if run.progress.began
@@ -464,6 +471,10 @@ def _story(
         return f"is parked, and waits for you: {note}", [resume, other]
     if run.status is Status.DONE:
         return f"succeeded after {span(run.outcome.ended - run.request.created)}.", []
+    if run.status is Status.RETRYING:
+        return f"is retrying, with attempt {run.progress.attempts} at {moment(run.wait.wake_at)}: {note}", []
+    if run.status is Status.SCHEDULED and not note:
+        return f"is scheduled for {moment(run.wait.wake_at)}, in {span(run.wait.wake_at - now)}.", []
     if run.outcome.error:
         return note, []
     if run.has_ended:

@@ -75,13 +75,13 @@ export function queuesPanel() {
     return all.filter(Boolean).join(", ");
   }
   /** Only the row of the runs without a queue has no limit. @param {QueueSummary} row */
-  const named = ({ queue, concurrency }) => (concurrency ? queue : "");
+  const named = ({ queue, running }) => (running === null ? "" : queue);
   /** @param {QueueSummary} row */
   const waiting = (row) =>
     toRuns(number(row.waiting) + (row.more ? "+" : ""), { queue: named(row), status: "queued" });
   /** @param {QueueSummary} row */
   const places = ({ running, concurrency }) =>
-    concurrency && `${number(running ?? 0)} of ${number(concurrency)}`;
+    running !== null && number(running) + (concurrency ? ` of ${number(concurrency)}` : "");
   return panel(
     "Queues",
     {},

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
-from itertools import chain
+from operator import attrgetter
 from typing import NamedTuple
 
+from coterie._core.errors import CorruptData, NotFound
 from coterie._core.runs.client import Runs
-from coterie._core.runs.keys import path_in_index, waits_since
 from coterie._core.runs.queues import Queue
 from coterie._core.runs.ready_queues import ASYNC, THREADS, WORKERS, Need, ReadyQueue
+from coterie._core.runs.search import due_runs
 from coterie._core.runs.state import PENDING, RunRecord
+from coterie._core.runs.storage import TimedRun
 from coterie._core.worker.capacity import PACE, Pace
 
 __all__ = ["Backlog", "backlogs"]
@@ -36,44 +37,46 @@ class Backlog(NamedTuple):
 
 
 async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
-    """Return the backlogs among the first `limit` runs of each queue, each pool and the other due runs."""
-    keys = runs.keys
-    prefixes = {name: keys.waiting_for_slot(name) for name in runs.runtime.app.declared(Queue)}
-    for pool in (ASYNC, THREADS, WORKERS):
-        prefixes[pool] = keys.ready_queue(ReadyQueue(Need.ROOM, pool=pool))
-    responses = await PACE.ask_all(runs.runtime, list(prefixes))
-    without_pace = (keys.timers, keys.ready_queue(ReadyQueue(Need.ROOM)), keys.unroutable)
-    reads = [_read(runs, "", prefix, [], now=now, limit=limit) for prefix in without_pace]
-    for number, (name, prefix) in enumerate(prefixes.items()):
-        paces = [response[number] for response in responses.answered.values()]
-        reads.append(_read(runs, name, prefix, paces, now=now, limit=limit))
-    return list(chain(*await asyncio.gather(*reads)))
+    """Return the backlogs among the first `limit` runs of each queue, each pool and the overdue timers."""
+    names = [*runs.runtime.app.declared(Queue), ASYNC, THREADS, WORKERS]
+    responses = await PACE.ask_all(runs.runtime, names)
+    found = await _summarize(runs, "", await due_runs(runs, now, limit), [], now)
+    for ready in await runs.storage.ready_queues():
+        name = ready.encode()
+        if name in names:
+            paces = [response[names.index(name)] for response in responses.answered.values()]
+            found += await _summarize(runs, name, await runs.storage.queued(ready, limit), paces, now)
+        elif ready.need is Need.CODE or ready == ReadyQueue(Need.ROOM):
+            found += await _summarize(runs, "", await runs.storage.queued(ready, limit), [], now)
+    return found
 
 
-async def _read(
-    runs: Runs, queue: str, prefix: str, paces: list[Pace], *, now: float, limit: int
+async def _summarize(
+    runs: Runs, queue: str, waiting: list[TimedRun], paces: list[Pace], now: float
 ) -> list[Backlog]:
-    page = await runs.store.scan(prefix, limit=limit)
-    by_workflow = defaultdict[str, list[str]](list)
-    for entry in page.entries:
-        if not runs.keys.is_timeout(entry.key) and waits_since(entry.key) <= now:
-            by_workflow[path_in_index(entry.key).partition("/")[0]].append(entry.key)
+    by_workflow = defaultdict[str, list[TimedRun]](list)
+    for each in waiting:
+        if each.time <= now:
+            by_workflow[each.path.partition("/")[0]].append(each)
     still_s = min((pace.idle_s for pace in paces), default=0.0)
     begun_per_s = sum(pace.begun_per_s for pace in paces)
     declared = runs.queues.get(queue)
     if declared is not None and declared.rate is not None:
         still_s -= 1 / declared.rate.rate
     found = []
-    for indexes in by_workflow.values():
-        oldest = min(indexes, key=waits_since)
-        stored = await runs.get(path_in_index(oldest))
-        if stored is None or stored.run.status not in PENDING:
+    for of_workflow in by_workflow.values():
+        oldest = min(of_workflow, key=attrgetter("time"))
+        try:
+            run = await runs.read(oldest.path)
+        except (NotFound, CorruptData):
             continue
-        waited_s = now - max(waits_since(oldest), stored.run.request.created)
-        arrived_per_s = 0.0
+        if run.status not in PENDING:
+            continue
+        waited_s = now - max(oldest.time, run.request.created)
+        arrivals = 0
         if declared is not None and waited_s > _RECENT_S:
-            after = runs.keys.queued_after(oldest, now - _RECENT_S)
-            recent = await runs.store.scan(runs.keys.queued_with(oldest), after=after, limit=_MAX_ARRIVALS)
-            arrived_per_s = len(recent.entries) / _RECENT_S
-        found.append(Backlog(queue, stored.run, len(indexes), waited_s, still_s, begun_per_s, arrived_per_s))
+            arrivals = await runs.storage.count_arrivals(run, now - _RECENT_S, _MAX_ARRIVALS)
+        found.append(
+            Backlog(queue, run, len(of_workflow), waited_s, still_s, begun_per_s, arrivals / _RECENT_S)
+        )
     return found

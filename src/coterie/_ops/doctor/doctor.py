@@ -20,8 +20,9 @@ from coterie._core.node.extensions import Extension, extensions_of
 from coterie._core.node.status import FACTS
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import DEFAULT, served_as
-from coterie._core.runs.search import Filter, find_runs
+from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import PENDING, Status
+from coterie._core.runs.storage import Filter
 from coterie._core.schedules import Schedule, Schedules
 from coterie._core.schedules.inspection import schedule_states
 from coterie._core.sql.binding import TablesBinding

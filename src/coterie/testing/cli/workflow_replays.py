@@ -9,8 +9,9 @@ from typing import Annotated
 import click
 
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.runs.search import Filter, find_runs
+from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import PENDING, Status
+from coterie._core.runs.storage import Filter
 from coterie._ops.admin.registry import Cli
 from coterie._ops.admin.values import CliLimit
 from coterie._ops.admin.workflows import Attributes, Paths, Statuses, WorkflowName, runs_of

@@ -56,7 +56,8 @@ UNION ALL SELECT false, version, key, value FROM @.changes
   WHERE xid >= pg_snapshot_xmax($1::text::pg_snapshot) AND {watched}
 UNION ALL SELECT false, version, key, value FROM @.changes
   WHERE xid = ANY (ARRAY(SELECT pg_snapshot_xip($1::text::pg_snapshot))) AND {watched}
-UNION ALL SELECT true, version, key, value FROM @.kv WHERE key >= $3 AND key < coalesce($4, {beyond_all})
+UNION ALL SELECT true, version, key, value FROM @.entries
+  WHERE key >= $3 AND key < coalesce($4, {beyond_all})
 ORDER BY entry NULLS FIRST, version
 """
 _WATCHED = """cardinality($2::text[]) > 0

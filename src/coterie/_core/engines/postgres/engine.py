@@ -10,6 +10,7 @@ from functools import partial
 from ...errors import Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
+from ...ports.run_table import RunTable
 from ...ports.store import StoreGuarantees
 from ...ports.usage import ConnectionUsage, Usage
 from .config import PostgresConfig
@@ -20,6 +21,7 @@ from .lifeline import SessionLifeline
 from .log import PostgresLog
 from .poller import Poller
 from .pool import IDLE_CONNECTIONS, MAX_CONNECTIONS
+from .run_table import PostgresRunTable
 from .schema import inspect, prepare
 from .store import PostgresStore
 
@@ -42,6 +44,7 @@ class PostgresEngine:
         self._poller = Poller(database.config, self._hints, entropy)
         store, log = guarantees(settings)
         self.store: PostgresStore = PostgresStore(database, self._poller, store, entropy)
+        self.run_table: RunTable = PostgresRunTable(database, self.store, self._poller)
         self.log: PostgresLog = PostgresLog(database, self._poller, log, entropy)
         self._lanes = (self.store.commits, self.store.contended, self.log.appends)
         self._ending: asyncio.Task[None] | None = None

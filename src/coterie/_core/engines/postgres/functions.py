@@ -7,11 +7,12 @@ SQLSTATE CT001. The client then reads the recorded response instead, so the batc
 
 from __future__ import annotations
 
+from .run_functions import RUN_TABLES
 from .store_functions import BEGIN, STORE, STORE_TABLES
 
 __all__ = ["FORMAT", "SCHEMA"]
 
-FORMAT = 6
+FORMAT = 7
 """The format version of the tables and functions. A schema with another version is rejected."""
 
 _TABLES = """
@@ -192,7 +193,7 @@ BEGIN
 END $body$;
 """
 
-_PARTS = (_TABLES, STORE_TABLES, _END_SESSION, STORE, _APPEND, _APPEND_HERE, _TOPICS)
+_PARTS = (_TABLES, STORE_TABLES, RUN_TABLES, _END_SESSION, STORE, _APPEND, _APPEND_HERE, _TOPICS)
 SCHEMA = (
     "".join(_PARTS)
     .replace("{safe}", _SAFE.strip())

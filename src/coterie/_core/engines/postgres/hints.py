@@ -55,6 +55,8 @@ class Hints:
     def __init__(self, database: PostgresDatabase, entropy: Entropy) -> None:
         self.on_hint: Callable[[set[str]], None] = lambda _: None
         """Called with the checksums in a hint, or with `EVERYWHERE` if hints may have been missed."""
+        self.on_insert: Callable[[bool], None] = lambda _: None
+        """Called when an application has inserted runs, with whether it may add more without a hint."""
         self.sent: int = 0
         self._database = database
         self._loop = asyncio.get_running_loop()
@@ -144,6 +146,9 @@ class Hints:
             connection.add_termination_listener(lambda _: self.on_hint({EVERYWHERE}))
 
     def _on_notification(self, _connection: Any, _process: int, _channel: str, hint: str) -> None:
+        if hint in {"inserted", "inserting"}:  # From `insert_runs`, or from `sql/tables.py`.
+            self.on_insert(hint == "inserting")
+            return
         sender, *checksums = hint.split(" ")
         if sender != self._sender_id:
             self._spend(_COST_S)

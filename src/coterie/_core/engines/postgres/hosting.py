@@ -18,7 +18,7 @@ from ...errors import CoterieError, Outcome, Unavailable
 from ...ports.entropy import Entropy
 from .connection import error_of
 from .database import PostgresDatabase
-from .operations import Operation, pack, unpack
+from .operations import DescribeRun, Operation, pack, unpack
 from .participant import PostgresBranch
 from .session import RECALL, PostgresSession
 
@@ -35,7 +35,7 @@ _IS_MARKED = "SELECT NOT pg_try_advisory_xact_lock(hashtextextended($1, 0))"
 # A message with several statements cannot have parameters. So the parameters are bound to a cursor, which
 # does not run its query until `MOVE`.
 _DECLARE = """DECLARE coterie NO SCROLL CURSOR FOR
-SELECT @.apply_within($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)"""
+SELECT @.apply_within($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)"""
 _COMMIT = "MOVE coterie; COMMIT"
 _REFUSED = "CT003"
 # Settles an unknown outcome by claiming the batch's number. This waits for a batch that is being committed. A
@@ -74,7 +74,7 @@ class Hosting:
             branch.remedy = f"let {user} write in the schema {schema}: GRANT the engine's user TO {user}"
         return not branch.remedy
 
-    async def commit(self, branch: PostgresBranch, operation: Operation) -> int:
+    async def commit(self, branch: PostgresBranch, operation: Operation, describe: DescribeRun | None) -> int:
         """Commit `operation` together with `branch`, and return the revision.
 
         If the operation is rejected, the branch is left unchanged.
@@ -84,7 +84,7 @@ class Hosting:
         trouble: Exception | None = None
         timer = asyncio.get_running_loop().call_later(config.operation_timeout_s, branch.terminate)
         try:
-            refusal = await self._send(branch.connection, key, operation)
+            refusal = await self._send(branch.connection, key, operation, describe)
         except Exception as error:  # noqa: BLE001 - whatever it is, the session says what has happened
             refusal, trouble = None, error
         finally:
@@ -99,11 +99,13 @@ class Hosting:
             f"{config.server_name} has not committed: {trouble}", outcome=Outcome.NOT_APPLIED
         )
 
-    async def _send(self, connection: Any, key: tuple[str, int], operation: Operation) -> Exception | None:
+    async def _send(
+        self, connection: Any, key: tuple[str, int], operation: Operation, describe: DescribeRun | None
+    ) -> Exception | None:
         """Apply the operation and commit. Return None on success, or the error that rejects it."""
         await connection.execute("SAVEPOINT coterie")
         declare = _DECLARE.replace("@", self._database.config.schema)
-        await connection.execute(declare, *key, *pack(True, [operation]))
+        await connection.execute(declare, *key, *pack(True, [operation], describe))
         # Shield the commit: if a cancellation reached the server, it would commit without waiting for
         # standbys.
         committing = asyncio.create_task(connection.execute(_COMMIT))

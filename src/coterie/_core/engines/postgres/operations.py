@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Any, TypeAlias
 
 import msgspec
 
 from ...errors import Conflict, Fenced
+from ...ports.run_table import RunColumns, is_run_key
 from ...ports.store import Commit, KeyRange
 from ..common.commits import lease_lost
 from ..common.prefixes import prefix_upper_bound
 from .lane import Answer
 from .store_functions import KIND
 
-__all__ = ["Busy", "LeaseOperation", "Operation", "pack", "unpack"]
+__all__ = ["Busy", "ClaimOperation", "DescribeRun", "LeaseOperation", "Operation", "pack", "unpack"]
 
 _Condition: TypeAlias = tuple[int, int, str | None, int, str | None]
 """A condition: its operation's number, its kind, a name, the expected number, and the end of a range."""
-_Write: TypeAlias = tuple[int, str, bytes | None, int]
-"""A write: its operation's number, the key, the value (None to delete the key), and a lease."""
+_Write: TypeAlias = tuple[int, str, bytes | None, int, str | None]
+"""A write: its operation's number, the key, the value (None to delete it), a lease, and a run's columns."""
 _key_of, _name_of = attrgetter("key"), attrgetter("name")
 
 
@@ -36,10 +37,21 @@ class LeaseOperation(msgspec.Struct, frozen=True):
     relaxed: bool = False
 
 
-Operation: TypeAlias = Commit | LeaseOperation
+class ClaimOperation(msgspec.Struct):
+    """Claims runs. The request and the response are JSON."""
+
+    request: str
+    response: str | None = None
+    """Set by `unpack`, unless the original response of the batch was lost."""
+    relaxed: bool = True
+    """The server waits for the disk anyway if the claim takes a run."""
 
 
-def pack(wait: bool, operations: Sequence[Operation]) -> tuple[Any, ...]:
+Operation: TypeAlias = Commit | LeaseOperation | ClaimOperation
+DescribeRun: TypeAlias = Callable[[str, bytes], RunColumns]
+
+
+def pack(wait: bool, operations: Sequence[Operation], describe: DescribeRun | None) -> tuple[Any, ...]:
     """Return the parameters of the `apply` procedure. With `wait`, the procedure waits for locks.
 
     The batch is divided into segments, and the server checks all operations in a segment before it writes any
@@ -53,12 +65,10 @@ def pack(wait: bool, operations: Sequence[Operation]) -> tuple[Any, ...]:
     for number, operation in enumerate(operations, 1):
         end = [number - 1, len(conditions), len(writes)]
         conditions += _conditions(number, operation)
-        if isinstance(operation, LeaseOperation):
+        if not isinstance(operation, Commit):
             continue
         keys = [*map(_key_of, operation.puts), *operation.deletes, *map(_name_of, operation.fences)]
-        writes += [(number, put.key, put.value, put.lease) for put in operation.puts]
-        if operation.deletes:
-            writes += [(number, key, None, 0) for key in operation.deletes]
+        writes += _writes(number, operation, describe)
         is_apart = written.isdisjoint(keys) and written.isdisjoint(map(_key_of, operation.checks))
         if not is_apart or (written and operation.ranges):
             ends.append(end)
@@ -70,12 +80,30 @@ def pack(wait: bool, operations: Sequence[Operation]) -> tuple[Any, ...]:
         all(operation.relaxed for operation in operations),
         ends,
         *(zip(*conditions, strict=True) if conditions else ((),) * 5),
-        *(zip(*writes, strict=True) if writes else ((),) * 4),
+        *(zip(*writes, strict=True) if writes else ((),) * 5),
+        [each.request for each in operations if isinstance(each, ClaimOperation)],
     )
+
+
+def _writes(number: int, commit: Commit, describe: DescribeRun | None) -> list[_Write]:
+    writes: list[_Write] = []
+    for put in commit.puts:
+        columns = None
+        if describe is not None and is_run_key(put.key):
+            columns = msgspec.json.encode(describe(put.key, put.value)).decode()
+        writes.append((number, put.key, put.value, put.lease, columns))
+    for key in commit.deletes:
+        columns = None
+        if is_run_key(key):
+            columns = "{}"
+        writes.append((number, key, None, 0, columns))
+    return writes
 
 
 def _conditions(number: int, operation: Operation) -> list[_Condition]:
     """Return the conditions of an operation. The first condition that fails determines the error."""
+    if isinstance(operation, ClaimOperation):
+        return []
     if isinstance(operation, LeaseOperation):
         return [(number, operation.kind, None, operation.number, None)]
     conditions: list[_Condition] = [
@@ -101,6 +129,10 @@ def unpack(operations: Sequence[Operation], answer: Answer) -> list[int | Except
     """Return the result of each operation: an integer such as its revision, or its error."""
     codes, numbers = answer[:2]
     results: list[int | Exception] = list(numbers)
+    if len(answer) > 2 and answer[3]:
+        claims = [each for each in operations if isinstance(each, ClaimOperation)]
+        for claim, response in zip(claims, answer[3], strict=True):
+            claim.response = response
     if any(codes):
         conditions = [each for operation in operations for each in _conditions(0, operation)]
         for index, code in enumerate(codes):

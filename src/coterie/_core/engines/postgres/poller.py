@@ -1,4 +1,4 @@
-"""Polls for changed keys, new log records and expired leases, all in one statement.
+"""Polls for changed keys, new log records, queued runs and expired leases, all in one statement.
 
 A poll runs when a hint matches a watch or a reader, when the next lease expires, and otherwise rarely. If
 hints are delayed or missing, as behind a connection pooler, the interval between polls grows with the time
@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain
 
@@ -18,6 +19,7 @@ import msgspec
 from ...concurrency.background import Background, wait_at_most
 from ...errors import NotFound
 from ...ports.entropy import Entropy
+from ...ports.run_table import RunListener
 from ..common.feed import Feed
 from ..common.shared import fail
 from .changes import SUBSCRIPTION_S, ChangeLog
@@ -31,7 +33,7 @@ TopicPartition = tuple[str, int]
 # $5 holds the ids of the topics that readers are waiting for. Of their partitions, `grown` lists those that
 # transaction $6 or a later one appended to, and those given in $7 and $8. `statement_timestamp`, unlike
 # `clock_timestamp`, can use an index. `due` is a random sample, so that nodes work on different leases when
-# many have expired.
+# many have expired. $9 holds the apps whose runs a node in this process is waiting for.
 _OUTLOOK = """json_build_object(
   'since', pg_snapshot_xmin(pg_current_snapshot())::text,
   'grown', ARRAY(SELECT json_build_array(topic, partition, next) FROM @.bounds
@@ -40,6 +42,8 @@ _OUTLOOK = """json_build_object(
   'deleted', ARRAY(SELECT unnest($5::bigint[]) EXCEPT SELECT id FROM @.topics WHERE id = ANY ($5::bigint[])),
   'due', ARRAY(SELECT id FROM (SELECT id FROM @.leases WHERE ends <= statement_timestamp()
     ORDER BY ends LIMIT 200) oldest ORDER BY random() LIMIT 20),
+  'runs', ARRAY(SELECT json_build_array(a, @.run_groups(a), (SELECT due_at FROM @.run_rows
+    WHERE app = a AND due_at IS NOT NULL ORDER BY due_at LIMIT 1)) FROM unnest($9::text[]) a),
   'next_due_s', (SELECT date_part('epoch', min(ends) - statement_timestamp()) FROM @.leases
     WHERE ends > statement_timestamp()))"""
 _PAUSE_PER_POLL = 4
@@ -57,6 +61,8 @@ class _Outlook(msgspec.Struct):
     grown: list[tuple[int, int, int]]
     deleted: set[int]
     due: list[int]
+    runs: list[tuple[str, list[str], float | None]]
+    """For each app, the arguments of `RunListener.on_poll`."""
     next_due_s: float | None
 
 
@@ -100,7 +106,11 @@ class Poller:
         self._idle = False
         self._woken = asyncio.Event()
         self._background = Background(entropy.random)
+        self._run_listeners: dict[RunListener, str] = {}
+        """The app of each listener."""
+        self._runs_seen: object = []
         hints.on_hint = self._on_hint
+        hints.on_insert = self._on_insert
 
     def start(self, changes: ChangeLog, end_lease: Callable[[int], Awaitable[None]]) -> None:
         """Start polling. `end_lease` is called for each expired lease."""
@@ -131,6 +141,21 @@ class Poller:
             if reader.place == place and reader.offset <= offset:
                 reader.wake()
 
+    def queued_runs(self, app: str) -> None:
+        """Tell other clients that an app has runs to claim."""
+        self._hints.tell([_runs_path(app)])
+        if len(self._run_listeners) > 1:  # In tests, several nodes share an engine.
+            self._woken.set()
+
+    @contextmanager
+    def listening_for_runs(self, app: str, listener: RunListener) -> Generator[None, None, None]:
+        """Implement `RunTable.listening`."""
+        self._run_listeners[listener] = app
+        try:
+            yield
+        finally:
+            del self._run_listeners[listener]
+
     def poll_eagerly(self) -> None:
         """Poll more often, because a watch is starting and the change it waits for is likely to come soon."""
         self._last_change_at = self._loop.time()
@@ -159,8 +184,18 @@ class Poller:
         await self._background.stop()
 
     def _on_hint(self, checksums: set[str]) -> None:
-        if self._is_relevant(checksums):
+        listeners = self._run_listeners_for(checksums)
+        for listener in listeners:
+            listener.on_hint(more_may_follow=False)
+        if self._is_relevant(checksums) or (listeners and self._run_listeners_for(self._hints.busy)):
             self._woken.set()
+
+    def _on_insert(self, more_may_follow: bool) -> None:
+        for listener in self._run_listeners:
+            listener.on_hint(more_may_follow=more_may_follow)
+
+    def _run_listeners_for(self, checksums: set[str]) -> list[RunListener]:
+        return [each for each, app in self._run_listeners.items() if checksum(_runs_path(app)) in checksums]
 
     def _is_relevant(self, checksums: set[str]) -> bool:
         watches = self._feed.watches if self._feed and checksums else ()
@@ -189,7 +224,8 @@ class Poller:
         config, now = self._config, self._loop.time()
         shortest_s = min(max(config.poll_s, _PAUSE_PER_POLL * poll_took_s), config.idle_poll_s)
         await wait_at_most(self._woken, min(shortest_s, due_at - now))
-        if self._is_relevant(self._hints.busy) or self._new:
+        busy = self._hints.busy
+        if self._is_relevant(busy) or self._run_listeners_for(busy) or self._new:
             return
         if self._hints.prompt:
             pause_s = 2 * config.idle_poll_s
@@ -203,7 +239,15 @@ class Poller:
         new = list(self._new)
         topics = list({reader.topic for reader in self._all_readers()})
         places = [reader.topic for reader in new], [reader.place[1] for reader in new]
-        outlook = _decode(await changes.poll(_OUTLOOK, topics, self._since, *places))
+        apps = list(set(self._run_listeners.values()))
+        outlook = _decode(await changes.poll(_OUTLOOK, topics, self._since, *places, apps))
+        if outlook.runs != self._runs_seen:
+            self._runs_seen = outlook.runs
+            self._last_change_at = self._loop.time()
+        for app, waiting, next_due_at in outlook.runs:
+            for listener, wanted in self._run_listeners.items():
+                if wanted == app:
+                    listener.on_poll(waiting, next_due_at)
         self._new.difference_update(new)
         if changes.epoch != self._epoch:  # `_since` is a transaction id from another epoch.
             self._new.update(self._all_readers())
@@ -225,6 +269,10 @@ class Poller:
 
     def _all_readers(self) -> Iterator[_Reader]:
         return chain.from_iterable(self._readers.values())
+
+
+def _runs_path(app: str) -> str:
+    return f"{app}/queued/"
 
 
 def _path(place: TopicPartition) -> str:

@@ -8,9 +8,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from operator import attrgetter
 
-from ...errors import Conflict
+from ...errors import Conflict, InvalidArgument
 from ...ports.entropy import Entropy
 from ...ports.participant import Branch, HostedCommit
+from ...ports.run_table import is_run_key
 from ...ports.store import ChangeBatch, Check, Commit, Entry, Page, StoreGuarantees
 from ...ports.usage import Usage
 from ..common.batching import Batcher
@@ -21,7 +22,7 @@ from .changes import ChangeLog
 from .database import PostgresDatabase
 from .hosting import Hosting
 from .lane import Answer, BatchLane
-from .operations import Busy, LeaseOperation, Operation, pack, unpack
+from .operations import Busy, DescribeRun, LeaseOperation, Operation, pack, unpack
 from .participant import PostgresBranch
 from .poller import Poller
 from .store_functions import BEYOND_ALL, KIND
@@ -38,16 +39,19 @@ WHERE key >= $1 AND key > $3 AND key < coalesce($2, {BEYOND_ALL}) ORDER BY key L
 # locks.
 _CHECK = """
 SELECT c.key, coalesce(k.version, 0) AS found, c.version, (SELECT last_value FROM @.version) AS last
-FROM unnest($1::text[], $2::bigint[]) AS c (key, version) LEFT JOIN @.kv k ON k.key = c.key
+FROM unnest($1::text[], $2::bigint[]) AS c (key, version)
+  LEFT JOIN LATERAL (SELECT version FROM @.entries WHERE key = c.key LIMIT 1) k ON true
 ORDER BY coalesce(k.version, 0) = c.version LIMIT 1
 """
-_APPLY = "CALL @.apply($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, NULL, NULL, NULL)"
+_APPLY = """
+CALL @.apply($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, NULL, NULL, NULL, NULL)
+"""
 _END_LEASE = "CALL @.end_lease($1, $2)"
 # `end_lease` locks each entry, and by default the server has room for only a few thousand locks. So a lease
 # with more than 2,000 entries is first marked as expired, which blocks renewals, and its surplus entries are
 # then deleted by ordinary commits.
 _SURPLUS = """
-WITH surplus AS (SELECT key, version FROM @.kv WHERE lease = $1 AND lease <> 0 OFFSET 2000 LIMIT 1000),
+WITH surplus AS (SELECT key, version FROM @.entries WHERE lease = $1 AND lease <> 0 OFFSET 2000 LIMIT 1000),
   ended AS (UPDATE @.leases SET ends = least(ends, clock_timestamp()), ttl_us = 0
     WHERE id = $1 AND (NOT $2 OR ends <= clock_timestamp() AND NOT (SELECT @.resume()))
       AND EXISTS (SELECT FROM surplus) RETURNING id)
@@ -70,6 +74,8 @@ class PostgresStore(BaseStore):
         super().__init__(guarantees)
         self._database = database
         self._poller = poller
+        self.describe_run: DescribeRun | None = None
+        """See `RunTable.describe_with`."""
         config = database.config
         self._get_one, self._get_many = (text.replace("@", config.schema) for text in (_GET, _GET_MANY))
         self._gets: Batcher[str, Entry | None] = Batcher(
@@ -77,10 +83,16 @@ class PostgresStore(BaseStore):
         )
         apply = _APPLY.replace("@", config.schema)
         self.commits: BatchLane[Operation] = BatchLane(
-            database, entropy, pack=lambda batch: (apply, pack(False, batch)), unpack=self._unpack
+            database,
+            entropy,
+            pack=lambda batch: (apply, pack(False, batch, self.describe_run)),
+            unpack=self._unpack,
         )
         self.contended: BatchLane[Operation] = BatchLane(
-            database, entropy, pack=lambda batch: (apply, pack(True, batch)), unpack=self._unpack
+            database,
+            entropy,
+            pack=lambda batch: (apply, pack(True, batch, self.describe_run)),
+            unpack=self._unpack,
         )
         """A second lane for commits that must wait for locks, so that they do not hold up the others."""
         self._hosting = Hosting(database, entropy)
@@ -96,10 +108,13 @@ class PostgresStore(BaseStore):
 
     async def _get_all(self, keys: list[str], deadline: float) -> list[Entry | None]:
         """Read several keys in one query."""
-        if len(keys) == 1:
+        statement = self._get_many
+        if any(map(is_run_key, keys)):
+            statement = _with_runs(statement)
+        elif len(keys) == 1:
             rows = await self._database.fetch_now(self._get_one, (keys[0],), deadline)
             return [Entry(keys[0], *rows[0]) if rows else None]
-        rows = await self._database.fetch_now(self._get_many, (keys,), deadline)
+        rows = await self._database.fetch_now(statement, (keys,), deadline)
         found = {row[0]: Entry(*row) for row in rows}
         return [found.get(key) for key in keys]
 
@@ -108,7 +123,10 @@ class PostgresStore(BaseStore):
             return Page((), 0, more=False)  # PostgreSQL rejects NUL, and no key contains one.
         # No key contains NUL, so the keys after "a\0b" are the keys after "a".
         after = after.partition("\0")[0]
-        rows = await self._database.query(_SCAN, prefix, prefix_upper_bound(prefix), after, limit + 1)
+        statement = _SCAN
+        if prefix.count("/") < 2 or "/run/" in prefix:
+            statement = _with_runs(statement)
+        rows = await self._database.query(statement, prefix, prefix_upper_bound(prefix), after, limit + 1)
         entries = tuple(Entry(*row) for row in rows[:limit])
         return Page(entries, max((entry.version for entry in entries), default=0), more=len(rows) > limit)
 
@@ -117,10 +135,12 @@ class PostgresStore(BaseStore):
         return isinstance(branch, PostgresBranch) and await self._hosting.hosts(branch)
 
     async def _commit(self, commit: Commit) -> int:
+        if self.describe_run is None and any(is_run_key(put.key) for put in commit.puts):
+            raise InvalidArgument("keys of the form <app>/run/<task>/<id>/ are reserved for runs")
         if isinstance(commit, HostedCommit):
             assert isinstance(commit.branch, PostgresBranch)  # noqa: S101 - it hosts no other
             try:
-                return await self._hosting.commit(commit.branch, commit)
+                return await self._hosting.commit(commit.branch, commit, self.describe_run)
             finally:
                 self._poller.changed([*(put.key for put in commit.puts), *commit.deletes])
         if not (commit.puts or commit.deletes or commit.fences or commit.ranges):
@@ -193,6 +213,11 @@ class PostgresStore(BaseStore):
         self.check()
         self._poller.poll_eagerly()
         return await self.changes.snapshot(prefix)
+
+
+def _with_runs(statement: str) -> str:
+    """Make a query read the table of runs too. Most queries cannot find one, and are faster without."""
+    return statement.replace(".kv", ".entries")
 
 
 async def _already_following() -> None:

@@ -22,6 +22,7 @@ procedures restart the transaction.
 from __future__ import annotations
 
 from ..common.commits import GRACE_S, RECONNECT_S
+from .run_functions import RUNS, WRITE_RUNS
 
 __all__ = ["BEGIN", "BEYOND_ALL", "KIND", "STORE", "STORE_TABLES"]
 
@@ -146,10 +147,11 @@ _LOCKS_OF_BATCH = """(
 # An operation's code is 0 for success, -1 if it could not get its locks, or the number of the condition that
 # failed. Its entry in `o_numbers` is the version, the id of the granted lease, or the value that the failed
 # condition found. `o_logged` lists the keys whose changes were logged because a client has subscribed to
-# them.
+# them. `p_claims` are claims of runs, which come after all writes, and `o_claims` are their results.
 _APPLY = """
 CREATE PROCEDURE @.apply(p_session text, p_batch bigint, {parameters},
-  INOUT o_codes bigint[], INOUT o_numbers bigint[], INOUT o_logged text[]) LANGUAGE plpgsql AS $body$
+  INOUT o_codes bigint[], INOUT o_numbers bigint[], INOUT o_logged text[], INOUT o_claims text[])
+LANGUAGE plpgsql AS $body$
 DECLARE
   v record;
   v_done int[] := '{0, 0, 0}';
@@ -164,15 +166,17 @@ BEGIN
   END IF;
   IF p_wait THEN
     PERFORM @.take(array_agg(id), array_agg(exclusive)) FROM {locks};
-  ELSE
+  ELSIF cardinality(p_claims) < cardinality(o_codes) THEN
     FOR v IN SELECT op FROM (SELECT * FROM {locks} OFFSET 0) AS locks WHERE NOT CASE WHEN exclusive
         THEN pg_try_advisory_xact_lock(id) ELSE pg_try_advisory_xact_lock_shared(id) END LOOP
       o_codes[v.op] := -1;
     END LOOP;
   END IF;
   FOREACH v_end SLICE 1 IN ARRAY p_ends LOOP
+    EXIT WHEN cardinality(p_claims) = cardinality(o_codes);  -- The batch has only claims.
     FOR v IN SELECT * FROM (SELECT at, number, CASE kind
-          WHEN {CHECK} THEN coalesce((SELECT version FROM @.kv WHERE key = c.name), 0)
+          WHEN {CHECK} THEN coalesce((SELECT version FROM @.kv WHERE key = c.name),
+            (SELECT version FROM @.run_rows WHERE key = c.name AND right(c.name, 1) = '/'), 0)
           WHEN {FENCE} THEN greatest((SELECT token FROM @.fences f WHERE f.name = c.name), number)
           WHEN {RANGE} THEN (SELECT count(*) FROM @.kv WHERE key >= c.name
             AND key < coalesce(c_end[at], {beyond_all}))
@@ -193,10 +197,14 @@ BEGIN
         o_numbers[op] := nextval('@.version');
       END IF;
     END LOOP;
-    IF v_end[3] > v_done[3] THEN
+    IF array_remove(w_row[v_done[3] + 1 : v_end[3]], NULL) <> '{}' THEN
+      {write_runs}
+    END IF;
+    IF array_position(w_row, NULL, v_done[3] + 1) <= v_end[3] THEN
       WITH writes AS (SELECT w_key[at] AS key, w_value[at] AS value, o_numbers[w_op[at]] AS version,
             w_lease[at] AS lease
-          FROM (SELECT generate_series(v_done[3] + 1, v_end[3]) at) s WHERE o_codes[w_op[at]] = 0),
+          FROM (SELECT generate_series(v_done[3] + 1, v_end[3]) at) s
+          WHERE o_codes[w_op[at]] = 0 AND w_row[at] IS NULL),
         deleted AS (DELETE FROM @.kv WHERE key = ANY (ARRAY(SELECT key FROM writes WHERE value IS NULL))
           RETURNING key),
         put AS (INSERT INTO @.kv SELECT * FROM writes WHERE value IS NOT NULL ON CONFLICT (key)
@@ -223,6 +231,10 @@ BEGIN
     END IF;
     v_done := v_end;
   END LOOP;
+  FOR at IN 1 .. cardinality(p_claims) LOOP
+    o_claims[at] := @.claim_runs(p_claims[at]::jsonb);
+    p_relaxed := p_relaxed AND json_array_length(o_claims[at]::json -> 'runs') = 0;
+  END LOOP;
   IF p_relaxed OR 0 <> ALL (o_codes) THEN
     PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
@@ -231,7 +243,7 @@ END $body$;
 """
 _PARAMETERS = """p_wait boolean, p_relaxed boolean, p_ends int[],
   c_op int[], c_kind int[], c_name text[], c_number bigint[], c_end text[],
-  w_op int[], w_key text[], w_value bytea[], w_lease bigint[]"""
+  w_op int[], w_key text[], w_value bytea[], w_lease bigint[], w_row text[], p_claims text[]"""
 _IS_SUBSCRIBED = "EXISTS (SELECT FROM @.subscriptions WHERE starts_with(key, prefix))"
 
 # Taking the root lock waits for the commits that have not seen the new subscription, and blocks later commits
@@ -260,9 +272,10 @@ DECLARE
   v_codes bigint[];
   v_numbers bigint[];
   v_logged text[];
+  v_claims text[];
 BEGIN
   CALL @.apply(p_session, p_batch, p_wait, p_relaxed, p_ends, c_op, c_kind, c_name, c_number, c_end,
-    w_op, w_key, w_value, w_lease, v_codes, v_numbers, v_logged);
+    w_op, w_key, w_value, w_lease, w_row, p_claims, v_codes, v_numbers, v_logged, v_claims);
   IF v_codes[1] <> 0 THEN
     RAISE 'the commit is refused' USING ERRCODE = 'CT003', DETAIL = v_codes[1] || ' ' || v_numbers[1];
   END IF;
@@ -283,7 +296,7 @@ BEGIN
   {safe}
   PERFORM @.resume();
   LOOP
-    SELECT coalesce(array_agg(key), '{}') INTO v_keys FROM @.kv WHERE lease = p_lease AND lease <> 0;
+    SELECT coalesce(array_agg(key), '{}') INTO v_keys FROM @.entries WHERE lease = p_lease AND lease <> 0;
     BEGIN
       PERFORM @.take(array_agg(id), array_agg(exclusive)) FROM (
         SELECT @.lock_id('lease', p_lease::text) AS id, true AS exclusive
@@ -293,11 +306,13 @@ BEGIN
       IF p_due AND EXISTS (SELECT FROM @.leases WHERE id = p_lease AND ends > clock_timestamp()) THEN
         RETURN;
       END IF;
-      IF NOT EXISTS (SELECT FROM @.kv WHERE lease = p_lease AND lease <> 0 AND key <> ALL (v_keys)) THEN
+      IF NOT EXISTS (SELECT FROM @.entries WHERE lease = p_lease AND lease <> 0 AND key <> ALL (v_keys)) THEN
         DELETE FROM @.leases WHERE id = p_lease;
         v_version := nextval('@.version');
-        WITH gone AS (DELETE FROM @.kv WHERE lease = p_lease AND lease <> 0 RETURNING key)
-        INSERT INTO @.changes (version, key) SELECT v_version, key FROM gone WHERE {is_subscribed};
+        WITH gone AS (DELETE FROM @.kv WHERE lease = p_lease AND lease <> 0 RETURNING key),
+          runs AS (DELETE FROM @.run_rows WHERE lease = p_lease AND lease <> 0 RETURNING key)
+        INSERT INTO @.changes (version, key) SELECT v_version, key
+          FROM (TABLE gone UNION ALL TABLE runs) AS keys WHERE {is_subscribed};
         RETURN;
       END IF;
       -- It has got another key, whose lock has to be taken in its turn. The error releases all locks.
@@ -311,12 +326,17 @@ END $body$;
 
 
 def _filled_in(sql: str) -> str:
-    parts = {"locks": _LOCKS_OF_BATCH, "parameters": _PARAMETERS, "is_subscribed": _IS_SUBSCRIBED}
+    parts = {
+        "write_runs": WRITE_RUNS,
+        "locks": _LOCKS_OF_BATCH,
+        "parameters": _PARAMETERS,
+        "is_subscribed": _IS_SUBSCRIBED,
+    }
     kinds = {name: str(value) for name, value in vars(KIND).items() if name.isupper()}
     for name, text in (parts | kinds | {"beyond_all": BEYOND_ALL}).items():
         sql = sql.replace(f"{{{name}}}", text)
     return sql
 
 
-STORE = _filled_in(f"{_LOCKS}{_RESUME}{_APPLY}{_APPLY_WITHIN}{_SUBSCRIBE}{_END_LEASE}")
+STORE = _filled_in(f"{_LOCKS}{_RESUME}{RUNS}{_APPLY}{_APPLY_WITHIN}{_SUBSCRIBE}{_END_LEASE}")
 """The functions and procedures, with `{begin}`, `{safe}` and `{record}` still to be filled in."""

@@ -18,6 +18,8 @@ from zoneinfo import ZoneInfo
 from coterie._core.cluster.leases import StoreLease
 from coterie._core.ranges import DAY_S
 from coterie._core.runs.keys import RunKeys
+from coterie._core.runs.state import Status
+from coterie._core.runs.store_storage import StoreStorage
 from coterie._core.schedules import Schedule
 from coterie._core.schedules.cron import Cron
 
@@ -153,10 +155,11 @@ class Jumps:
         """Hold the clients back, and wait until nothing is under way; return whether that has come about."""
         stage, world = self._stage, self._world
         stage.rest.close()
-        keys, store = RunKeys(stage.app.name), stage.engine.memory.store
+        store = stage.engine.memory.store
+        storage = StoreStorage(store, RunKeys(stage.app.name))
         work = (
-            keys.owned,
-            *keys.default_backlog,
+            storage.with_status(Status.RUNNING),
+            *storage.without_queue,
             *(prefix for plugin in stage.plugins for prefix in plugin.work),
         )
         end_s, quiet = world.time + _PATIENCE_S, 0

@@ -14,8 +14,9 @@ from coterie._core.replay.compatibility import replay
 from coterie._core.runs.client import Runs
 from coterie._core.runs.control import resume
 from coterie._core.runs.history import read_history
-from coterie._core.runs.search import Filter, find_runs
+from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import PENDING, RunRecord, Status
+from coterie._core.runs.storage import Filter
 from coterie._core.tasks.workflow import Workflow
 from coterie.errors import CoterieError
 

@@ -1,4 +1,4 @@
-"""Finds queued runs that this node has room for, and passes them to the `Claimer`.
+"""Finds queued runs in the Store that this node has room for, and passes them to the `Claimer`.
 
 A node checks a ready queue when it receives a hint about a run there, and when it has room again. Every few
 seconds it also scans the index for non-empty ready queues, in case a hint was lost. They are served
@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import enum
 import itertools
-import logging
 import math
 from contextlib import suppress
 from functools import partial
@@ -19,24 +18,23 @@ from typing import NoReturn
 from ..concurrency.background import wait_at_most
 from ..errors import Conflict
 from ..replay.definition import Definitions
-from ..runs import transitions
 from ..runs.client import Runs
-from ..runs.control import terminate
 from ..runs.expiry import has_timed_out, time_out
 from ..runs.hints import POLL_S
-from ..runs.keys import after_all_under, first_segment, path_in_index
 from ..runs.ready_queues import Need, ReadyQueue
-from ..runs.state import RunRecord, StoredRun
+from ..runs.state import StoredRun
+from ..runs.storage import PAGE
+from ..runs.store_storage import StoreStorage, first_segment, path_in_index
 from .active_runs import ActiveRuns
 from .capacity import Capacity
 from .claimer import Claimer
 from .queue_limits import Slots
 from .rescuer import Rescuer
-from .work_sharing import PAGE, for_each, shares
+from .routing import Router
+from .work_sharing import for_each, shares
 
-__all__ = ["Fetcher"]
+__all__ = ["StoreFetcher"]
 
-_log = logging.getLogger("coterie.workflows")
 
 _MAX_CLAIMS_PER_COMMIT = 20
 """How many runs one commit claims from a queue with slots, if the engine allows that many keys."""
@@ -58,11 +56,18 @@ class _Unclaimed(enum.Enum):
     MOVED = enum.auto()
 
 
-class Fetcher:
-    """The loop that checks the ready queues."""
+class StoreFetcher:
+    """A `Fetcher` that reads the index entries of `StoreStorage`."""
 
     def __init__(
-        self, runs: Runs, active: ActiveRuns, capacity: Capacity, claimer: Claimer, rescuer: Rescuer
+        self,
+        runs: Runs,
+        storage: StoreStorage,
+        *,
+        active: ActiveRuns,
+        capacity: Capacity,
+        claimer: Claimer,
+        rescuer: Rescuer,
     ) -> None:
         self._runs = runs
         self._active = active
@@ -70,7 +75,8 @@ class Fetcher:
         self._claimer = claimer
         self._rescuer = rescuer
         self._store = runs.store
-        self._keys = runs.keys
+        self._storage = storage
+        self._router = Router(runs, capacity)
         self._definitions = runs.runtime.bindings[Definitions]
         self._known_names = {definition.base for definition in self._definitions.values()}
         self._time = runs.runtime.ports.clock.monotonic
@@ -93,11 +99,21 @@ class Fetcher:
         self._blocked.clear()
         self._woken.set()
 
-    def check_later(self, ready: ReadyQueue) -> None:
+    def offer(self, ready: ReadyQueue, workflow: str, first: str) -> None:
+        self._check_in_turn(ready, workflow, first)
+        if ready.need is Need.SLOT:  # A free slot must not stay unused while the hint is on its way.
+            self._check_later(ready)
+
+    def on_hint(self, group: str, first: str) -> None:
+        """Handle the hint `RUN_READY`."""
+        ready, workflow = ReadyQueue.of_group(group)
+        self._check_in_turn(ready, workflow, first)
+
+    def _check_later(self, ready: ReadyQueue) -> None:
         """Check a queue shortly, in case the node that it was offered to cannot claim its runs."""
         self._schedule_check(ready, _HEAD_START_S)
 
-    def check_in_turn(self, ready: ReadyQueue, workflow: str, first: str) -> None:
+    def _check_in_turn(self, ready: ReadyQueue, workflow: str, first: str) -> None:
         """Check a queue after a hint. The nodes do so in the order of their ids, starting at `first`."""
         me = self._runs.runtime.id
         if first == me:
@@ -137,21 +153,13 @@ class Fetcher:
         return min(PAGE, self._capacity.room_in(ready))
 
     async def _search(self) -> None:
-        """Find the non-empty ready queues. This costs one read for each of them, plus one."""
-        after = ""
-        while True:
-            page = await self._store.scan(self._keys.ready, after=after, limit=1)
-            if not page.entries:
-                return
-            name = first_segment(page.entries[0].key, self._keys.ready)
-            ready = ReadyQueue.decode(name)
+        for ready in await self._storage.ready_queues():
             self._check_at[ready] = 0.0
             if self._room_in(ready) <= 0 and ready.need is not Need.CODE:
                 self._runs.hints.offer_to_others(ready)
-            after = after_all_under(self._keys.ready, name)
 
     async def _serve(self, ready: ReadyQueue) -> None:
-        if ready.need is Need.SLOT:
+        if ready.need is Need.SLOT and self._runs.queues[ready.queue].has_limits:
             has_moved = await self._fetch_with_slots(ready)
         else:
             has_moved = await self._fetch_oldest(ready)
@@ -168,8 +176,11 @@ class Fetcher:
         after = ""
         has_moved = False
         while self._room_in(ready) > 0:
-            page = await self._store.scan(self._keys.ready_queue(ready), after=after, limit=limit)
-            untried = shares(page.entries, nodes, self._runs.runtime.id)
+            page = await self._store.scan(self._storage.in_ready_queue(ready), after=after, limit=limit)
+            indexes = [entry.key for entry in page.entries]
+            if ready.need is Need.SLOT and not self._is_one_line(ready, indexes):
+                return await self._fetch_with_slots(ready)
+            untried = shares(indexes, nodes, self._runs.runtime.id)
             for share in untried:
                 while share and self._room_in(ready) > 0:
                     batch = share[: self._room_in(ready)]
@@ -186,6 +197,14 @@ class Fetcher:
         self._schedule_check(ready)
         return has_moved
 
+    def _is_one_line(self, ready: ReadyQueue, indexes: list[str]) -> bool:
+        """Return whether runs that need a slot have one priority and no keys, so that any may go first."""
+        if not indexes:
+            return True
+        prefix = self._storage.in_ready_queue(ready)
+        without_key = f"{prefix}{first_segment(indexes[0], prefix)}//"
+        return all(index.startswith(without_key) for index in indexes)
+
     async def _fetch_one(self, ready: ReadyQueue, index: str) -> bool:
         found = await self._read(ready, index)
         if isinstance(found, _Unclaimed):
@@ -198,7 +217,7 @@ class Fetcher:
 
     async def _fetch_with_slots(self, ready: ReadyQueue) -> bool:
         clock = self._runs.clock
-        slots = Slots(self._store, self._keys, self._runs.queues[ready.queue])
+        slots = Slots(self._runs, self._runs.queues[ready.queue])
         per_commit = min(
             _MAX_CLAIMS_PER_COMMIT, (self._store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN
         )
@@ -207,7 +226,9 @@ class Fetcher:
             if self._room_in(ready) <= 0:
                 self._schedule_check(ready)
                 return False
-            indexes = await slots.next(clock.time(), min(per_commit, self._room_in(ready)))
+            indexes = await slots.next(
+                self._storage.in_ready_queue(ready), clock.time(), min(per_commit, self._room_in(ready))
+            )
             if not indexes:
                 if slots.free_at != math.inf:
                     self._schedule_check(ready, max(1e-3, slots.free_at - clock.time()))
@@ -242,57 +263,25 @@ class Fetcher:
         if path in self._active:  # The rescuer checks the run again when the claim or the work is over.
             executor = self._active.executors.get(path)
             if executor is not None and executor.writer.stored is None:
-                self.check_later(ready)  # An in-memory start is about to fail, because the id is taken.
+                self._check_later(ready)  # An in-memory start is about to fail, because the id is taken.
             await self._rescuer.refresh(path)
             return _Unclaimed.LEFT_IN_PLACE
         name = path.partition("/")[0]
         if name not in self._known_names and self._runs.hints.nodes_serving(ready, name):
             return _Unclaimed.LEFT_IN_PLACE
         stored = await self._runs.get(path)
-        if stored is None or self._keys.index(stored.run) != index:
+        if stored is None or self._storage.index(stored.run, path) != index:
             return _Unclaimed.LEFT_IN_PLACE
         now = await self._runs.clock.now()  # This also syncs the clock, so the journal gets cluster time.
         if has_timed_out(stored.run, now):
             await time_out(self._runs, path)
             return _Unclaimed.MOVED
         if ready.need is Need.CODE:
-            return await self._route_again(stored)
-        if await self._has_code_for(stored.run):
+            has_moved = await self._router.route_again(stored)
+        elif await self._router.has_code_for(stored.run):
             return stored
-        return await self._move_out_of_the_way(ready, stored)
-
-    async def _move_out_of_the_way(self, ready: ReadyQueue, stored: StoredRun) -> _Unclaimed:
-        """Keep a run whose code this node lacks from holding up other runs."""
-        run = stored.run
-        if run.workflow in self._definitions:
-            if ready.need is not Need.SLOT:  # Only a queue with slots is blocked by the runs at its front.
-                return _Unclaimed.LEFT_IN_PLACE
-        elif self._runs.hints.nodes_serving(ready, run.workflow):
-            return _Unclaimed.LEFT_IN_PLACE
-        if ready.need is Need.ANY_NODE:  # The run has not begun, so it can end without its code.
-            await terminate(self._runs, run.path)
         else:
-            await self._runs.replace(stored, transitions.set_unroutable(run, is_unroutable=True))
-        return _Unclaimed.MOVED
-
-    async def _route_again(self, stored: StoredRun) -> _Unclaimed:
-        """Return an unroutable run to its queue, if this node can claim it from there."""
-        if not self._capacity.serves(stored.run.routing.queue) or not await self._has_code_for(stored.run):
-            return _Unclaimed.LEFT_IN_PLACE
-        routable = transitions.set_unroutable(stored.run, is_unroutable=False)
-        await self._runs.replace(stored, routable)
-        self._runs.hints.announce(routable)
-        return _Unclaimed.MOVED
-
-    async def _has_code_for(self, run: RunRecord) -> bool:
-        """Return whether this version of the application knows a run's workflow, arguments and patches."""
-        if run.workflow not in self._definitions:
-            return False
-        arguments = await self._runs.payloads(run.path).read(run.request.arguments)
-        try:
-            self._definitions[run.workflow].of(run).check(arguments, run.request.patches)
-        except Exception as error:  # noqa: BLE001 - a validator that fails must not hold up other runs
-            if not run.wait.is_unroutable:
-                _log.warning("the run %s is left to another version of the program: %s", run.path, error)
-            return False
-        return True
+            has_moved = await self._router.move_out_of_the_way(ready, stored)
+        if has_moved:
+            return _Unclaimed.MOVED
+        return _Unclaimed.LEFT_IN_PLACE

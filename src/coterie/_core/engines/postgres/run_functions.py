@@ -1,0 +1,279 @@
+"""The SQL for the table of runs. `ports/run_table.py` explains the columns.
+
+A claim is the last step of a batch of commits (`store_functions.py`), so it sees the slots that the batch has
+freed. It skips the rows that another claim has locked. It also takes the Store's lock on each key, because a
+commit checks a version first, and locks the row only when it writes.
+
+A claim waits for one thing only: the lock of a queue that has a limit or a rate. It takes those locks in a
+fixed order before it locks any row, and holds them until the end of its own statement.
+"""
+
+# ruff: noqa: S608 - the statements are put together from constants
+
+from __future__ import annotations
+
+from ...ports.run_table import RunColumns
+
+__all__ = ["RUNS", "RUN_TABLES", "WRITE_RUNS"]
+
+# Each index is partial, so that a query can use only the one that was made for it, even with a plan from when
+# the table was empty. A step of a workflow changes no indexed column, and so writes to no index.
+#
+# By default, autovacuum waits until a fifth of the table has changed. With a million finished runs, claims
+# would then step over 200,000 dead index entries.
+RUN_TABLES = """
+CREATE TABLE @.run_rows (
+  version bigint NOT NULL, lease bigint NOT NULL,
+  sort_at float8, created float8, began float8, ended float8, wake_at float8, due_at float8,
+  task_version int NOT NULL, rank int, attempts int, inputs int, failed_inputs int, has_slot boolean,
+  key text COLLATE "C" PRIMARY KEY, app text COLLATE "C" NOT NULL, task text NOT NULL, id text NOT NULL,
+  status text COLLATE "C" NOT NULL, ready text COLLATE "C", queue text COLLATE "C",
+  queue_key text COLLATE "C", lender text COLLATE "C", owner text COLLATE "C", batch text COLLATE "C",
+  error_type text, error_message text, attributes jsonb, arguments jsonb,
+  note bytea NOT NULL DEFAULT '', record bytea NOT NULL
+) WITH (fillfactor = 90, vacuum_index_cleanup = on,
+  autovacuum_vacuum_scale_factor = 0.005, autovacuum_vacuum_threshold = 5000,
+  autovacuum_analyze_scale_factor = 0.05, autovacuum_analyze_threshold = 1000);
+CREATE INDEX run_rows_ready ON @.run_rows (app, ready, rank, queue_key, sort_at) WHERE ready IS NOT NULL;
+CREATE INDEX run_rows_due ON @.run_rows (app, due_at, key) WHERE due_at IS NOT NULL;
+CREATE INDEX run_rows_owner ON @.run_rows (app, owner) WHERE owner IS NOT NULL;
+CREATE INDEX run_rows_slot ON @.run_rows (app, queue, queue_key) WHERE has_slot;
+CREATE INDEX run_rows_status ON @.run_rows (status, app, sort_at) WHERE sort_at IS NOT NULL;
+CREATE INDEX run_rows_lease ON @.run_rows (lease) WHERE lease <> 0;
+CREATE INDEX run_rows_batch ON @.run_rows (app, batch) WHERE batch IS NOT NULL;
+CREATE INDEX run_rows_attributes ON @.run_rows USING gin (attributes jsonb_path_ops)
+  WHERE attributes IS NOT NULL;
+
+-- All entries of the Store.
+CREATE VIEW @.entries AS SELECT key, value, version, lease FROM @.kv
+  UNION ALL SELECT key, note || record, version, lease FROM @.run_rows;
+
+-- For users: see docs/run-states.md. The subquery makes it read-only.
+CREATE VIEW @.runs AS SELECT app, task, task_version AS version, id, queue, status,
+    to_timestamp(created) AS created_at, to_timestamp(wake_at) AS wakes_at,
+    to_timestamp(began) AS began_at, to_timestamp(ended) AS ended_at,
+    attempts, error_type, error_message, attributes, arguments
+  FROM (SELECT * FROM @.run_rows WHERE sort_at IS NOT NULL) AS run_rows;
+"""
+
+_NAMES = RunColumns.__struct_fields__
+_COLUMNS = ", ".join(_NAMES)
+_VALUES = ", ".join(f"r.{name}" for name in _NAMES)
+_UPDATES = ", ".join(f"{name} = excluded.{name}" for name in _NAMES)
+
+# A part of `apply`. `w_row` holds the columns as JSON for the writes that go to this table.
+WRITE_RUNS = f"""
+  WITH writes AS (SELECT w_key[at] AS key, w_value[at] AS value, o_numbers[w_op[at]] AS version,
+        w_lease[at] AS lease, w_row[at] AS columns
+      FROM (SELECT generate_series(v_done[3] + 1, v_end[3]) at) s
+      WHERE o_codes[w_op[at]] = 0 AND w_row[at] IS NOT NULL),
+    deleted AS (DELETE FROM @.run_rows WHERE key = ANY (ARRAY(SELECT key FROM writes WHERE value IS NULL))
+      RETURNING key),
+    put AS (INSERT INTO @.run_rows (key, record, version, lease, {_COLUMNS})
+      SELECT w.key, w.value, w.version, w.lease, {_VALUES}
+      FROM writes w, jsonb_populate_record(NULL::@.run_rows, w.columns::jsonb) r WHERE w.value IS NOT NULL
+      ON CONFLICT (key) DO UPDATE SET note = '', record = excluded.record, version = excluded.version,
+        lease = excluded.lease, {_UPDATES}),
+    logged AS (INSERT INTO @.changes (version, key, value) SELECT version, key, value FROM writes
+      WHERE {{is_subscribed}} AND (value IS NOT NULL OR key IN (SELECT key FROM deleted)) RETURNING key)
+  SELECT o_logged || array_agg(key) INTO o_logged FROM logged;
+"""
+
+# The application calls this in its own transaction: see `sql/direct_starts.py`. It takes no lock that a node
+# needs. It returns NULL, and inserts nothing, unless this engine is the one that drains the app's outbox.
+#
+# Otherwise it returns whether it has sent a hint. A transaction that notifies holds a server-wide lock while
+# it commits, so only one open transaction at a time does. Such a transaction also cannot be prepared.
+_INSERT = f"""
+CREATE FUNCTION @.insert_runs(p_app text, p_engine_id text, p_runs text) RETURNS boolean
+LANGUAGE plpgsql AS $body$
+BEGIN
+  IF NOT EXISTS (SELECT FROM @.kv
+      WHERE key = p_app || '/engine-id' AND value = convert_to(p_engine_id, 'UTF8')) THEN
+    RETURN NULL;
+  END IF;
+  INSERT INTO @.run_rows (key, record, version, lease, {_COLUMNS})
+    SELECT run ->> 0, decode(run ->> 1, 'base64'), nextval('@.version'), 0,
+      {_VALUES.replace("r.sort_at", "coalesce(r.wake_at, date_part('epoch', clock_timestamp()))")}
+    FROM jsonb_array_elements(p_runs::jsonb) AS run, jsonb_populate_record(NULL::@.run_rows, run -> 2) r;
+  IF current_setting('max_prepared_transactions') = '0' AND pg_try_advisory_xact_lock(@.lock_id('notify', ''))
+  THEN
+    PERFORM pg_notify('@', 'inserted');
+    RETURN true;
+  END IF;
+  RETURN false;
+END $body$;
+"""
+
+# One index lookup for each group, however many runs it has.
+_GROUPS = """
+CREATE FUNCTION @.run_groups(p_app text) RETURNS text[] LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $body$
+DECLARE
+  v_groups text[] := '{}';
+  v_group text := '';
+BEGIN
+  LOOP
+    SELECT ready INTO v_group FROM @.run_rows WHERE app = p_app AND ready > v_group ORDER BY ready LIMIT 1;
+    EXIT WHEN NOT FOUND;
+    v_groups := v_groups || v_group;
+  END LOOP;
+  RETURN v_groups;
+END $body$;
+"""
+
+# Chooses and locks the next runs of one ready queue, by the rules in `worker/queue_limits.py`. It seeks to
+# each rank and each key, so it never reads the runs of a key that is at its limit.
+_CHOOSE = """
+CREATE FUNCTION @.choose_runs(p_app text, p_now float8, p_queue jsonb, p_groups text[], p_most int,
+  INOUT io_room jsonb, INOUT io_last jsonb, OUT o_keys text[], OUT o_was_locked boolean)
+LANGUAGE plpgsql AS $body$
+DECLARE
+  v_rank int := -1;
+  v_start text COLLATE "C";
+  v_from text COLLATE "C";
+  v_key text COLLATE "C";
+  v_has_wrapped boolean;
+  v_wanted int;
+  v_pool text;
+  v_run record;
+BEGIN
+  o_keys := '{}';
+  LOOP
+    SELECT min(rank) INTO v_rank FROM unnest(p_groups) g, LATERAL (SELECT rank FROM @.run_rows
+      WHERE app = p_app AND ready = g AND rank > v_rank ORDER BY rank LIMIT 1) AS first;
+    EXIT WHEN v_rank IS NULL;
+    v_start := coalesce((io_last ->> v_rank::text) || chr(1), '');  -- Right after the key served last.
+    v_from := v_start;
+    v_has_wrapped := false;
+    LOOP
+      SELECT min(queue_key) INTO v_key FROM unnest(p_groups) g, LATERAL (SELECT queue_key FROM @.run_rows
+        WHERE app = p_app AND ready = g AND rank = v_rank AND queue_key >= v_from
+        ORDER BY queue_key LIMIT 1) AS first;
+      IF v_key IS NULL OR (v_has_wrapped AND v_key >= v_start) THEN
+        EXIT WHEN v_has_wrapped OR v_start = '';
+        v_has_wrapped := true;
+        v_from := '';
+        CONTINUE;
+      END IF;
+      v_from := v_key || chr(1);
+      v_wanted := p_most - cardinality(o_keys);
+      IF p_queue ? 'per_key' THEN
+        SELECT least(v_wanted, (p_queue ->> 'per_key')::int - count(*)) INTO v_wanted FROM @.run_rows s
+          WHERE app = p_app AND queue = p_queue ->> 'queue' AND queue_key = v_key AND has_slot
+            AND (SELECT has_slot AND queue_key = v_key FROM @.run_rows WHERE key = s.lender) IS NOT true;
+        CONTINUE WHEN v_wanted <= 0;
+      END IF;
+      FOR v_run IN SELECT key, ready FROM unnest(p_groups) g, LATERAL (SELECT key, ready, sort_at
+          FROM @.run_rows WHERE app = p_app AND ready = g AND rank = v_rank AND queue_key = v_key
+            AND coalesce(due_at > p_now, true)
+          ORDER BY sort_at LIMIT v_wanted FOR UPDATE SKIP LOCKED) AS oldest
+          ORDER BY sort_at LIMIT v_wanted LOOP
+        v_pool := p_queue -> 'pools' ->> v_run.ready;
+        IF (io_room ->> v_pool)::int <= 0 THEN
+          RETURN;
+        END IF;
+        IF NOT pg_try_advisory_xact_lock(@.lock_id('key', v_run.key)) THEN
+          o_was_locked := true;
+          EXIT;  -- The later runs of this key must not overtake it.
+        END IF;
+        o_keys := o_keys || v_run.key;
+        io_room := io_room || jsonb_build_object(v_pool, (io_room ->> v_pool)::int - 1);
+        io_last := io_last || jsonb_build_object(v_rank, v_key);
+      END LOOP;
+      IF cardinality(o_keys) = p_most THEN
+        RETURN;
+      END IF;
+    END LOOP;
+  END LOOP;
+END $body$;
+"""
+
+# `p_claim` is a `Claim`. The rate limit is the algorithm of `grant_units` in `kernel/rate.py`.
+_CLAIM = """
+CREATE FUNCTION @.claim_runs(p_claim jsonb) RETURNS json LANGUAGE plpgsql
+SET enable_bitmapscan = off SET enable_sort = off AS $body$
+DECLARE
+  v_app text := p_claim ->> 'app';
+  v_now float8 := p_claim ->> 'now';
+  v_room jsonb := p_claim -> 'room';
+  v_waiting text[] := @.run_groups(v_app);
+  v_queue jsonb;
+  v_state jsonb;
+  v_interval_s float8;
+  v_due float8;
+  v_most int;
+  v_chosen record;
+  v_runs json[] := '{}';
+  v_retry_s float8;
+BEGIN
+  IF NOT pg_try_advisory_xact_lock_shared(@.lock_id('root', '')) THEN
+    RETURN json_build_object('runs', v_runs, 'waiting', v_waiting, 'retry_s', {soon_s});
+  END IF;
+  PERFORM pg_advisory_xact_lock(id) FROM (SELECT @.lock_id('key', q ->> 'state_key') AS id
+    FROM jsonb_array_elements(p_claim -> 'queues') q
+    WHERE q ?| {limits} AND q -> 'pools' ?| v_waiting ORDER BY id) AS locks;
+  FOR at IN 0 .. jsonb_array_length(p_claim -> 'queues') - 1 LOOP
+    v_queue := p_claim -> 'queues' -> at;
+    CONTINUE WHEN NOT v_queue -> 'pools' ?| v_waiting;
+    v_most := v_queue ->> 'most';
+    v_state := '{"due": 0, "last": {}}';
+    IF v_queue ? 'state_key' THEN
+      v_state := coalesce(
+        (SELECT convert_from(value, 'UTF8')::jsonb FROM @.kv WHERE key = v_queue ->> 'state_key'), v_state);
+    END IF;
+    IF v_queue ? 'concurrency' THEN
+      SELECT least(v_most, (v_queue ->> 'concurrency')::int - count(*)) INTO v_most FROM @.run_rows s
+        WHERE app = v_app AND queue = v_queue ->> 'queue' AND has_slot
+          AND (SELECT has_slot FROM @.run_rows WHERE key = s.lender) IS NOT true;
+      CONTINUE WHEN v_most <= 0;
+    END IF;
+    v_interval_s := v_queue ->> 'interval_s';
+    v_due := v_state ->> 'due';
+    IF v_interval_s IS NOT NULL THEN
+      DECLARE
+        v_time float8 := date_part('epoch', clock_timestamp());
+        v_horizon float8 := v_time + v_interval_s * (v_queue ->> 'burst')::int;
+      BEGIN
+        v_due := least(greatest(v_due, v_time), v_horizon);  -- The rate may have been lower before.
+        IF v_due + v_most * v_interval_s > v_horizon THEN
+          v_most := floor((v_horizon - v_due) / v_interval_s + 1e-3);
+          v_retry_s := least(v_retry_s, v_due + (v_most + 1) * v_interval_s - v_horizon);
+        END IF;
+      END;
+    END IF;
+    v_chosen := @.choose_runs(v_app, v_now, v_queue,
+      ARRAY(SELECT g FROM unnest(v_waiting) g WHERE v_queue -> 'pools' ? g),
+      v_most, v_room, v_state -> 'last');
+    v_room := v_chosen.io_room;
+    IF v_chosen.o_was_locked THEN
+      v_retry_s := least(v_retry_s, {soon_s});
+    END IF;
+    CONTINUE WHEN v_chosen.o_keys = '{}' AND v_interval_s IS NULL;
+    WITH claimed AS (UPDATE @.run_rows SET status = 'running', ready = NULL, owner = p_claim ->> 'owner',
+          has_slot = has_slot OR v_queue ? 'queue', began = coalesce(began, v_now),
+          note = decode(p_claim ->> 'note', 'base64'), version = nextval('@.version')
+        WHERE key = ANY (v_chosen.o_keys) RETURNING key, version, note, record),
+      logged AS (INSERT INTO @.changes (version, key, value) SELECT version, key, note || record
+        FROM claimed WHERE {is_subscribed})
+    SELECT v_runs || array_agg(json_build_array(key, encode(record, 'hex'), version)
+      ORDER BY array_position(v_chosen.o_keys, key)) INTO v_runs FROM claimed;
+    -- A queue without limits stores only whose turn it is, and does not wait to do so.
+    IF v_queue ?| {limits} OR (v_queue ? 'queue' AND v_chosen.io_last <> v_state -> 'last') THEN
+      v_state := jsonb_build_object('last', v_chosen.io_last,
+        'due', v_due + cardinality(v_chosen.o_keys) * coalesce(v_interval_s, 0));
+      INSERT INTO @.kv
+        SELECT v_queue ->> 'state_key', convert_to(v_state::text, 'UTF8'), nextval('@.version'), 0
+        WHERE pg_try_advisory_xact_lock(@.lock_id('key', v_queue ->> 'state_key'))
+        ON CONFLICT (key) DO UPDATE SET value = excluded.value, version = excluded.version;
+    END IF;
+  END LOOP;
+  IF cardinality(v_runs) > 0 THEN
+    v_waiting := @.run_groups(v_app);
+  END IF;
+  RETURN json_build_object('runs', v_runs, 'waiting', v_waiting, 'retry_s', v_retry_s);
+END $body$;
+""".replace("{limits}", "'{concurrency, per_key, interval_s}'").replace("{soon_s}", "0.01")
+
+RUNS = f"{_INSERT}{_GROUPS}{_CHOOSE}{_CLAIM}"
+"""The functions, with `{is_subscribed}` still to be filled in."""

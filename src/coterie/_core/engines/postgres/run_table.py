@@ -1,0 +1,168 @@
+"""The `RunTable` port on PostgreSQL. The table and the claims are in `run_functions.py`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+
+import msgspec
+
+from ...errors import CoterieError, Outcome
+from ...ports.run_table import (
+    Claim,
+    ClaimResult,
+    OldTransaction,
+    OwnedRow,
+    RowFilter,
+    RunColumns,
+    RunListener,
+    RunRow,
+    SlotRow,
+    Tally,
+    TimedKey,
+)
+from ...ports.store import Entry
+from .database import PostgresDatabase
+from .operations import ClaimOperation
+from .poller import Poller
+from .store import PostgresStore
+
+__all__ = ["PostgresRunTable"]
+
+_CLAIMED = """
+SELECT key, record, version, lease FROM @.run_rows WHERE app = $1 AND owner = $2 AND note = $3
+ORDER BY rank, sort_at
+"""
+_QUEUED = """
+SELECT key, sort_at FROM unnest(@.run_groups($1)) g, LATERAL (SELECT key, rank, sort_at FROM @.run_rows
+  WHERE app = $1 AND ready = g AND sort_at > $3 ORDER BY rank, queue_key, sort_at LIMIT $4) AS first
+WHERE starts_with(g, $2) ORDER BY rank, sort_at LIMIT $4
+"""
+_TIMERS = """
+SELECT key, due_at FROM @.run_rows WHERE app = $1 AND due_at IS NOT NULL AND (due_at, key) > ($2, $3)
+ORDER BY due_at, key LIMIT $4
+"""
+_OWNERS = "SELECT DISTINCT owner FROM @.run_rows WHERE app = $1 AND owner IS NOT NULL"
+_OWNED = "SELECT key, note, error_type IS NOT NULL FROM @.run_rows WHERE app = $1 AND owner = $2 ORDER BY key"
+_SLOTS = "SELECT key, queue_key, lender FROM @.run_rows WHERE app = $1 AND queue = $2 AND has_slot"
+_FIND = """
+SELECT key, sort_at, note || record FROM {schema}.run_rows
+WHERE app = $1 AND status = $2 AND sort_at >= $3 AND (sort_at, key) > ($3, $4)
+  AND $6 IN ('', task) AND $7 IN ('', queue) AND strpos(key, $8) > 0 AND {attributes}
+ORDER BY sort_at, key LIMIT $5
+"""
+_COUNT = """
+SELECT task, count(*) FROM (SELECT task FROM @.run_rows WHERE app = $1 AND status = $2 AND sort_at IS NOT NULL
+  ORDER BY sort_at LIMIT $3) AS first GROUP BY task
+"""
+_TALLY = """
+SELECT coalesce(sum(inputs), 0), coalesce(sum(failed_inputs), 0) FROM @.run_rows WHERE app = $1 AND batch = $2
+"""
+_OLDEST_TRANSACTION = """
+SELECT description, date_part('epoch', now() - began) FROM (
+  SELECT format('process %s of the user %s (%s)', pid, usename,
+      concat_ws(', ', nullif(application_name, ''), state)) AS description, xact_start AS began
+    FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'
+      AND (backend_xid IS NOT NULL OR backend_xmin IS NOT NULL) AND pid <> pg_backend_pid()
+  UNION ALL SELECT format('the prepared transaction %L', gid), prepared
+    FROM pg_prepared_xacts WHERE database = current_database()
+) AS open WHERE began IS NOT NULL ORDER BY began LIMIT 1
+"""
+
+
+class _Response(msgspec.Struct):
+    """The result of `claim_runs`. Each run has a key, a value in hexadecimal, and a version."""
+
+    runs: list[tuple[str, str, int]]
+    waiting: list[str]
+    retry_s: float | None
+
+
+_decode = msgspec.json.Decoder(_Response).decode
+
+
+class PostgresRunTable:
+    """A `RunTable`, which documents the methods."""
+
+    def __init__(self, database: PostgresDatabase, store: PostgresStore, poller: Poller) -> None:
+        self._database = database
+        self._store = store
+        self._poller = poller
+
+    def describe_with(self, describe: Callable[[str, bytes], RunColumns]) -> None:
+        self._store.describe_run = describe
+
+    def claim(self, claim: Claim) -> Awaitable[ClaimResult]:
+        operation = ClaimOperation(msgspec.json.encode(claim).decode())
+        return self._result_of(claim, operation, self._store.commits.ask(operation))
+
+    async def _result_of(self, claim: Claim, operation: ClaimOperation, sent: Awaitable[int]) -> ClaimResult:
+        await sent
+        if operation.response is not None:
+            response = _decode(operation.response)
+            entries = [Entry(key, bytes.fromhex(value), version, 0) for key, value, version in response.runs]
+            return ClaimResult(entries, response.waiting, response.retry_s)
+        # The batch was applied, but its response was lost.
+        try:
+            rows = await self._database.query(_CLAIMED, claim.app, claim.owner, claim.note)
+        except CoterieError as error:
+            error.outcome = Outcome.UNKNOWN
+            raise
+        return ClaimResult([Entry(*row) for row in rows], (), retry_s=0.0)
+
+    def listening(self, app: str, listener: RunListener) -> AbstractContextManager[None]:
+        return self._poller.listening_for_runs(app, listener)
+
+    def send_hint(self, app: str) -> None:
+        self._poller.queued_runs(app)
+
+    async def groups(self, app: str) -> list[str]:
+        [[groups]] = await self._database.query("SELECT @.run_groups($1)", app)
+        return list(groups)
+
+    async def queued(self, app: str, prefix: str, *, since: float, limit: int) -> list[TimedKey]:
+        return [TimedKey(*row) for row in await self._database.query(_QUEUED, app, prefix, since, limit)]
+
+    async def timers(self, app: str, *, after: TimedKey, limit: int) -> list[TimedKey]:
+        return [
+            TimedKey(*row) for row in await self._database.query(_TIMERS, app, after.time, after.key, limit)
+        ]
+
+    async def owners(self, app: str) -> list[str]:
+        return [owner for (owner,) in await self._database.query(_OWNERS, app)]
+
+    async def owned_by(self, app: str, owner: str) -> list[OwnedRow]:
+        return [OwnedRow(*row) for row in await self._database.query(_OWNED, app, owner)]
+
+    async def slots(self, app: str, queue: str) -> list[SlotRow]:
+        return [SlotRow(*row) for row in await self._database.query(_SLOTS, app, queue)]
+
+    async def find(self, wanted: RowFilter, *, after: RunRow | None, limit: int) -> list[RunRow]:
+        texts = [wanted.task, wanted.queue, wanted.in_key]
+        if any("\0" in text for text in (*texts, *wanted.attributes, *wanted.attributes.values())):
+            return []  # PostgreSQL rejects NUL, and no run has one there.
+        condition = "true"
+        if wanted.attributes:
+            condition = "attributes @> $9::text::jsonb"
+            texts.append(msgspec.json.encode(dict(wanted.attributes)).decode())
+        if after is None:
+            after = RunRow("", -math.inf, b"")
+        statement = _FIND.format(schema=self._database.config.schema, attributes=condition)
+        rows = await self._database.fetch(
+            statement, wanted.app, wanted.status, after.sort_at, after.key, limit, *texts
+        )
+        return [RunRow(*row) for row in rows]
+
+    async def count(self, app: str, status: str, *, limit: int) -> dict[str, int]:
+        return dict(await self._database.query(_COUNT, app, status, limit))
+
+    async def tally(self, app: str, batch: str) -> Tally:
+        [row] = await self._database.query(_TALLY, app, batch)
+        return Tally(*row)
+
+    async def oldest_transaction(self) -> OldTransaction | None:
+        rows = await self._database.query(_OLDEST_TRANSACTION)
+        if not rows:
+            return None
+        return OldTransaction(*rows[0])

@@ -1,0 +1,261 @@
+"""The `RunTable` port: a table with one row for each run, which only the PostgreSQL engine has.
+
+A row is also an entry of the engine's Store, whose value is the run's record. So it is read, watched, fenced,
+leased and written like any other entry, in the same commit as a step's writes to maps. What the table adds is
+typed columns that describe the value, the queries on them, and claims that need no round trip to decide.
+
+The engine never decodes a record. The caller's function derives the columns from it, and a claim only puts
+a note in front of it. Times are in seconds since 1970. See decision 96.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import NamedTuple, Protocol, runtime_checkable
+
+import msgspec
+
+from .store import Entry
+
+__all__ = [
+    "Claim",
+    "ClaimResult",
+    "HasRunTable",
+    "OldTransaction",
+    "OwnedRow",
+    "QueueClaim",
+    "RowFilter",
+    "RunColumns",
+    "RunListener",
+    "RunRow",
+    "RunTable",
+    "SlotRow",
+    "Tally",
+    "TimedKey",
+    "is_run_key",
+]
+
+_RUN_KEY = re.compile(r"[^/]+/run/[^~/][^/]*/[^/]+/")
+
+
+def is_run_key(key: str) -> bool:
+    """Return whether a Store key is that of a run's record: `<app>/run/<task>/<id>/`."""
+    return key[-1:] == "/" and _RUN_KEY.fullmatch(key) is not None
+
+
+class RunColumns(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The columns that describe a run's record. None is NULL, and keeps a row out of that column's index."""
+
+    app: str
+    task: str
+    task_version: int
+    id: str
+    status: str
+    sort_at: float
+    """The run's place among the runs with its status."""
+    created: float | None = None
+    began: float | None = None
+    ended: float | None = None
+    wake_at: float | None = None
+    due_at: float | None = None
+    """When the run wakes or times out, whichever comes first."""
+    ready: str | None = None
+    """For a queued run, its *group*: the runs that the same nodes can claim."""
+    queue: str | None = None
+    rank: int | None = None
+    """The lowest rank in a group is claimed first. Within a rank, the values of `queue_key` take turns."""
+    queue_key: str | None = None
+    has_slot: bool | None = None
+    lender: str | None = None
+    """The Store key of the run whose slot this run has borrowed."""
+    owner: str | None = None
+    attempts: int | None = None
+    error_type: str | None = None
+    error_message: str | None = None
+    attributes: Mapping[str, str] | None = None
+    arguments: msgspec.Raw | None = None
+    """A JSON object, only for people to read."""
+    batch: str | None = None
+    """For a chunk that has ended, its batch."""
+    inputs: int | None = None
+    failed_inputs: int | None = None
+
+
+class QueueClaim(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The part of a claim that takes runs from one ready queue."""
+
+    pools: Mapping[str, str]
+    """For each group to take runs from, the name in `Claim.room` that its runs count against."""
+    most: int
+    queue: str | None = None
+    """The queue in which the runs get a slot. The remaining fields are its limits."""
+    state_key: str | None = None
+    """The Store entry with the queue's `QueueState`."""
+    concurrency: int | None = None
+    per_key: int | None = None
+    interval_s: float | None = None
+    burst: int | None = None
+
+
+class Claim(msgspec.Struct, kw_only=True):
+    """A node's request for queued runs. The queues are served in the given order."""
+
+    app: str
+    owner: str
+    now: float
+    note: bytes
+    """What is put in front of the value of each claimed run. No two claims have the same note."""
+    room: Mapping[str, int]
+    queues: Sequence[QueueClaim]
+
+
+class ClaimResult(NamedTuple):
+    """The runs that a claim has taken, and what it has left."""
+
+    entries: Sequence[Entry]
+    """The claimed runs in the order in which they were chosen, with new versions, but without the note."""
+    waiting: Sequence[str]
+    """The groups that still have runs."""
+    retry_s: float | None
+    """When another claim would get more, because of a rate limit or a lock."""
+
+
+class RowFilter(NamedTuple):
+    """Conditions on the columns. Empty values match all rows."""
+
+    app: str
+    status: str
+    task: str = ""
+    queue: str = ""
+    attributes: Mapping[str, str] = {}
+    in_key: str = ""
+
+
+class RunRow(NamedTuple):
+    """A row that `find` returns."""
+
+    key: str
+    sort_at: float
+    value: bytes
+
+
+class TimedKey(NamedTuple):
+    """The key of a run, and when it is due or since when it is queued."""
+
+    key: str
+    time: float
+
+
+class OwnedRow(NamedTuple):
+    """A run that a node owns."""
+
+    key: str
+    note: bytes
+    """The note of the claim, if the row has not been written since."""
+    has_error: bool
+
+
+class SlotRow(NamedTuple):
+    """A run that holds a slot."""
+
+    key: str
+    queue_key: str
+    lender: str | None
+
+
+class Tally(NamedTuple):
+    """How many inputs the finished chunks of a batch had, and how many of them failed."""
+
+    inputs: int
+    failed: int
+
+
+class OldTransaction(NamedTuple):
+    """What keeps vacuum from removing the old versions of rows."""
+
+    description: str
+    age_s: float
+
+
+class RunListener(Protocol):
+    """A node's interest in the runs of its app."""
+
+    def on_hint(self, *, more_may_follow: bool) -> None:
+        """Another process has queued or scheduled a run. It may add more for 20 ms without another hint."""
+        ...
+
+    def on_poll(self, waiting: Sequence[str], next_due_at: float | None) -> None:
+        """The engine's regular poll has found these groups, and this earliest `due_at`."""
+        ...
+
+
+class RunTable(Protocol):
+    """The queries and claims on the table. They raise the same errors as the Store."""
+
+    def describe_with(self, describe: Callable[[str, bytes], RunColumns]) -> None:
+        """Set the function that returns the columns for a key and a value. It must never raise."""
+        ...
+
+    def claim(self, claim: Claim) -> Awaitable[ClaimResult]:
+        """Claim runs, in the same statement as the commits that are sent before the caller next yields.
+
+        If the error's outcome is unknown, `owned_by` shows later which runs were claimed.
+        """
+        ...
+
+    def listening(self, app: str, listener: RunListener) -> AbstractContextManager[None]:
+        """Call `listener` for as long as the `with` block lasts."""
+        ...
+
+    def send_hint(self, app: str) -> None:
+        """Tell the listeners in other processes that there are runs to claim."""
+        ...
+
+    async def groups(self, app: str) -> list[str]:
+        """Return the groups that have runs."""
+        ...
+
+    async def queued(self, app: str, prefix: str, *, since: float, limit: int) -> list[TimedKey]:
+        """Return the first runs that were queued after `since`, from the groups that start with `prefix`."""
+        ...
+
+    async def timers(self, app: str, *, after: TimedKey, limit: int) -> list[TimedKey]:
+        """Return runs in the order of `due_at`."""
+        ...
+
+    async def owners(self, app: str) -> list[str]:
+        """Return the nodes that own runs."""
+        ...
+
+    async def owned_by(self, app: str, owner: str) -> list[OwnedRow]:
+        """Return the runs of one node."""
+        ...
+
+    async def slots(self, app: str, queue: str) -> list[SlotRow]:
+        """Return the runs that hold a slot in a queue."""
+        ...
+
+    async def find(self, wanted: RowFilter, *, after: RunRow | None, limit: int) -> list[RunRow]:
+        """Return matching rows in the order of `sort_at`."""
+        ...
+
+    async def count(self, app: str, status: str, *, limit: int) -> dict[str, int]:
+        """Count the first `limit` runs with a status, by task."""
+        ...
+
+    async def tally(self, app: str, batch: str) -> Tally:
+        """Add up the finished chunks of a batch."""
+        ...
+
+    async def oldest_transaction(self) -> OldTransaction | None:
+        """Return the oldest transaction that holds back vacuum, as far as this login may see it."""
+        ...
+
+
+@runtime_checkable
+class HasRunTable(Protocol):
+    """An engine whose Store keeps runs in a table."""
+
+    run_table: RunTable

@@ -1,0 +1,117 @@
+"""Derives the columns of a run's row from its record. No I/O.
+
+Nodes use the columns only to find runs. They read values from the record, so a value that JSON or PostgreSQL
+cannot hold is only approximated here.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from ..errors import CorruptData
+from ..ports.run_table import RunColumns
+from ..storage.names import quoted
+from ..telemetry.logs import redact
+from .encoding import decode_run
+from .keys import RunKeys
+from .payloads import is_verbatim
+from .ready_queues import Need, ReadyQueue, rank_of
+from .state import LATEST, RunRecord, Status
+
+__all__ = ["columns_of", "describe_run"]
+
+_MAX_SHOWN_BYTES = 8192
+_ESCAPE = re.compile(rb"\\u0000|\\.")
+
+
+def describe_run(key: str, value: bytes) -> RunColumns:
+    """Return the columns for a stored value. A corrupt value is parked, so that it holds up nothing else."""
+    app, _, task, id_, _ = key.split("/")
+    try:
+        return columns_of(app, decode_run(value))
+    except CorruptData as error:
+        columns = RunColumns(app=app, task=task, task_version=1, id=id_, status=Status.PARKED, sort_at=0)
+        columns.error_type = error.code
+        columns.error_message = _as_text(error.message)
+        return columns
+
+
+def columns_of(app: str, run: RunRecord) -> RunColumns:
+    """Return the columns for a run of `app`."""
+    columns = RunColumns(
+        app=app,
+        task=run.name,
+        task_version=run.version,
+        id=run.id,
+        status=run.status,
+        sort_at=run.wait.queued_at or run.wait.wake_at or run.request.created,
+        created=run.request.created,
+        began=run.progress.began or None,
+        ended=run.outcome.ended or None,
+        wake_at=run.wait.wake_at or None,
+        due_at=run.wait.wake_at or None,
+        queue=run.routing.queue or None,
+        owner=run.ownership.owner or None,
+        attempts=run.progress.attempts,
+        attributes=dict(run.request.attributes) or None,
+        arguments=_as_json(run.request.arguments),
+    )
+    if run.times_out_at:
+        columns.due_at = min(run.times_out_at, run.wait.wake_at or LATEST)
+    if run.has_ended:
+        columns.sort_at = -run.outcome.ended  # The most recent run comes first.
+        if run.request.chunk is not None:
+            columns.batch = run.request.chunk.batch
+            columns.inputs = run.request.chunk.inputs
+            columns.failed_inputs = run.failed_inputs
+    else:
+        _add_place_in_queue(columns, run)
+    _add_error(columns, run)
+    return columns
+
+
+def _add_place_in_queue(columns: RunColumns, run: RunRecord) -> None:
+    columns.queue_key = quoted(run.routing.key)
+    columns.has_slot = run.ownership.has_slot
+    if run.ownership.lender:
+        columns.lender = RunKeys(columns.app).record(run.ownership.lender)
+    if run.status is Status.QUEUED:
+        ready = ReadyQueue.of(run)
+        columns.ready = ready.group(run.workflow)
+        columns.rank = 0
+        if ready.need is Need.SLOT:
+            columns.rank = rank_of(run)
+
+
+def _add_error(columns: RunColumns, run: RunRecord) -> None:
+    outcome = run.outcome
+    if run.status is Status.RETRYING:  # See `format_error`.
+        type_name, _, message = outcome.error.partition(": ")
+    elif run.status is Status.PARKED:
+        type_name = "Parked"
+        message = outcome.error
+    elif outcome.cause is not None:
+        type_name = outcome.cause.type_name
+        message = outcome.cause.message
+    else:
+        return
+    columns.error_type = _as_text(type_name)
+    columns.error_message = _as_text(redact(message))
+
+
+def _as_text(text: str) -> str:
+    return text.replace("\0", "\N{REPLACEMENT CHARACTER}")
+
+
+def _as_json(arguments: bytes) -> msgspec.Raw | None:
+    if len(arguments) > _MAX_SHOWN_BYTES or not is_verbatim(arguments):
+        return None
+    try:
+        json = msgspec.json.encode(msgspec.msgpack.decode(arguments))
+    except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):  # Such as a tuple as a key.
+        return None
+    if b"\\u0000" in json:
+        json = _ESCAPE.sub(lambda escape: escape[0].replace(b"u0000", b"ufffd"), json)
+    return msgspec.Raw(json)

@@ -1,0 +1,138 @@
+"""The port for runs: how their records are written and found. It has two implementations.
+
+`store_storage.py` keeps index entries beside each record, on any Store. `table_storage.py` uses the table of
+the PostgreSQL engine. In both, a record is read and fenced as an entry of the Store, and a finished run
+expires with its lease. Claims depend on a node's room, so each has its own fetcher in the package `worker`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncGenerator, Mapping
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from ..cluster.clock import ClusterClock
+from ..ports.run_table import Tally
+from ..ports.store import Commit
+from .ready_queues import ReadyQueue
+from .state import UNFINISHED, RunRecord, Status
+
+__all__ = ["FIRST_PAGE", "PAGE", "Assignment", "Filter", "RunStorage", "Slot", "TimedRun"]
+
+PAGE = 500
+"""The most runs that are read or handled in one batch."""
+FIRST_PAGE = 32
+"""The size of the first read of timers. Most polls find only a few due timers ahead of many later ones."""
+
+
+class Filter(msgspec.Struct, frozen=True, kw_only=True):
+    """The criteria for selecting runs."""
+
+    statuses: tuple[Status, ...] = UNFINISHED
+    workflow: str = ""
+    """A workflow, or one version of it: `checkout@1`."""
+    attributes: Mapping[str, str] = {}
+    """Attributes that a run must have been started with."""
+    search: str = ""
+    """A string that the run's path must contain."""
+    queue: str = ""
+
+    def matches_path(self, path: str) -> bool:
+        """Return whether the run with this path can match the filter."""
+        name = self.workflow.partition("@")[0]
+        if name and not path.startswith(f"{name}/"):
+            return False
+        return self.search in path
+
+    def matches(self, run: RunRecord) -> bool:
+        """Return whether a run matches the filter."""
+        version = self.workflow.partition("@")[2]
+        return (
+            run.status in self.statuses
+            and self.matches_path(run.path)
+            and version in {"", str(run.version)}
+            and self.queue in {"", run.routing.queue}
+            and self.attributes.items() <= run.request.attributes.items()
+        )
+
+
+class TimedRun(NamedTuple):
+    """A run's path, and when the run is due or since when it is queued."""
+
+    path: str
+    time: float
+
+
+class Assignment(NamedTuple):
+    """A run that the engine assigns to a node."""
+
+    path: str
+    may_be_cancelled: bool
+    note: bytes = b""
+    """The `claim_note`, if the table has made the claim, and the run has not been written since."""
+
+
+class Slot(NamedTuple):
+    """A slot that a run holds in a queue."""
+
+    key: str
+    """The run's key in the queue, quoted."""
+    lender: str
+    """The path of the run that the slot is borrowed from, if any."""
+
+
+class RunStorage(Protocol):
+    """The runs of one app."""
+
+    def change(self, before: RunRecord | None, version: int, after: RunRecord, *, lease: int = 0) -> Commit:
+        """Return the commit that inserts a record, or replaces it if it is still at `version`.
+
+        The record is its first write. The caller may join the commit with others.
+        """
+        ...
+
+    def indexes(self, run: RunRecord | None) -> list[str]:
+        """Return the keys of the entries that have to be deleted together with a record."""
+        ...
+
+    def timers(self, clock: ClusterClock) -> AsyncGenerator[list[TimedRun], None]:
+        """Yield pages of the times at which runs wake or time out: at least all due ones and the next."""
+        ...
+
+    async def owners(self) -> list[str]:
+        """Return the ids of the nodes that own runs."""
+        ...
+
+    async def owned_by(self, owner: str) -> list[Assignment]:
+        """Return the runs of one node."""
+        ...
+
+    async def ready_queues(self) -> list[ReadyQueue]:
+        """Return the ready queues that have runs."""
+        ...
+
+    async def queued(self, ready: ReadyQueue, limit: int) -> list[TimedRun]:
+        """Return runs from the front of a ready queue."""
+        ...
+
+    async def count_arrivals(self, run: RunRecord, since: float, limit: int) -> int:
+        """Return a lower bound on how many runs were queued behind `run` after `since`, and still are."""
+        ...
+
+    async def slots(self, queue: str) -> Mapping[str, Slot]:
+        """Return the occupied slots of a queue, by the path of their run."""
+        ...
+
+    def find(self, wanted: Filter) -> AsyncGenerator[list[RunRecord], None]:
+        """Yield pages that include all matching runs. They may hold other runs too, or one run twice."""
+        ...
+
+    async def count(self, status: Status, *, limit: int) -> Counter[str]:
+        """Count the runs that have a status, by workflow, up to `limit` in total."""
+        ...
+
+    async def tally(self, batch: str) -> Tally:
+        """Add up the finished chunks of a batch."""
+        ...

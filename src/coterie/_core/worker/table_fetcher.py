@@ -1,0 +1,340 @@
+"""Claims queued runs from the table of runs. The engine chooses them, so a claim takes one round trip.
+
+A node sends a claim when it receives a hint, and when the engine's regular poll shows runs that it has room
+for. While there is a backlog, it also sends one with each commit that ends a run. Only one claim is in flight
+at a time.
+
+A claim names the groups that the node has seen so far, and its result lists all groups that have runs. So the
+first run of a task takes a second claim, and a claim never reads runs that the node cannot take.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import math
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple, NoReturn
+
+from ..concurrency.background import wait_at_most
+from ..errors import CorruptData, CoterieError, Outcome, outcome_of
+from ..ports.run_table import Claim, ClaimResult, QueueClaim, RunTable
+from ..ports.store import Check, Commit, Entry, Put, version_offset
+from ..replay.definition import Definitions
+from ..runs import transitions
+from ..runs.client import Runs
+from ..runs.encoding import claim_note, decode_run
+from ..runs.hints import POLL_S
+from ..runs.ready_queues import Need, ReadyQueue, pool_for
+from ..runs.state import RunRecord, Status, StoredRun
+from ..runs.storage import PAGE
+from .active_runs import ActiveRuns
+from .capacity import Capacity
+from .claimer import Claimer
+from .rescuer import Rescuer
+from .routing import Router
+from .scheduler import Scheduler
+from .work_sharing import for_each
+
+__all__ = ["TableFetcher"]
+
+_log = logging.getLogger("coterie.workflows")
+
+_MAX_RUNS_PER_POOL = 100
+"""How many runs one claim takes for each pool. Each holds a lock in the server's limited table of locks."""
+_BACKOFF_PER_NODE_S = 0.01
+"""After an empty claim, a node ignores hints for this long for each node, because all nodes get each hint."""
+_BLOCKED_S = 0.25
+"""After an empty claim, a node ignores polls for this long, because a limit may be holding the runs back."""
+_FOLLOW_UP_S = 0.03
+"""When to claim once more after a hint whose sender may add runs without another one."""
+
+
+class _SentClaim(NamedTuple):
+    note: bytes
+    result: Awaitable[ClaimResult]
+
+
+class TableFetcher:
+    """A `Fetcher`, and the table's `RunListener`."""
+
+    def __init__(
+        self,
+        runs: Runs,
+        table: RunTable,
+        *,
+        active: ActiveRuns,
+        capacity: Capacity,
+        claimer: Claimer,
+        rescuer: Rescuer,
+        scheduler: Scheduler,
+    ) -> None:
+        self._runs = runs
+        self._table = table
+        self._active = active
+        self._capacity = capacity
+        self._claimer = claimer
+        self._rescuer = rescuer
+        self._scheduler = scheduler
+        self._router = Router(runs, capacity)
+        self._app = runs.runtime.app.name
+        self._definitions = runs.runtime.bindings[Definitions]
+        self._time = runs.runtime.ports.clock.monotonic
+        self._pools: dict[ReadyQueue, dict[str, str]] = {}
+        """The groups that this node can take, with their pools. The queue served longest ago comes first."""
+        self._waiting: set[ReadyQueue] = set()
+        """Those of the ready queues that had runs when this node last heard."""
+        self._unclaimed: set[ReadyQueue] = set()
+        """All ready queues that had runs then, also for other nodes."""
+        self._misplaced: set[ReadyQueue] = set()
+        """The ready queues whose runs this node may have to move, rather than claim."""
+        self._sent: _SentClaim | None = None
+        self._claim_at = 0.0
+        self._follow_up_at = math.inf
+        self._route_at = 0.0
+        self._found_nothing_at = -math.inf
+        self._serials = itertools.count()
+        self._woken = asyncio.Event()
+        self._is_idle = False
+
+    # When to claim.
+
+    def wake(self) -> None:
+        if self._waiting:
+            self._schedule_claim(0.0)
+
+    def offer(self, ready: ReadyQueue, workflow: str, first: str) -> None:
+        self._learn(ready.group(workflow))
+        self._schedule_claim(0.0)
+
+    def on_run_ending(self) -> None:
+        """Send a claim together with the commit that ends a run, if there is a backlog."""
+        if self._waiting and self._is_idle and self._sent is None and not self._capacity.is_leaving:
+            with suppress(CoterieError):
+                self._send()
+            self._woken.set()
+
+    def on_slot_freed(self, queue: str) -> None:
+        ready = ReadyQueue(Need.SLOT, queue)
+        declared = self._runs.queues.get(queue)
+        if (
+            declared is not None
+            and declared.has_limits
+            and (ready in self._unclaimed or self._capacity.is_leaving)
+        ):
+            self._runs.hints.offer_to_all(ready)
+        elif self._sent is not None:  # That claim may not have seen the slot.
+            self._schedule_claim(0.0)
+
+    def on_hint(self, *, more_may_follow: bool) -> None:
+        self._schedule_claim(self._found_nothing_at + _BACKOFF_PER_NODE_S * len(self._runs.nodes))
+        if more_may_follow:
+            self._follow_up_at = self._time() + _FOLLOW_UP_S
+
+    def on_poll(self, waiting: Sequence[str], next_due_at: float | None) -> None:
+        if next_due_at is not None:
+            self._scheduler.expect(next_due_at)
+        if self._sent is not None:  # The result of that claim is more recent.
+            return
+        self._set_waiting(waiting)
+        if any(self._room_in(ready) > 0 for ready in self._waiting):
+            self._schedule_claim(self._found_nothing_at + _BLOCKED_S)
+        if self._misplaced:
+            self._woken.set()
+
+    def _schedule_claim(self, at: float) -> None:
+        if at < self._claim_at:
+            self._claim_at = at
+            self._woken.set()
+
+    def _set_waiting(self, groups: Sequence[str]) -> None:
+        self._waiting.clear()
+        self._unclaimed.clear()
+        self._misplaced.clear()
+        for group in groups:
+            self._learn(group)
+
+    def _learn(self, group: str) -> None:
+        """Record that a group has runs."""
+        ready, workflow = ReadyQueue.of_group(group)
+        self._unclaimed.add(ready)
+        definition = self._definitions.get(workflow)
+        if definition is None:
+            if ready.need is Need.ANY_NODE:
+                self._misplaced.add(ready)
+        elif ready.need is Need.CODE:
+            self._misplaced.add(ready)
+        elif ready.need is Need.ANY_NODE or self._capacity.serves(ready.queue):
+            self._waiting.add(ready)
+            if ready not in self._pools:
+                self._pools = {ready: {}, **self._pools}
+            if group not in self._pools[ready]:
+                self._pools[ready][group] = _pool_of(ready, definition.pool)
+                self._schedule_claim(0.0)
+
+    async def run(self) -> NoReturn:
+        with self._table.listening(self._app, self):
+            await self._runs.clock.now()  # Sync the clock, so that claims get cluster time.
+            while True:
+                self._woken.clear()
+                if self._sent is None and self._next_claim_at() <= self._time():
+                    self._send()
+                if self._sent is not None:
+                    await self._receive(self._sent)
+                if self._misplaced and self._route_at <= self._time():
+                    await self._route_misplaced()
+                self._is_idle = True
+                try:
+                    await wait_at_most(self._woken, min(POLL_S, self._next_claim_at() - self._time()))
+                finally:
+                    self._is_idle = False
+
+    def _next_claim_at(self) -> float:
+        if self._capacity.is_leaving:
+            return math.inf
+        return min(self._claim_at, self._follow_up_at)
+
+    # Sending a claim.
+
+    def _room_in(self, ready: ReadyQueue) -> int:
+        in_pools = sum(self._room_in_pool(pool) for pool in set(self._pools[ready].values()))
+        return min(in_pools, self._capacity.room_in(ready))
+
+    def _room_in_pool(self, pool: str) -> int:
+        return int(max(0, min(_MAX_RUNS_PER_POOL, self._capacity.free(pool))))
+
+    def _send(self) -> None:
+        runtime = self._runs.runtime
+        now = self._runs.clock.time()
+        queues = [self._claim_from(ready) for ready in self._pools if self._room_in(ready) > 0]
+        pools = {pool for queue in queues for pool in queue.pools.values()}
+        claim = Claim(
+            app=self._app,
+            owner=runtime.id,
+            now=now,
+            note=claim_note(owner=runtime.id, node=runtime.name, now=now, serial=next(self._serials)),
+            room={pool: self._room_in_pool(pool) for pool in pools},
+            queues=queues,
+        )
+        self._sent = _SentClaim(claim.note, self._table.claim(claim))
+        self._active.knows_all_claims.clear()
+        self._claim_at = math.inf
+        if self._follow_up_at <= self._time():
+            self._follow_up_at = math.inf
+
+    def _claim_from(self, ready: ReadyQueue) -> QueueClaim:
+        claim = QueueClaim(pools=self._pools[ready], most=self._room_in(ready))
+        if ready.need is Need.SLOT:
+            queue = self._runs.queues[ready.queue]
+            claim.queue = queue.name
+            claim.state_key = self._runs.keys.queue_state(queue.name)
+            claim.concurrency = queue.concurrency
+            claim.per_key = queue.per_key
+            if queue.rate is not None:
+                claim.interval_s = queue.rate.interval_s
+                claim.burst = queue.rate.burst
+        return claim
+
+    # Beginning the claimed runs.
+
+    async def _receive(self, sent: _SentClaim) -> None:
+        rooms_freed = self._capacity.releases
+        try:
+            try:
+                result = await sent.result
+            except BaseException as error:
+                if outcome_of(error) is Outcome.UNKNOWN:
+                    self._rescuer.check_lost_claim(sent.note)
+                self._claim_at = 0.0
+                raise
+            had_backlog = bool(self._unclaimed)
+            self._set_waiting(result.waiting)
+            await self._begin_all(sent.note, result.entries)
+        finally:
+            self._sent = None
+            self._active.knows_all_claims.set()
+        if not result.entries:
+            self._found_nothing_at = self._time()
+        elif self._unclaimed and not had_backlog:  # Other nodes may have skipped runs that this claim locked.
+            self._table.send_hint(self._app)
+        if len(result.entries) >= _MAX_RUNS_PER_POOL or self._capacity.releases != rooms_freed:
+            self.wake()
+        if result.retry_s is not None:
+            self._schedule_claim(self._time() + result.retry_s)
+
+    async def _begin_all(self, note: bytes, entries: Sequence[Entry]) -> None:
+        for number, entry in enumerate(entries):
+            try:
+                await self._begin(note, entry)
+            except CoterieError:  # The run was cancelled meanwhile, or the engine is unavailable.
+                self._leave_to_rescuer(note, [entry])
+            except BaseException:
+                self._leave_to_rescuer(note, entries[number:])
+                raise
+
+    def _leave_to_rescuer(self, note: bytes, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            with suppress(CorruptData):
+                run = decode_run(note + entry.value)
+                self._rescuer.check(run.path, unused_claim=run.ownership.claims)
+
+    async def _begin(self, note: bytes, entry: Entry) -> None:
+        version = entry.version + version_offset(self._runs.store)
+        try:
+            before = decode_run(entry.value)
+            claimed = StoredRun(decode_run(note + entry.value), version)
+        except CorruptData as error:
+            _log.error("skipping %s: %s", entry.key, error)
+            # Writing the value again corrects its columns, which frees its slot: see `describe_run`.
+            await self._runs.store.commit(
+                Commit((Put(entry.key, entry.value),), checks=(Check(entry.key, version),))
+            )
+            return
+        ready = ReadyQueue.of(before)
+        if ready in self._pools:
+            self._pools[ready] = self._pools.pop(ready)  # The other queues go first next time.
+        if not await self._has_code_for(before):
+            await self._give_back(claimed, transitions.set_unroutable(before, is_unroutable=True))
+        elif not self._capacity.fits(before):  # The node is leaving, or a local start has taken the room.
+            await self._give_back(claimed, before)
+        else:
+            self._claimer.begin_claimed(before, claimed)
+
+    async def _has_code_for(self, run: RunRecord) -> bool:
+        try:
+            return await self._router.has_code_for(run)
+        except CorruptData as error:  # Another node may have the key for its arguments.
+            _log.error("skipping %s: %s", run.path, error)
+            return False
+
+    async def _give_back(self, claimed: StoredRun, before: RunRecord) -> None:
+        queued = transitions.unclaim(claimed.run, before)
+        await self._runs.replace(claimed, queued)
+        self._runs.hints.offer_to_all(ReadyQueue.of(queued), queued.workflow)
+
+    # Runs that no claim takes.
+
+    async def _route_misplaced(self) -> None:
+        self._route_at = self._time() + POLL_S
+        for ready in sorted(self._misplaced):
+            paths = [each.path for each in await self._runs.storage.queued(ready, PAGE)]
+            if any(await for_each(partial(self._route, ready), paths)):
+                self._route_at = 0.0
+
+    async def _route(self, ready: ReadyQueue, path: str) -> bool:
+        stored = await self._runs.find(path)
+        if stored.run.status is not Status.QUEUED or ReadyQueue.of(stored.run) != ready:
+            return False
+        if ready.need is Need.CODE:
+            return await self._router.route_again(stored)
+        return await self._router.move_out_of_the_way(ready, stored)
+
+
+def _pool_of(ready: ReadyQueue, declared_pool: str) -> str:
+    """Return the pool in which the runs of a group need room on this node. Undoing a run needs none."""
+    if ready.need is Need.SLOT or ready.pool:
+        return pool_for(declared_pool, ready.queue)
+    return ""
