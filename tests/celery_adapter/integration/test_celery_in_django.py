@@ -119,7 +119,7 @@ def test_the_admin_shows_a_failure_and_retries_it_under_djangos_permissions(tmp_
             (tmp_path / "title.txt").write_text("mended")
             root.get_by_role("button", name="Retry").click()
             wait_until(lambda: site.books() == ["mended 1", "tick 1"])
-            root.goto("/admin/coterie/run/?status=due")
+            root.goto("/admin/coterie/run/?status=scheduled")
             root.get_by_role("link", name="library.tasks.shelve/").click()
             root.get_by_role("button", name="Cancel").click()
             expect(root.get_by_text("is being cancelled")).to_be_visible()

@@ -233,7 +233,7 @@ async def a_gather_that_only_waits_leaves_memory(world: World, program: Program,
     await run.signal(program.go, 7)
     await asyncio.sleep(5)
     shown = await show(run)
-    assert (shown.status, shown.signals, program.effects) == ("queued", (), ["mail"]), shown
+    assert (shown.status, shown.signals, program.effects) == ("waiting", (), ["mail"]), shown
     assert await run.result() == 7
     assert program.effects == ["mail", "mail"], program.effects
 

@@ -125,7 +125,7 @@ def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
     resumed = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}}
     assert run("resume", target, "buy/13", "buy/5", "--json") == {"resume": resumed}
     assert run("retry", target, "buy/500") == "buy/500 runs again\n"
-    assert {each["status"] for each in run(target, "--json")["runs"]} == {"waiting"}
+    assert {each["status"] for each in run(target, "--json")["runs"]} == {"queued"}
     Path("limit-lifted").touch()
     settle()
     assert run("show", target, "buy/13", "--json")["result"] == "receipt 13"
@@ -197,7 +197,7 @@ def test_the_signal_command_wakes_a_waiting_run(run: Run) -> None:
     asyncio.run(work(until_done=True))
 
 
-def park(count: int, **facts: Any) -> None:
+def park(count: int, pivot: str = "", **facts: Any) -> None:
     """Store runs as if they had been parked."""
     app = load_app("flows_for_commands.py")
 
@@ -210,9 +210,9 @@ def park(count: int, **facts: Any) -> None:
                     id=f"{number:04}",
                     status=Status.PARKED,
                     request=RunRequest(
-                        arguments=msgspec.msgpack.encode({"cents": number}), digest=b"", created=1e9
+                        arguments=msgspec.msgpack.encode({"cents": number}), digest=b"", created=1e9, **facts
                     ),
-                    progress=RunProgress(began=1e9, **facts),
+                    progress=RunProgress(began=1e9, pivot=pivot),
                     outcome=RunOutcome(error="the bank is away"),
                 )
                 for number in range(count)

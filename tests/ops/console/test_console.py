@@ -372,7 +372,7 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         page.keyboard.press("Control+k")
         expect(page.get_by_role("dialog")).to_contain_text("Schedules")
         assert not re.search(r"(?i)service|topic|actor|calls", page.locator("body").inner_text())
-        of_extensions = {file.name for file in Path(coterie.__file__).parent.glob("*/console/*")}
+        of_extensions = {file.name for file in Path(coterie.__file__).parent.glob("[!_]*/console/*")}
         assert "main.js" in requested
         assert of_extensions
         assert not of_extensions & requested

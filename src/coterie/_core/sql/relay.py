@@ -55,6 +55,9 @@ _BATCH = 200
 _KEYS_PER_ROW = 4
 _FIRST_POLL_S, _POLL_S = 0.01, 0.25
 """Polls start quickly after any activity, because senders skip notifications in close succession."""
+_QUIET_POLLS = 10
+_QUIET_POLL_S = 2.0
+"""After this many empty polls, a relay that receives notifications polls only at this interval."""
 _GATHER_S = 0.05
 """How long to let rows accumulate while they keep arriving. A batch's overhead equals that of ten rows."""
 _RETRY_S = 10
@@ -104,6 +107,7 @@ class Relay:
         self._applied: list[tuple[int, str]] = []
         """The ids and tokens of the rows in the receipt. Empty once those rows are known to be deleted."""
         self._has_backlog = False
+        self._is_listening = False
         self._wakeup = asyncio.Event()
         self._next_retry = 0.0
         """When to check next for failed rows to retry, on the event loop's clock."""
@@ -147,7 +151,10 @@ class Relay:
                     continue
             except (Conflict, LeaseLost):  # Another relay, or a concurrent change to one of the runs.
                 await self._load_receipt()
-            await wait_at_most(self._wakeup, backoff_s(polls, first_s=_FIRST_POLL_S, longest_s=_POLL_S))
+            pause_s = backoff_s(polls, first_s=_FIRST_POLL_S, longest_s=_POLL_S)
+            if self._is_listening and polls >= _QUIET_POLLS:
+                pause_s = _QUIET_POLL_S
+            await wait_at_most(self._wakeup, pause_s)
             polls = 0 if self._wakeup.is_set() else polls + 1
 
     async def _load_receipt(self) -> None:
@@ -334,7 +341,12 @@ class Relay:
                 loop.add_reader(descriptor := os.dup(driver.fileno()), read)
                 stack.callback(os.close, descriptor)
                 stack.callback(loop.remove_reader, descriptor)
-            yield
+            self._is_listening = hasattr(driver, "add_listener") or hasattr(driver, "fileno")
+            try:
+                yield
+            finally:
+                self._is_listening = False
+                self._wakeup.set()
 
 
 def _is_pooled(sql: Sql, driver: Any) -> bool:

@@ -201,7 +201,11 @@ class Alchemy(Connector):
     @contextmanager
     def connect(self) -> Generator[OwnSql, None, None]:
         with self._engine.connect() as connection:
+            callbacks: set[Callable[[], None]] = set()
+            connection.info[_AFTER_COMMIT] = callbacks
             yield _Connection(connection, is_async=self.is_async)
+        for callback in callbacks:  # Those of a step's session. They may need a connection themselves.
+            callback()
 
     def joined(self, session: Any, after_commit: Callable[[], None]) -> Sql:
         session = session() if hasattr(session, "session_factory") else session  # Unwrap a scoped session.
@@ -217,8 +221,8 @@ class Alchemy(Connector):
                 f"the session belongs to {bind.url!r}, and not to {self!r}",
                 hint="no commit spans two databases: declare each with app.sqlalchemy(engine, name=...)",
             )
-        # No notification is needed: the relay's next poll finds the row.
         if isinstance(session, _StepSession):
+            session.connection().info[_AFTER_COMMIT].add(after_commit)
             return _Connection(session.connection())
         if _AFTER_COMMIT not in session.info:
             sa.event.listen(session, "after_transaction_end", _after_end)

@@ -32,7 +32,7 @@ def test_a_lock_with_a_safeguard_taken_away_is_found(program: str, sentence: str
 @pytest.mark.slow
 @pytest.mark.in_ci
 def test_ticks_that_are_decided_without_a_check_are_found() -> None:
-    result = explored("unchecked_ticks:app", 5, duration_s=10.0).failing
+    result = explored("unchecked_ticks:app", 60, duration_s=10.0).failing
     assert result is not None
     assert result.promise == "schedules"
     assert " ran '" in result.message  # Both ran a tick, or one ran it when it was over.
