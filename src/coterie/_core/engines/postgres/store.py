@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 
 from ...errors import Conflict, InvalidArgument
@@ -22,7 +23,7 @@ from .changes import ChangeLog
 from .database import PostgresDatabase
 from .hosting import Hosting
 from .lane import Answer, BatchLane
-from .operations import Busy, DescribeRun, LeaseOperation, Operation, pack, unpack
+from .operations import Busy, ClaimOperation, DescribeRun, LeaseOperation, Operation, pack, unpack
 from .participant import PostgresBranch
 from .poller import Poller
 from .store_functions import BEYOND_ALL, KIND
@@ -46,6 +47,7 @@ ORDER BY coalesce(k.version, 0) = c.version LIMIT 1
 _APPLY = """
 CALL @.apply($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, NULL, NULL, NULL, NULL)
 """
+_APPLY_CLAIMS = "CALL @.apply_claims($1, $2, true, $3, NULL, NULL, NULL, NULL)"
 _END_LEASE = "CALL @.end_lease($1, $2)"
 # `end_lease` locks each entry, and by default the server has room for only a few thousand locks. So a lease
 # with more than 2,000 entries is first marked as expired, which blocks renewals, and its surplus entries are
@@ -81,17 +83,16 @@ class PostgresStore(BaseStore):
         self._gets: Batcher[str, Entry | None] = Batcher(
             self._get_all, config, max_batch=config.max_batch, merge_equal=True
         )
-        apply = _APPLY.replace("@", config.schema)
         self.commits: BatchLane[Operation] = BatchLane(
             database,
             entropy,
-            pack=lambda batch: (apply, pack(False, batch, self.describe_run)),
+            pack=partial(self._pack, False),
             unpack=self._unpack,
         )
         self.contended: BatchLane[Operation] = BatchLane(
             database,
             entropy,
-            pack=lambda batch: (apply, pack(True, batch, self.describe_run)),
+            pack=partial(self._pack, True),
             unpack=self._unpack,
         )
         """A second lane for commits that must wait for locks, so that they do not hold up the others."""
@@ -152,6 +153,13 @@ class PostgresStore(BaseStore):
             return await self.commits.ask(operation, size)
         except Busy:
             return await self.contended.ask(operation, size)
+
+    def _pack(self, wait: bool, batch: Sequence[Operation]) -> tuple[str, tuple[object, ...]]:
+        schema = self._database.config.schema
+        claims = [each.request for each in batch if isinstance(each, ClaimOperation)]
+        if len(claims) == len(batch):
+            return _APPLY_CLAIMS.replace("@", schema), (claims,)
+        return _APPLY.replace("@", schema), pack(wait, batch, self.describe_run)
 
     def _unpack(self, operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:
         # Notify the poller here and not in `_commit`, whose caller may have been cancelled.

@@ -166,14 +166,13 @@ BEGIN
   END IF;
   IF p_wait THEN
     PERFORM @.take(array_agg(id), array_agg(exclusive)) FROM {locks};
-  ELSIF cardinality(p_claims) < cardinality(o_codes) THEN
+  ELSE
     FOR v IN SELECT op FROM (SELECT * FROM {locks} OFFSET 0) AS locks WHERE NOT CASE WHEN exclusive
         THEN pg_try_advisory_xact_lock(id) ELSE pg_try_advisory_xact_lock_shared(id) END LOOP
       o_codes[v.op] := -1;
     END LOOP;
   END IF;
   FOREACH v_end SLICE 1 IN ARRAY p_ends LOOP
-    EXIT WHEN cardinality(p_claims) = cardinality(o_codes);  -- The batch has only claims.
     FOR v IN SELECT * FROM (SELECT at, number, CASE kind
           WHEN {CHECK} THEN coalesce((SELECT version FROM @.kv WHERE key = c.name),
             (SELECT version FROM @.run_rows WHERE key = c.name AND right(c.name, 1) = '/'), 0)
@@ -231,16 +230,38 @@ BEGIN
     END IF;
     v_done := v_end;
   END LOOP;
-  FOR at IN 1 .. cardinality(p_claims) LOOP
-    o_claims[at] := @.claim_runs(p_claims[at]::jsonb);
-    p_relaxed := p_relaxed AND json_array_length(o_claims[at]::json -> 'runs') = 0;
-  END LOOP;
+  {claim}
   IF p_relaxed OR 0 <> ALL (o_codes) THEN
     PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
   {record}
 END $body$;
 """
+_CLAIM = """
+  FOR at IN 1 .. cardinality(p_claims) LOOP
+    o_claims[at] := @.claim_runs(p_claims[at]::jsonb);
+    p_relaxed := p_relaxed AND json_array_length(o_claims[at]::json -> 'runs') = 0;
+  END LOOP;
+"""
+
+# `apply` for a batch that has only claims, as on a node that was idle. It needs none of the other parameters.
+_APPLY_CLAIMS = """
+CREATE PROCEDURE @.apply_claims(p_session text, p_batch bigint, p_relaxed boolean, p_claims text[],
+  INOUT o_codes bigint[], INOUT o_numbers bigint[], INOUT o_logged text[], INOUT o_claims text[])
+LANGUAGE plpgsql AS $body$
+BEGIN
+  {begin}
+  {safe}
+  o_codes := array_fill(0::bigint, ARRAY[cardinality(p_claims)]);
+  o_numbers := o_codes;
+  {claim}
+  IF p_relaxed THEN
+    PERFORM set_config('synchronous_commit', 'off', true);
+  END IF;
+  {record}
+END $body$;
+"""
+
 _PARAMETERS = """p_wait boolean, p_relaxed boolean, p_ends int[],
   c_op int[], c_kind int[], c_name text[], c_number bigint[], c_end text[],
   w_op int[], w_key text[], w_value bytea[], w_lease bigint[], w_row text[], p_claims text[]"""
@@ -328,6 +349,7 @@ END $body$;
 def _filled_in(sql: str) -> str:
     parts = {
         "write_runs": WRITE_RUNS,
+        "claim": _CLAIM,
         "locks": _LOCKS_OF_BATCH,
         "parameters": _PARAMETERS,
         "is_subscribed": _IS_SUBSCRIBED,
@@ -338,5 +360,5 @@ def _filled_in(sql: str) -> str:
     return sql
 
 
-STORE = _filled_in(f"{_LOCKS}{_RESUME}{RUNS}{_APPLY}{_APPLY_WITHIN}{_SUBSCRIBE}{_END_LEASE}")
+STORE = _filled_in(f"{_LOCKS}{_RESUME}{RUNS}{_APPLY}{_APPLY_CLAIMS}{_APPLY_WITHIN}{_SUBSCRIBE}{_END_LEASE}")
 """The functions and procedures, with `{begin}`, `{safe}` and `{record}` still to be filled in."""
