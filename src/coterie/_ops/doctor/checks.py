@@ -261,6 +261,12 @@ CHECKS = DoctorChecks({
         "Scans, watches and lease expiry get slower with each key. Move to PostgreSQL: stop the nodes, "
         "and copy the data.",
     ),
+    "old_transaction": DoctorCheck(
+        "warning", "engine", "coterie doctor TARGET",
+        "Until it ends, PostgreSQL keeps the old versions of all rows, so tables grow and tasks start more "
+        "slowly. End a process with pg_terminate_backend, or commit or roll back a prepared transaction, and "
+        "check again. The setting idle_in_transaction_session_timeout ends forgotten sessions.",
+    ),
     "mixed_versions": DoctorCheck(
         "warning", "nodes", "coterie status TARGET --json",
         "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",

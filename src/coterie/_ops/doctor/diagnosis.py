@@ -16,6 +16,7 @@ from coterie._core.cluster.membership import Member
 from coterie._core.locks.inspection import LockQueueState, deadlocks
 from coterie._core.node.status import NodeFacts
 from coterie._core.ports import Durability, StoreGuarantees
+from coterie._core.ports.run_table import OldTransaction
 from coterie._core.runs.queues import served_as
 from coterie._core.runs.ready_queues import ASYNC
 from coterie._core.runs.state import RunRecord
@@ -38,6 +39,7 @@ MAX_COUNTED = 100
 _MAX_CLOCK_SKEW_S = 1.0
 _MIXED_VERSIONS_S = 86400.0
 _LOCK_HELD_S = 3600.0
+_OLD_TRANSACTION_S = 3600.0
 _REPEAT_THRESHOLD = 3
 """This many deaths of a node are a crash loop, and this many absences are flapping."""
 _MAX_ALIKE = 5
@@ -74,6 +76,7 @@ class Facts:
     """Why the doctor cannot write to the engine."""
     outgrown: StoreGuarantees | None = None
     """The Store's guarantees, if the Store has more keys than its `max_keys`."""
+    oldest_transaction: OldTransaction | None = None
     nodes: dict[Member, NodeFacts] = field(default_factory=dict)
     silent: dict[Member, str] = field(default_factory=dict)
     health: dict[Member, Health] = field(default_factory=dict)
@@ -250,6 +253,10 @@ def _engine(facts: Facts) -> Iterator[Finding]:
     if (small := facts.outgrown) is not None:
         summary = f"The engine {small.engine} has more than the {small.max_keys:,} keys that it carries well"
         yield finding("store_outgrown", summary, small.engine)
+    oldest = facts.oldest_transaction
+    if oldest is not None and oldest.age_s > _OLD_TRANSACTION_S:
+        summary = f"A transaction that began {span(oldest.age_s)} ago holds back vacuum: {oldest.description}"
+        yield finding("old_transaction", summary)
     for engine, durability in facts.engines.items():
         if durability < Durability.POWER_LOSS:
             loses = "a crash" if durability is Durability.NONE else "a power loss"

@@ -23,6 +23,7 @@ from coterie._core.runs.queues import DEFAULT, served_as
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import PENDING, Status
 from coterie._core.runs.storage import Filter
+from coterie._core.runs.table_storage import TableStorage
 from coterie._core.schedules import Schedule, Schedules
 from coterie._core.schedules.inspection import schedule_states
 from coterie._core.sql.binding import TablesBinding
@@ -92,6 +93,7 @@ async def gather(runtime: Runtime) -> Facts:
         nodes_and_extensions(),
         _try_to_write(runtime, facts),
         read("the size of the Store", _size(runtime, facts)),
+        read("open transactions", _oldest_transaction(runtime, facts)),
         read("locks and schedules", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
         *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
@@ -139,6 +141,12 @@ async def _size(runtime: Runtime, facts: Facts) -> None:
         left, after = left - len(page.entries), page.entries[-1].key
     if after:
         facts.outgrown = store.guarantees
+
+
+async def _oldest_transaction(runtime: Runtime, facts: Facts) -> None:
+    runs = runtime.bindings.get(Runs)
+    if runs is not None and isinstance(runs.storage, TableStorage):
+        facts.oldest_transaction = await runs.storage.table.oldest_transaction()
 
 
 async def _nodes(runtime: Runtime, facts: Facts) -> None:
