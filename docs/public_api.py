@@ -24,6 +24,7 @@ INTERNAL = {
     "MapValues": "*",
     "MountedNode": "__init__",
     "Node": "open_gateway call facts",
+    "NodeStatus": "facts",
     "Operation": "call",
     "Retry": "applied_to",
     "RunStatus": "of",

@@ -7,6 +7,7 @@ work with them. An extension has its own in `sync_types`, as in `coterie.testing
 
 from typing import TYPE_CHECKING
 
+from ._core.cluster.members import Member, MemberState
 from ._core.codec import Codec
 from ._core.concurrency.synchronous.sync_types import (
     BlockingApp,
@@ -31,6 +32,7 @@ from ._core.concurrency.synchronous.sync_types import (
     BlockingWorkflow,
 )
 from ._core.kernel.operations import Observer, Operation
+from ._core.kernel.requirement import Requirement
 from ._core.locks import Election, Leader, Lock, ReadWriteLock, Semaphore
 from ._core.locks.locks import Lockable
 from ._core.maps.fencing import HeldLease
@@ -39,14 +41,18 @@ from ._core.maps.transactions import Recipient, Sendable, Startable, Transaction
 from ._core.node import Connection
 from ._core.node.status import NodeStatus
 from ._core.ports.store import Fence
+from ._core.ports.usage import Usage
 from ._core.runs.state import Status
 from ._core.schedules import Schedule, Schedules, StoredSchedule, TickRecord
+from ._core.schedules.policy import TickStatus
 from ._core.sql.steps import SqlStep
 from ._core.sql.tables import AsyncTables, Tables
 from ._core.tasks.batch import Progress
 from ._core.tasks.declarations import TaskOptions
 from ._core.tasks.updates import Request, Update
 from ._core.tasks.workflow import Starter
+from ._core.telemetry.metrics import Distribution, Family, Sample
+from ._core.telemetry.red import Reading, WorkKind
 
 if TYPE_CHECKING:
     from ._ops.mount import MountedNode
@@ -75,20 +81,27 @@ __all__ = [
     "BlockingWorkflow",
     "Codec",
     "Connection",
+    "Distribution",
     "Election",
+    "Family",
     "Fence",
     "HeldLease",
     "Leader",
     "Lock",
     "Lockable",
+    "Member",
+    "MemberState",
     "MountedNode",
     "NodeStatus",
     "Observer",
     "Operation",
     "Progress",
     "ReadWriteLock",
+    "Reading",
     "Recipient",
     "Request",
+    "Requirement",
+    "Sample",
     "Schedule",
     "Schedules",
     "Semaphore",
@@ -102,8 +115,11 @@ __all__ = [
     "Tables",
     "TaskOptions",
     "TickRecord",
+    "TickStatus",
     "Transactional",
     "Update",
+    "Usage",
+    "WorkKind",
 ]
 
 if not TYPE_CHECKING:

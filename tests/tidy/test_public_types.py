@@ -36,6 +36,10 @@ EXEMPT = {
     # Only `coterie.testing` passes these to `Node`.
     "Block",
     "Ports",
+    # In the hooks `listeners`, `network` and `opening`, which only Coterie's own extensions override.
+    "HttpListener",
+    "Network",
+    "OpenedEngines",
 }
 
 Annotation = str | griffe.Expr | None
@@ -72,14 +76,16 @@ def exports_of(module: griffe.Module) -> list[griffe.Object]:
 
 
 def documented_parts(export: griffe.Object) -> Iterator[griffe.Object]:
-    """Yield a function or a constant itself, or the documented members of a class."""
+    """Yield a function or a constant itself, or the fields and documented members of a class."""
     if not export.is_class:
         yield export
         return
-    if any(base.name == "Block" for base in export.mro()):  # Users only pass it to `app.use`.
+    if any(base.name == "Extension" for base in export.mro()):  # Users only pass it to `app.use`.
         return
+    is_struct = any(str(base) in {"msgspec.Struct", "NamedTuple"} for base in export.bases)
     for name, member in export.all_members.items():
-        is_documented = member.docstring and not name.startswith("_")
+        is_field = is_struct and member.is_attribute
+        is_documented = (member.docstring or is_field) and not name.startswith("_")
         if is_documented or name in SPECIAL_METHODS or name == "sync":
             yield definition_of(member)
 
@@ -118,7 +124,7 @@ def test_every_type_in_a_public_signature_has_a_public_import(package: griffe.Mo
     for module in public_modules(package):
         for export in exports_of(module):
             importable.add(export.path)
-            if module.name != "lowlevel":
+            if module.name != "lowlevel" or export.name == "Extension":
                 parts += documented_parts(export)
     assert len(parts) > 500
     missing: set[str] = set()
