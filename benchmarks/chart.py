@@ -25,7 +25,7 @@ def _panel(title: str, values: Mapping[str, float], left: int) -> Iterator[str]:
     for row, (name, value) in enumerate(values.items()):
         top, start = 36 + row * ROW_HEIGHT, left + LABEL_WIDTH
         width = round(BAR_WIDTH * value / max(values.values()))
-        colour = "#0b7285" if name == "coterie" else "#adb5bd"
+        colour = "#0b7285" if name.startswith("coterie") else "#adb5bd"
         yield f'<text x="{left}" y="{top + 14}">{"DBOS" if name == "dbos" else name.title()}</text>'
         yield f'<rect x="{start}" y="{top}" width="{width}" height="18" fill="{colour}"/>'
         yield f'<text x="{start + width + 5}" y="{top + 14}">{value:.3g}</text>'

@@ -87,7 +87,7 @@ def coterie(url: str, *, works: bool) -> Senders:
     engine = sa.create_engine(sa.make_url(url.partition("?")[0]).set(drivername="postgresql+psycopg"))
     db, task = app.sqlalchemy(engine, metadata), app.task(job)
 
-    def through_the_outbox(sent: float) -> None:
+    def in_a_transaction(sent: float) -> None:
         with Session(engine) as session, session.begin():
             db.start(session, task, sent)
 
@@ -98,7 +98,7 @@ def coterie(url: str, *, works: bool) -> Senders:
         metadata.create_all(engine)
         serve(app, NodeConfig(engine=url, http="off"))
     held.enter_context(app.sync.connect(url))
-    return {"outbox": one_by_one(through_the_outbox), "direct": directly}
+    return {"db.start": one_by_one(in_a_transaction), "direct": directly}
 
 
 def celery(url: str, *, works: bool) -> Senders:

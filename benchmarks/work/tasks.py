@@ -3,7 +3,7 @@
     python -m benchmarks.work.tasks [--quick] [--json]
 
 `empty jobs`: jobs for each CPU-second in the sender, the worker and the server together. Each
-system has processes and a server of its own. `outbox` starts each job in a transaction of SQLAlchemy, one
+system has processes and a server of its own. `db.start` starts each job in a SQLAlchemy transaction, one
 after the other, as Celery and DBOS send theirs; `direct` has 64 calls of `start` in flight, as PgQueuer and
 Procrastinate have. Those two store no results. Celery uses Redis, and all others use PostgreSQL.
 `make bench` installs the peers.
@@ -30,6 +30,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from importlib.util import find_spec
 from tempfile import NamedTemporaryFile
+from typing import IO
 
 import psutil  # type: ignore[import-untyped]
 from lab import servers as lab
@@ -52,9 +53,32 @@ def cpu_time_s(pids: Iterable[int]) -> float:
     total = 0.0
     for root in map(psutil.Process, pids):
         for process in (root, *root.children(recursive=True)):
-            with suppress(psutil.NoSuchProcess):
-                total += sum(process.cpu_times()[:4])
+            with suppress(psutil.NoSuchProcess, OSError):
+                times = process.cpu_times()
+                own_s = times.user + times.system
+                if sys.platform == "linux":  # Those count in steps of 10 ms. See clock_getcpuclockid(3).
+                    own_s = time.clock_gettime(~process.pid << 3 | 2)
+                total += own_s + times.children_user + times.children_system
     return total
+
+
+def start_server(server: lab.Cluster, runner: asyncio.Runner, stack: ExitStack) -> lab.Cluster:
+    """Start and return a server, which runs until `stack` is closed."""
+    runner.run(server.__aenter__())
+    stack.callback(lambda: runner.run(server.__aexit__(None, None, None)))
+    return server
+
+
+def read_waits(file: IO[bytes], count: int) -> list[float]:
+    """Wait until `count` more jobs have written to `file` how long they waited, and return those times."""
+    waits_s: list[float] = []
+    end = time.monotonic() + 120
+    while len(waits_s) < count:
+        if time.monotonic() > end:
+            raise TimeoutError(f"only {len(waits_s)} of {count} jobs have run")
+        time.sleep(0.1)
+        waits_s += map(float, file.read().split())
+    return waits_s
 
 
 class System:
@@ -62,8 +86,7 @@ class System:
 
     def __init__(self, name: str, runner: asyncio.Runner, stack: ExitStack) -> None:
         server = lab.start("redis" if name in ("celery", "celery_on_redis") else "postgres")
-        runner.run(server.__aenter__())
-        stack.callback(lambda: runner.run(server.__aexit__(None, None, None)))
+        start_server(server, runner, stack)
         self._waits = stack.enter_context(NamedTemporaryFile())  # noqa: SIM115 - the stack closes it
         working, self._sender = (
             stack.enter_context(worker("work._task_programs", name, role, server.url, self._waits.name))[0]
@@ -87,14 +110,7 @@ class System:
         self._sender.stdin.write(f"{how} {count}\n")
         self._sender.stdin.flush()
         self._sender.stdout.readline()
-        waits_s: list[float] = []
-        end = time.monotonic() + 120
-        while len(waits_s) < count:
-            if time.monotonic() > end:
-                raise TimeoutError(f"only {len(waits_s)} of {count} jobs have run")
-            time.sleep(0.1)
-            waits_s += map(float, self._waits.read().split())
-        return waits_s
+        return read_waits(self._waits, count)
 
     def rate(self, how: str, count: int) -> Sample:
         """Return the jobs for each CPU-second."""
@@ -117,7 +133,7 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
     with ExitStack() as stack:
         ways = {name: (System(name, runner, stack), "") for name in peers}
         ours = System("coterie", runner, stack)
-        ways |= {f"coterie, {how}": (ours, how) for how in ("outbox", "direct")}
+        ways |= {f"coterie, {how}": (ours, how) for how in ("db.start", "direct")}
         for system, how in ways.values():
             system.jobs(how, 100)
         rates = take_turns(
@@ -126,7 +142,7 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
             warm_up=0,
         )
         waits = {name: [system.wait(how, 9 if quick else 25)] for name, (system, how) in ways.items()}
-    factors = [("outbox", "celery", 2), ("outbox", "dbos", 1.5), ("direct", "celery", 5)]
+    factors = [("db.start", "celery", 2), ("db.start", "dbos", 1.5), ("direct", "celery", 5)]
     factors += [("direct", "pgqueuer", 1), ("direct", "procrastinate", 1)]
     goals = [
         Goal(f"coterie, {how}", of=peer, at_least=times) for how, peer, times in factors if peer in peers

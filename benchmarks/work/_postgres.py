@@ -1,0 +1,46 @@
+"""A PostgreSQL server that counts its work."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack
+from typing import NamedTuple
+
+import psycopg
+from lab import servers as lab
+
+from .tasks import start_server
+
+__all__ = ["Counts", "Postgres"]
+
+_SETTINGS = {
+    "shared_preload_libraries": "pg_stat_statements",
+    "max_connections": "200",
+    "max_wal_size": "4GB",
+}
+_COUNTS = """
+SELECT sum(calls), pg_snapshot_xmax(pg_current_snapshot())::text, sum(wal_bytes) / 1000
+FROM pg_stat_statements WHERE query NOT LIKE '%FROM pg_stat_statements%'
+"""
+
+
+class Counts(NamedTuple):
+    """Totals since the server started. `commits` counts only the transactions that write."""
+
+    statements: float
+    commits: float
+    wal_kb: float
+
+
+class Postgres:
+    """A new server and a connection to it, which last until `stack` is closed."""
+
+    def __init__(self, runner: asyncio.Runner, stack: ExitStack, network: lab.NetworkKind = "direct") -> None:
+        self.server = start_server(lab.start("postgres", network=network, settings=_SETTINGS), runner, stack)
+        self.sql = stack.enter_context(psycopg.connect(self.server.url, autocommit=True))
+        self.sql.execute("CREATE EXTENSION pg_stat_statements")
+
+    def counts(self) -> Counts:
+        """Return the totals, in which this query itself is not counted."""
+        [row] = self.sql.execute(_COUNTS)
+        return Counts(*map(float, row))
