@@ -53,7 +53,7 @@ class DjangoTables(BaseTables):
         needs no other connection. Pass options with `run.options(...)`.
 
         Raises `InvalidArgument` for an invalid argument, or if the only open transaction belongs to another
-        database. Raises `PermissionDenied` or `TooLarge` as a direct start would.
+        database. Raises `PermissionDenied` or `TooLarge` as `task.start` would.
         """
         return self._start(None, run, args, kwargs)
 

@@ -23,7 +23,7 @@ __all__ = ["FIRST_PAGE", "PAGE", "Assignment", "Filter", "RunStorage", "Slot", "
 
 PAGE = 500
 """The most runs that are read or handled in one batch."""
-FIRST_PAGE = 32
+FIRST_PAGE = 64
 """The size of the first read of timers. Most polls find only a few due timers ahead of many later ones."""
 
 

@@ -103,7 +103,7 @@ def lane_of(name: str) -> str:
 def checked_start(
     authorize: Authorize, starter: Starter[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Start:
-    """Authorize and encode a start without the engine. Raises the same errors as a direct start."""
+    """Authorize and encode a start without the engine. Raises the same errors as `task.start`."""
     workflow = starter.workflow
     options = starter.chosen
     given = workflow.authorize_start(authorize, options.id, args, kwargs)

@@ -246,7 +246,7 @@ class Tables(BaseTables, Generic[S]):
 
         This inserts one row, and needs no other connection. Pass options with `run.options(...)`. The
         returned handle works once the transaction has committed. Raises `InvalidArgument` for an invalid
-        argument or a session of another database, and `PermissionDenied` or `TooLarge` as a direct start
+        argument or a session of another database, and `PermissionDenied` or `TooLarge` as `task.start`
         would.
         """
         return self._start(session, run, args, kwargs)
