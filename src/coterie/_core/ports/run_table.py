@@ -61,6 +61,8 @@ class RunColumns(msgspec.Struct, kw_only=True, omit_defaults=True):
     wake_at: float | None = None
     due_at: float | None = None
     """When the run wakes or times out, whichever comes first."""
+    deadline: float | None = None
+    """What `due_at` becomes when the run is claimed."""
     ready: str | None = None
     """For a queued run, its *group*: the runs that the same nodes can claim."""
     queue: str | None = None
@@ -120,6 +122,8 @@ class ClaimResult(NamedTuple):
     """The groups that still have runs."""
     retry_s: float | None
     """When another claim would get more, because of a rate limit or a lock."""
+    next_due_at: float | None = None
+    """The earliest `due_at` of the app's runs."""
 
 
 class RowFilter(NamedTuple):
@@ -198,10 +202,11 @@ class RunTable(Protocol):
         """Set the function that returns the columns for a key and a value. It must never raise."""
         ...
 
-    def claim(self, claim: Claim) -> Awaitable[ClaimResult]:
+    def claim(self, claim: Claim) -> Callable[[], Awaitable[ClaimResult]]:
         """Claim runs, in the same statement as the commits that are sent before the caller next yields.
 
-        If the error's outcome is unknown, `owned_by` shows later which runs were claimed.
+        Returns the function that waits for the result. If that raises an error whose outcome is unknown,
+        `owned_by` shows later which runs were claimed.
         """
         ...
 

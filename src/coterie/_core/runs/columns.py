@@ -60,6 +60,7 @@ def columns_of(app: str, run: RunRecord) -> RunColumns:
     )
     if run.times_out_at:
         columns.due_at = min(run.times_out_at, run.wait.wake_at or LATEST)
+        columns.deadline = run.request.deadline or None
     if run.has_ended:
         columns.sort_at = -run.outcome.ended  # The most recent run comes first.
         if run.request.chunk is not None:

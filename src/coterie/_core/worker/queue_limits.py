@@ -1,9 +1,9 @@
 """Enforces the limits of a queue, and decides which of its runs go next.
 
 A run holds a slot from the moment a node claims it until it ends, is parked or, for a task, backs off. The
-slot is a Store entry that changes in the same commit as the run's record, so a crash cannot leak a slot. A
-commit that claims runs also replaces the queue's own entry. That serializes the claims, so each node counts
-all the slots that other nodes have granted.
+slot is a Store entry that changes in the same commit as the run's record, so a crash cannot leak a slot. If
+the queue has limits, a claim also replaces the queue's own entry. That serializes the claims, so each node
+counts all the slots that other nodes have granted.
 
 The highest priority goes first. Within a priority the keys are served round-robin, and each key's earliest
 run goes first. The index is sorted by key, so a single seek skips all runs of a key that is at its limit,

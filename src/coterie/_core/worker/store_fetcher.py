@@ -159,7 +159,7 @@ class StoreFetcher:
                 self._runs.hints.offer_to_others(ready)
 
     async def _serve(self, ready: ReadyQueue) -> None:
-        if ready.need is Need.SLOT and self._runs.queues[ready.queue].has_limits:
+        if ready.need is Need.SLOT:
             has_moved = await self._fetch_with_slots(ready)
         else:
             has_moved = await self._fetch_oldest(ready)
@@ -178,8 +178,6 @@ class StoreFetcher:
         while self._room_in(ready) > 0:
             page = await self._store.scan(self._storage.in_ready_queue(ready), after=after, limit=limit)
             indexes = [entry.key for entry in page.entries]
-            if ready.need is Need.SLOT and not self._is_one_line(ready, indexes):
-                return await self._fetch_with_slots(ready)
             untried = shares(indexes, nodes, self._runs.runtime.id)
             for share in untried:
                 while share and self._room_in(ready) > 0:
@@ -196,14 +194,6 @@ class StoreFetcher:
             limit = PAGE
         self._schedule_check(ready)
         return has_moved
-
-    def _is_one_line(self, ready: ReadyQueue, indexes: list[str]) -> bool:
-        """Return whether runs that need a slot have one priority and no keys, so that any may go first."""
-        if not indexes:
-            return True
-        prefix = self._storage.in_ready_queue(ready)
-        without_key = f"{prefix}{first_segment(indexes[0], prefix)}//"
-        return all(index.startswith(without_key) for index in indexes)
 
     async def _fetch_one(self, ready: ReadyQueue, index: str) -> bool:
         found = await self._read(ready, index)
@@ -226,9 +216,7 @@ class StoreFetcher:
             if self._room_in(ready) <= 0:
                 self._schedule_check(ready)
                 return False
-            indexes = await slots.next(
-                self._storage.in_ready_queue(ready), clock.time(), min(per_commit, self._room_in(ready))
-            )
+            indexes = await self._next_in_queue(ready, slots, min(per_commit, self._room_in(ready)))
             if not indexes:
                 if slots.free_at != math.inf:
                     self._schedule_check(ready, max(1e-3, slots.free_at - clock.time()))
@@ -254,6 +242,24 @@ class StoreFetcher:
         if has_moved:
             self._schedule_check(ready)
         return has_moved
+
+    async def _next_in_queue(self, ready: ReadyQueue, slots: Slots, most: int) -> list[str]:
+        """Return the index entries to claim next. In a queue without limits, each node chooses other ones."""
+        runs = self._runs
+        prefix = self._storage.in_ready_queue(ready)
+        nodes = runs.hints.nodes_serving(ready, "")
+        if runs.queues[ready.queue].has_limits or len(nodes) <= 1:
+            return await slots.next(prefix, runs.clock.time(), most)
+        indexes = await slots.next(prefix, runs.clock.time(), min(PAGE, most * len(nodes)))
+        if not indexes:
+            return []
+        # Among the runs with the highest priority and no key, any may go first.
+        without_key = f"{prefix}{first_segment(indexes[0], prefix)}//"
+        equals = list(itertools.takewhile(lambda index: index.startswith(without_key), indexes))
+        for share in shares(equals, nodes, runs.runtime.id):
+            if share:
+                return share[:most]
+        return indexes[:most]
 
     # Deciding whether this node can claim a run.
 

@@ -14,7 +14,7 @@ import asyncio
 import itertools
 import logging
 import math
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, NoReturn
@@ -55,7 +55,7 @@ _FOLLOW_UP_S = 0.03
 
 class _SentClaim(NamedTuple):
     note: bytes
-    result: Awaitable[ClaimResult]
+    wait_for_result: Callable[[], Awaitable[ClaimResult]]
 
 
 class TableFetcher:
@@ -244,7 +244,7 @@ class TableFetcher:
         rooms_freed = self._capacity.releases
         try:
             try:
-                result = await sent.result
+                result = await sent.wait_for_result()
             except BaseException as error:
                 if outcome_of(error) is Outcome.UNKNOWN:
                     self._rescuer.check_lost_claim(sent.note)
@@ -262,6 +262,8 @@ class TableFetcher:
             self._table.send_hint(self._app)
         if len(result.entries) >= _MAX_RUNS_PER_POOL or self._capacity.releases != rooms_freed:
             self.wake()
+        if result.next_due_at is not None:
+            self._scheduler.expect(result.next_due_at)
         if result.retry_s is not None:
             self._schedule_claim(self._time() + result.retry_s)
 
@@ -289,6 +291,7 @@ class TableFetcher:
         except CorruptData as error:
             _log.error("skipping %s: %s", entry.key, error)
             # Writing the value again corrects its columns, which frees its slot: see `describe_run`.
+            self.wake()
             await self._runs.store.commit(
                 Commit((Put(entry.key, entry.value),), checks=(Check(entry.key, version),))
             )
@@ -313,7 +316,10 @@ class TableFetcher:
     async def _give_back(self, claimed: StoredRun, before: RunRecord) -> None:
         queued = transitions.unclaim(claimed.run, before)
         await self._runs.replace(claimed, queued)
-        self._runs.hints.offer_to_all(ReadyQueue.of(queued), queued.workflow)
+        self._learn(ReadyQueue.of(queued).group(queued.workflow))
+        if queued.wait.is_unroutable or self._capacity.is_leaving:  # Full nodes must not pass a run around.
+            self._table.send_hint(self._app)
+            self.wake()
 
     # Runs that no claim takes.
 

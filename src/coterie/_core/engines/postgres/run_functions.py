@@ -24,7 +24,7 @@ __all__ = ["RUNS", "RUN_TABLES", "WRITE_RUNS"]
 RUN_TABLES = """
 CREATE TABLE @.run_rows (
   version bigint NOT NULL, lease bigint NOT NULL,
-  sort_at float8, created float8, began float8, ended float8, wake_at float8, due_at float8,
+  sort_at float8, created float8, began float8, ended float8, wake_at float8, due_at float8, deadline float8,
   task_version int NOT NULL, rank int, attempts int, inputs int, failed_inputs int, has_slot boolean,
   key text COLLATE "C" PRIMARY KEY, app text COLLATE "C" NOT NULL, task text NOT NULL, id text NOT NULL,
   status text COLLATE "C" NOT NULL, ready text COLLATE "C", queue text COLLATE "C",
@@ -251,7 +251,7 @@ BEGIN
     END IF;
     CONTINUE WHEN v_chosen.o_keys = '{}' AND v_interval_s IS NULL;
     WITH claimed AS (UPDATE @.run_rows SET status = 'running', ready = NULL, owner = p_claim ->> 'owner',
-          has_slot = has_slot OR v_queue ? 'queue', began = coalesce(began, v_now),
+          has_slot = has_slot OR v_queue ? 'queue', began = coalesce(began, v_now), due_at = deadline,
           note = decode(p_claim ->> 'note', 'base64'), version = nextval('@.version')
         WHERE key = ANY (v_chosen.o_keys) RETURNING key, version, note, record),
       logged AS (INSERT INTO @.changes (version, key, value) SELECT version, key, note || record
@@ -271,7 +271,8 @@ BEGIN
   IF cardinality(v_runs) > 0 THEN
     v_waiting := @.run_groups(v_app);
   END IF;
-  RETURN json_build_object('runs', v_runs, 'waiting', v_waiting, 'retry_s', v_retry_s);
+  RETURN json_build_object('runs', v_runs, 'waiting', v_waiting, 'retry_s', v_retry_s, 'next_due_at',
+    (SELECT due_at FROM @.run_rows WHERE app = v_app AND due_at IS NOT NULL ORDER BY due_at LIMIT 1));
 END $body$;
 """.replace("{limits}", "'{concurrency, per_key, interval_s}'").replace("{soon_s}", "0.01")
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
+from functools import partial
 
 import msgspec
 
+from ...concurrency.background import ignore_error
 from ...errors import CoterieError, Outcome
 from ...ports.run_table import (
     Claim,
@@ -77,6 +79,7 @@ class _Response(msgspec.Struct):
     runs: list[tuple[str, str, int]]
     waiting: list[str]
     retry_s: float | None
+    next_due_at: float | None = None
 
 
 _decode = msgspec.json.Decoder(_Response).decode
@@ -93,16 +96,18 @@ class PostgresRunTable:
     def describe_with(self, describe: Callable[[str, bytes], RunColumns]) -> None:
         self._store.describe_run = describe
 
-    def claim(self, claim: Claim) -> Awaitable[ClaimResult]:
+    def claim(self, claim: Claim) -> Callable[[], Awaitable[ClaimResult]]:
         operation = ClaimOperation(msgspec.json.encode(claim).decode())
-        return self._result_of(claim, operation, self._store.commits.ask(operation))
+        sent = self._store.commits.ask(operation)
+        sent.add_done_callback(ignore_error)  # The node may stop before it asks for the result.
+        return partial(self._result_of, claim, operation, sent)
 
     async def _result_of(self, claim: Claim, operation: ClaimOperation, sent: Awaitable[int]) -> ClaimResult:
         await sent
         if operation.response is not None:
             response = _decode(operation.response)
             entries = [Entry(key, bytes.fromhex(value), version, 0) for key, value, version in response.runs]
-            return ClaimResult(entries, response.waiting, response.retry_s)
+            return ClaimResult(entries, response.waiting, response.retry_s, response.next_due_at)
         # The batch was applied, but its response was lost.
         try:
             rows = await self._database.query(_CLAIMED, claim.app, claim.owner, claim.note)

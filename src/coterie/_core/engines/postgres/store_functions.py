@@ -235,6 +235,7 @@ BEGIN
     PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
   {record}
+  {commit_early}
 END $body$;
 """
 _CLAIM = """
@@ -242,6 +243,13 @@ _CLAIM = """
     o_claims[at] := @.claim_runs(p_claims[at]::jsonb);
     p_relaxed := p_relaxed AND json_array_length(o_claims[at]::json -> 'runs') = 0;
   END LOOP;
+"""
+
+# The server sends a response before it commits. A frozen node could block a large one, and so keep its locks.
+_COMMIT_EARLY = """
+  IF pg_column_size(o_claims) > 8000 THEN
+    COMMIT;
+  END IF;
 """
 
 # `apply` for a batch that has only claims, as on a node that was idle. It needs none of the other parameters.
@@ -259,6 +267,7 @@ BEGIN
     PERFORM set_config('synchronous_commit', 'off', true);
   END IF;
   {record}
+  {commit_early}
 END $body$;
 """
 
@@ -350,6 +359,7 @@ def _filled_in(sql: str) -> str:
     parts = {
         "write_runs": WRITE_RUNS,
         "claim": _CLAIM,
+        "commit_early": _COMMIT_EARLY,
         "locks": _LOCKS_OF_BATCH,
         "parameters": _PARAMETERS,
         "is_subscribed": _IS_SUBSCRIBED,
