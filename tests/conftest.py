@@ -13,6 +13,7 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -65,6 +66,14 @@ def reset_audit_level() -> Iterator[None]:
 @pytest.fixture
 def postgres_url() -> str:
     """Return the URL of an engine in an empty schema of this worker's PostgreSQL."""
+    return servers.postgres_url()
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.servers("postgres"))])
+def engine_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """Return the URL of an empty engine, for each implementation of `RunStorage`."""
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/engine.db"
     return servers.postgres_url()
 
 

@@ -104,13 +104,13 @@ def stores_records(write: str) -> bool:
     return is_record is not None and not re.search("/runs/(ready|done|failed|cancelled|parked)/", write)
 
 
-async def until(met: Callable[[], Any], within_s: float = 120.0) -> None:
+async def until(met: Callable[[], Any], within_s: float = 120.0, *, every_s: float = 0.25) -> None:
     """Wait until `met` returns something true, for up to so many virtual seconds."""
-    for _ in range(int(within_s / 0.25) + 1):
+    for _ in range(int(within_s / every_s) + 1):
         found = met()
         if await found if inspect.isawaitable(found) else found:
             return
-        await asyncio.sleep(0.25)
+        await asyncio.sleep(every_s)
     raise AssertionError(f"not within {within_s} s: {inspect.getsource(met).strip()}")
 
 
