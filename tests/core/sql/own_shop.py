@@ -68,7 +68,13 @@ class Shop:
             async with Cluster(self.app, nodes=nodes, lease_s=30, **options) as cluster:
                 yield cluster
         finally:
-            await (self.engine.dispose() if self.is_async else asyncio.to_thread(self.engine.dispose))
+            await self.dispose()
+
+    async def dispose(self) -> None:
+        if self.is_async:
+            await self.engine.dispose()
+        else:
+            await asyncio.to_thread(self.engine.dispose)
 
 
 def sell(session: Session, what: str) -> str:

@@ -33,10 +33,7 @@ async def opened(urls: Urls) -> AsyncIterator[Shop]:
     try:
         yield shop
     finally:
-        if shop.is_async:
-            await shop.engine.dispose()
-        else:
-            shop.engine.dispose()
+        await shop.dispose()
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ import pytest
 import sqlalchemy as sa
 from core.sql.commit_faults import FAULTS, Fault, Nodes
 from requirements import python
+from virtual import until
 
 pytestmark = pytest.mark.slow
 
@@ -113,6 +114,36 @@ def test_the_database_is_the_default_engine_and_migrate_prepares_it(project: Pro
     project.run(MANAGE, "shell", "-c", "from probe.tasks import *; note.sync.options(id='first').start('a')")
     assert "first" in project.run(MANAGE, "coterie", "workflows", "--json")
     assert not list(project.folder.glob(".coterie/*.db"))
+
+
+DIRECT_STARTS = """
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+from coterie.django import db
+from probe.tasks import note
+
+with transaction.atomic():
+    db.start(note, "rolled back")
+    transaction.set_rollback(True)
+with transaction.atomic(), CaptureQueriesContext(connection) as statements:
+    db.start(note, "a")
+    db.start_many(note, [("b",), ("c%s",)])
+assert len(statements) == 2, statements[:]
+db.start(note, "d")
+"""
+
+
+@on_postgres
+async def test_a_start_inserts_its_run_once_a_node_has_recorded_the_engine(project: Project) -> None:
+    project.run(MANAGE, "migrate")
+    with project.node():
+        await until(lambda: project.sql("SELECT 1 FROM coterie_engine"))
+    project.run(MANAGE, "shell", "-c", DIRECT_STARTS)
+    words = [("a",), ("b",), ("c%s",), ("d",)]
+    assert project.sql("SELECT 1 FROM coterie_outbox") == []
+    assert project.sql("SELECT arguments ->> 'word' FROM coterie.runs ORDER BY 1") == words
+    with project.node():
+        await until(lambda: project.sql("SELECT sku FROM orders_order ORDER BY 1") == words)
 
 
 SETTINGS = """

@@ -23,6 +23,8 @@ TEMPLATES = [
 ]
 _OPTIONS = {"transaction_mode": "IMMEDIATE"}
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db", "OPTIONS": _OPTIONS}}
+if os.environ.get("WITH_POSTGRES"):
+    DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}}
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 if os.environ.get("WITH_BEAT"):
     INSTALLED_APPS += ["django_celery_beat"]
