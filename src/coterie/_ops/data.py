@@ -7,6 +7,7 @@ progress. The target gets a record of the move, which lets nodes continue the so
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import math
 from collections.abc import AsyncIterator, Callable
@@ -34,7 +35,7 @@ from coterie._core.runs.encoding import decode_readable
 from coterie._core.runs.keys import RunKeys
 from coterie._core.runs.storage import RunStorage
 from coterie._core.runs.store_storage import StoreStorage
-from coterie._core.runs.table_storage import open_storage
+from coterie._core.runs.table_storage import TableStorage, open_storage
 from coterie._core.sql.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
 from coterie._core.sql.tables import BaseTables
 from coterie._core.storage.commits import erase, items_per_commit, piece_bytes
@@ -48,6 +49,7 @@ __all__ = ["Copied", "copy_data"]
 _PAGE_BYTES = 8 * 1024 * 1024
 _APPEND_RECORDS = 100
 _APPEND_BYTES = 512 * 1024
+_TRANSACTION_WAIT_S = 30
 _LEASE_KEYS = 1000
 """How many entries share a lease. Some engines store all keys of a lease in one record."""
 
@@ -104,6 +106,21 @@ class _Data:
                 after = page.entries[-1].key
                 limit = _next_limit([len(entry.key) + len(entry.value) for entry in page.entries])
             more = page.more
+
+    async def wait_for_open_transactions(self) -> None:
+        """Wait until the transactions have ended that may have inserted runs. Raises `Conflict`."""
+        if not isinstance(self._runs, TableStorage):
+            return
+        still_open = await self._runs.table.open_transactions()
+        for _ in range(_TRANSACTION_WAIT_S):
+            still_open &= await self._runs.table.open_transactions()
+            if not still_open:
+                return
+            await asyncio.sleep(1)
+        raise Conflict(
+            f"a transaction in {self.name} is still open, and may have started runs",
+            hint="end it, or stop your web servers, and copy again",
+        )
 
     async def topics(self) -> dict[str, int]:
         """Return the number of partitions of each of the app's topics."""
@@ -184,17 +201,27 @@ async def copy_data(
         else:
             ends = await _copy_topics(source, target, topics, amount, progress)
         target.log = target.log and MovedLog(target.log, ends)
-        if await _checksum(source, topics or {}) != await _checksum(target, topics or {}):
-            raise Conflict(
-                f"the copy differs from {source.name}: a program or a command has written to that meanwhile",
-                hint="stop all that uses the app, also your web servers, and copy again",
-            )
-        await source.check_stopped()
-        last_version = await source.store.commit(Commit())
-        # This comes before the last write, because only an incomplete copy can be repeated.
+        # Before the check, because applications insert runs into the engine that their database records.
         await _for_each_outbox(app, EngineRecord.move, source, target)
+        try:
+            if app.declared(BaseTables):
+                await source.wait_for_open_transactions()
+            await _check_copy(source, target, topics or {})
+        except BaseException:
+            await _for_each_outbox(app, EngineRecord.move, target, source)
+            raise
+        last_version = await source.store.commit(Commit())
         await write_move(target.store, app.name, Move(last_version, done=True, ends=ends))
         return amount
+
+
+async def _check_copy(source: _Data, target: _Data, topics: dict[str, int]) -> None:
+    if await _checksum(source, topics) != await _checksum(target, topics):
+        raise Conflict(
+            f"the copy differs from {source.name}: a program or a command has written to that meanwhile",
+            hint="stop all that uses the app, also your web servers, and copy again",
+        )
+    await source.check_stopped()
 
 
 async def _for_each_outbox(

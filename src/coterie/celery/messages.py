@@ -58,6 +58,11 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
         """The id of the run that executes this message."""
         return f"{self.key}.{self.retries}" if self.retries else self.key
 
+    @property
+    def has_new_run_id(self) -> bool:
+        """Whether `message_of` has drawn the key at random, so that no other message has this `run_id`."""
+        return not self.retries and self.key.startswith(f"{self.task_id[:40]}-")
+
 
 @dataclass
 class Origin:

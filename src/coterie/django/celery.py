@@ -6,11 +6,10 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
 from functools import wraps
 from typing import Any
 
-from celery import Celery, current_app, uuid
+from celery import current_app
 from celery._state import _get_active_apps
 from celery.app.utils import find_app
 from celery.result import AsyncResult, ResultSet
@@ -25,9 +24,6 @@ from .project import app, db
 
 __all__ = ["declare_worker"]
 
-_TASK_ID_POSITION = 5
-"""The index of `task_id` among the parameters of `Celery.send_task`."""
-_generated_id: ContextVar[str] = ContextVar("coterie_generated_task_id", default="")
 _log = logging.getLogger("coterie.celery")
 
 
@@ -52,8 +48,7 @@ class _DjangoWorker(CeleryWorker):
         connection = connections[db.name]
         if threading.current_thread() is not threading.main_thread():
             close_with_thread(connection)
-        if message.task_id == _generated_id.get():
-            _generated_id.set("")  # If the message is sent again, it has to be deduplicated.
+        if message.has_new_run_id:
             db.start_with_new_id(None, self.starter(message), message)
         else:
             db.start(self.starter(message), message)
@@ -86,29 +81,10 @@ def declare_worker(target: str) -> None:
             hint='name the one that you give to `celery -A`, in the setting COTERIE_CELERY = "mysite"',
         )
     _DjangoWorker(app, celery)
-    _record_generated_ids(celery)
     # Patch the methods that wait for a result, because Celery has no hook before a wait, and each result
     # backend waits in its own way.
     AsyncResult.get = AsyncResult.wait = _refusing_uncommitted(AsyncResult.get)
     ResultSet.join_native = _refusing_uncommitted(ResultSet.join_native)
-
-
-def _record_generated_ids(celery: Celery) -> None:
-    """Make `send_task` record an id that it generates, because a message does not say who chose its id."""
-    send_task = celery.send_task
-
-    @wraps(send_task)
-    def send_with_id(*args: Any, **options: Any) -> Any:
-        if len(args) > _TASK_ID_POSITION or options.get("task_id"):
-            return send_task(*args, **options)
-        options["task_id"] = uuid()
-        token = _generated_id.set(options["task_id"])
-        try:
-            return send_task(*args, **options)
-        finally:
-            _generated_id.reset(token)
-
-    celery.send_task = send_with_id
 
 
 def _refusing_uncommitted(wait: Callable[..., Any]) -> Callable[..., Any]:

@@ -108,9 +108,8 @@ async def test_a_corrupt_row_holds_up_only_itself(
     async with running(app, postgres_url):
         assert await results(good) == ["Ada"]
         assert [run.id for run in await task.find()] == ["good"]
-    assert await query(postgres_url, "SELECT record FROM run_rows WHERE id = 'bad'") == [
-        {"record": b"garbage"}
-    ]
+    [bad] = await query(postgres_url, "SELECT record FROM run_rows WHERE id = 'bad'")
+    assert bad["record"].endswith(b"garbage")  # The note of a claim may be in front.
 
 
 async def test_a_corrupt_row_of_a_dead_owner_frees_its_slot(postgres_url: str) -> None:

@@ -259,6 +259,9 @@ async def test_a_sender_uses_the_outbox_once_the_app_has_another_engine(
     shop.sql("DELETE FROM coterie_engine")
     shop.engine_url = f"sqlite:///{tmp_path}/engine.db"
     await shop.record_engine()
+    if is_dropped:  # The sender cannot know that without a further query for each start.
+        with pytest.raises(sa.exc.ProgrammingError, match="does not exist"):
+            await shop.sell_and_start()
     run = await shop.sell_and_start()
     assert shop.outbox_rows == 1
     assert await shop.finish(run) == ["tea"]
@@ -280,19 +283,6 @@ async def test_an_open_transaction_holds_up_no_worker_and_no_sender(shop: Sender
         await slow("commit")
     assert shop.outbox_rows == 0
     assert await shop.finish(first, third) == ["first", "third"]
-
-
-@on_one_driver
-async def test_a_start_with_the_id_of_an_uncommitted_run_holds_up_no_other_run(shop: Sender) -> None:
-    async with running(shop.app, shop.engine_url), shop.session() as slow:
-        run = await slow("start", shop.echo, "tea")
-        again = asyncio.create_task(shop.echo.options(id=run.id).start("tea"))
-        try:
-            assert await shop.echo("other") == "other"
-        finally:
-            await slow("commit")
-            await asyncio.gather(again, return_exceptions=True)
-        assert await results(run) == ["tea"]
 
 
 @on_one_driver

@@ -254,6 +254,10 @@ class RunTable(Protocol):
         """Add up the finished chunks of a batch."""
         ...
 
+    async def open_transactions(self) -> set[str]:
+        """Return the ids of the other transactions that are open in the engine's database."""
+        ...
+
     async def oldest_transaction(self) -> OldTransaction | None:
         """Return the oldest transaction that holds back vacuum, as far as this login may see it."""
         ...

@@ -15,13 +15,13 @@ from ..cluster.membership import Member, MembershipBlock
 from ..codec import PayloadHook
 from ..effects import OUTAGES, PLAIN, Owner, Step
 from ..effects.error_registry import ErrorRegistry
-from ..errors import Conflict, Fenced, LeaseLost, NotFound, TimedOut
+from ..errors import Conflict, CorruptData, Fenced, LeaseLost, NotFound, TimedOut
 from ..kernel.operations import Operations
 from ..kernel.runtime import Runtime
 from ..maps.draft import Draft
 from ..ports import Entropy, Store
 from ..ports.context import CURRENT, Principal, principal_in
-from ..ports.store import ABSENT
+from ..ports.store import ABSENT, Check, Commit, Put
 from ..storage.contention import Attempts
 from ..storage.retention import Retention
 from .causes import Cause
@@ -33,7 +33,7 @@ from .payloads import Payloads
 from .queues import Queue, run_queues_of
 from .state import RunRecord, StoredRun
 from .storage import RunStorage
-from .table_storage import open_storage
+from .table_storage import TableStorage, open_storage
 
 __all__ = ["Runs", "StillEnding", "caller", "check_cleaned_up", "is_caller", "run_not_found"]
 
@@ -129,6 +129,19 @@ class Runs:
     async def replace(self, before: StoredRun, after: RunRecord) -> int:
         """Store a run's next record, and return its version. Raises `Conflict` if the run has changed."""
         return await self.store.commit(self.storage.change(before.run, before.version, after))
+
+    async def find_or_park(self, path: str) -> StoredRun:
+        """Like `find`, but keep a corrupt row from holding a slot or a timer. Still raises `CorruptData`."""
+        entry = await self.store.get(self.keys.record(path))
+        if entry is None:
+            raise run_not_found(path)
+        try:
+            return StoredRun(decode_run(entry.value), entry.version)
+        except CorruptData:
+            if isinstance(self.storage, TableStorage):  # A write resets the columns: see `describe_run`.
+                put = Put(entry.key, entry.value, entry.lease)
+                await self.store.commit(Commit((put,), checks=(Check(entry.key, entry.version),)))
+            raise
 
     async def update(
         self, path: str, change: Callable[[RunRecord], RunRecord | None], step: Step = PLAIN

@@ -30,6 +30,8 @@ WHERE n.nspname = :schema AND has_schema_privilege(n.oid, 'USAGE') AND CASE c.re
   WHEN 'run_rows' THEN has_table_privilege(c.oid, 'INSERT')
   WHEN 'kv' THEN has_table_privilege(c.oid, 'SELECT')
   WHEN 'version' THEN has_table_privilege(c.oid, 'UPDATE') END
+  AND NOT EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname IN ('insert_runs', 'lock_id')
+    AND NOT has_function_privilege(oid, 'EXECUTE'))
 """
 _INSERT = (
     "SELECT {schema}.insert_runs(:app, (SELECT engine_id FROM coterie_engine WHERE source = :source), :runs)"
@@ -87,7 +89,11 @@ class DirectStarts:
         runs = [self._record_for(start) for start in starts]
         rows = [(self._keys.record(run.path), encode(run), columns_of(self._app, run)) for run in runs]
         text = msgspec.json.encode(rows).decode()
-        result = sql.execute(_INSERT.format(schema=schema), app=self._app, source=self._source, runs=text)
+        try:
+            result = sql.execute(_INSERT.format(schema=schema), app=self._app, source=self._source, runs=text)
+        except Exception:
+            self.schema = None  # The schema may have been dropped, or a privilege revoked.
+            raise
         has_sent_hint = result.rows[0][0]
         if has_sent_hint is None:
             self.schema = ""

@@ -125,7 +125,7 @@ class Rescuer:
                 await for_each(partial(self._release_orphan, owner=owner, owner_died=owner_died), share)
 
     async def _release_orphan(self, path: str, *, owner: str, owner_died: bool) -> None:
-        stored = await self._runs.find(path)
+        stored = await self._runs.find_or_park(path)
         if stored.run.ownership.owner == owner:
             await self._release(stored, owner_died=owner_died, was_interrupted=True)
 
@@ -193,10 +193,10 @@ class Rescuer:
 
         The two differ if a claim was applied late, or if a run was changed and the hint about it was lost.
         """
+        self._must_reconcile = False
         in_memory = set(self._active.executors)
         assigned = await self._storage.owned_by(self._me)
         await self._active.knows_all_claims.wait()
-        self._must_reconcile = False
         unchanged = {each.path for each in assigned if not each.may_be_cancelled}
         unused = {each.path for each in assigned if each.note in self._lost_claims}
         dropped = {each.path for each in assigned} - in_memory - unused
@@ -210,7 +210,7 @@ class Rescuer:
         """Release a run that the Store assigns to this node, unless the node is working on it."""
         if path in self._active:
             return
-        stored = await self._runs.find(path)
+        stored = await self._runs.find_or_park(path)
         await self._active.knows_all_claims.wait()
         if path in self._active:
             return

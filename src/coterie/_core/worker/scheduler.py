@@ -97,7 +97,7 @@ class Scheduler:
 
     async def _fire(self, path: str, *, now: float) -> None:
         runs = self._runs
-        stored = await runs.find(path)
+        stored = await runs.find_or_park(path)
         run = stored.run
         if has_timed_out(run, now + _ROUNDING_S):
             await time_out(runs, path)

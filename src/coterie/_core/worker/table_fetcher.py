@@ -22,7 +22,7 @@ from typing import NamedTuple, NoReturn
 from ..concurrency.background import wait_at_most
 from ..errors import CorruptData, CoterieError, Outcome, outcome_of
 from ..ports.run_table import Claim, ClaimResult, QueueClaim, RunTable
-from ..ports.store import Check, Commit, Entry, Put, version_offset
+from ..ports.store import Entry, version_offset
 from ..replay.definition import Definitions
 from ..runs import transitions
 from ..runs.client import Runs
@@ -271,31 +271,24 @@ class TableFetcher:
         for number, entry in enumerate(entries):
             try:
                 await self._begin(note, entry)
-            except CoterieError:  # The run was cancelled meanwhile, or the engine is unavailable.
+            except CoterieError:  # The run is corrupt or was cancelled meanwhile, or the engine is away.
                 self._leave_to_rescuer(note, [entry])
+                self._schedule_claim(self._time() + _BLOCKED_S)
             except BaseException:
                 self._leave_to_rescuer(note, entries[number:])
                 raise
 
     def _leave_to_rescuer(self, note: bytes, entries: Sequence[Entry]) -> None:
         for entry in entries:
+            claims = 0
             with suppress(CorruptData):
-                run = decode_run(note + entry.value)
-                self._rescuer.check(run.path, unused_claim=run.ownership.claims)
+                claims = decode_run(note + entry.value).ownership.claims
+            self._rescuer.check(self._runs.keys.path_in(entry.key), unused_claim=claims)
 
     async def _begin(self, note: bytes, entry: Entry) -> None:
         version = entry.version + version_offset(self._runs.store)
-        try:
-            before = decode_run(entry.value)
-            claimed = StoredRun(decode_run(note + entry.value), version)
-        except CorruptData as error:
-            _log.error("skipping %s: %s", entry.key, error)
-            # Writing the value again corrects its columns, which frees its slot: see `describe_run`.
-            self.wake()
-            await self._runs.store.commit(
-                Commit((Put(entry.key, entry.value),), checks=(Check(entry.key, version),))
-            )
-            return
+        before = decode_run(entry.value)
+        claimed = StoredRun(decode_run(note + entry.value), version)
         ready = ReadyQueue.of(before)
         if ready in self._pools:
             self._pools[ready] = self._pools.pop(ready)  # The other queues go first next time.

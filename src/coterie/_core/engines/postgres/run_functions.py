@@ -95,7 +95,8 @@ BEGIN
   INSERT INTO @.run_rows (key, record, version, lease, {_COLUMNS})
     SELECT run ->> 0, decode(run ->> 1, 'base64'), nextval('@.version'), 0,
       {_VALUES.replace("r.sort_at", "coalesce(r.wake_at, date_part('epoch', clock_timestamp()))")}
-    FROM jsonb_array_elements(p_runs::jsonb) AS run, jsonb_populate_record(NULL::@.run_rows, run -> 2) r;
+    FROM jsonb_array_elements(p_runs::jsonb) AS run, jsonb_populate_record(NULL::@.run_rows, run -> 2) r
+    ON CONFLICT DO NOTHING;
   IF current_setting('max_prepared_transactions') = '0' AND pg_try_advisory_xact_lock(@.lock_id('notify', ''))
   THEN
     PERFORM pg_notify('@', 'inserted');

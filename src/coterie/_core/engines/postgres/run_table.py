@@ -61,6 +61,11 @@ SELECT task, count(*) FROM (SELECT task FROM @.run_rows WHERE app = $1 AND statu
 _TALLY = """
 SELECT coalesce(sum(inputs), 0), coalesce(sum(failed_inputs), 0) FROM @.run_rows WHERE app = $1 AND batch = $2
 """
+_OPEN_TRANSACTIONS = """
+SELECT virtualxid FROM pg_locks JOIN pg_stat_activity USING (pid)
+WHERE locktype = 'virtualxid' AND datname = current_database() AND usename IS NOT NULL
+  AND pid <> pg_backend_pid()
+"""
 _OLDEST_TRANSACTION = """
 SELECT description, date_part('epoch', now() - began) FROM (
   SELECT format('process %s of the user %s (%s)', pid, usename,
@@ -165,6 +170,9 @@ class PostgresRunTable:
     async def tally(self, app: str, batch: str) -> Tally:
         [row] = await self._database.query(_TALLY, app, batch)
         return Tally(*row)
+
+    async def open_transactions(self) -> set[str]:
+        return {id_ for (id_,) in await self._database.query(_OPEN_TRANSACTIONS)}
 
     async def oldest_transaction(self) -> OldTransaction | None:
         rows = await self._database.query(_OLDEST_TRANSACTION)
