@@ -246,7 +246,7 @@ class NodeLeases:
 
     async def release(self) -> None:
         """Revoke all leases. Everything that this node held is free when this returns."""
-        held = [node_lease for node_lease in self._all if not node_lease.ended]
+        held = self._all  # Also those that have just ended, because `close` interrupts their revocation.
         await self.close()
         await asyncio.gather(*(node_lease.revoke() for node_lease in held))
 
