@@ -194,3 +194,31 @@ async def test_a_cancelled_run_ends_although_no_node_knows_its_task(engine_url: 
         await run.cancel()
     async with running(Jobs().app, engine_url), newer.connect(engine_url):
         await until_status(run, "cancelled")
+
+
+async def test_a_page_of_runs_that_no_node_understands_hides_no_other_run(
+    engine_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie._core.worker.table_fetcher.PAGE", 2)
+    monkeypatch.setattr("coterie._core.worker.table_fetcher.POLL_S", 0.1)
+
+    async def removed(removed: int) -> None: ...
+
+    async def unchanged() -> None: ...
+
+    async def added(added: int) -> None: ...
+
+    apps = [App("jobs") for _ in range(3)]
+    first, second, third = (
+        app.task(name="job")(each) for app, each in zip(apps, (removed, unchanged, added), strict=True)
+    )
+    async with apps[0].connect(engine_url):
+        await first.start_many([(1,), (2,)], id=str)
+    async with apps[2].connect(engine_url):
+        valid = await third.start(3)
+    async with apps[1].connect(engine_url):
+        last = await second.start()
+    async with running(apps[1], engine_url):
+        await results(last)
+    async with running(apps[2], engine_url):
+        await results(valid)

@@ -95,6 +95,7 @@ class TableFetcher:
         self._claim_at = 0.0
         self._follow_up_at = math.inf
         self._route_at = 0.0
+        self._route_offsets: dict[ReadyQueue, int] = {}
         self._found_nothing_at = -math.inf
         self._serials = itertools.count()
         self._woken = asyncio.Event()
@@ -317,18 +318,26 @@ class TableFetcher:
     # Runs that no claim takes.
 
     async def _route_misplaced(self) -> None:
+        """Try a page of the runs in each such queue, beginning after those that were tried last time."""
         self._route_at = self._time() + POLL_S
         for ready in sorted(self._misplaced):
-            paths = [each.path for each in await self._runs.storage.queued(ready, PAGE)]
-            if any(await for_each(partial(self._route, ready), paths)):
-                self._route_at = 0.0
+            offset = self._route_offsets.pop(ready, 0)
+            queued = await self._runs.storage.queued(ready, offset + PAGE)
+            paths = [each.path for each in queued[offset:]]
+            results = await for_each(partial(self._route, ready), paths)
+            moved = results.count(True)
+            if len(paths) == PAGE:
+                self._route_offsets[ready] = offset + PAGE - moved
+            if moved:  # Not at once: a node with older code may be setting the same runs aside again.
+                self._route_at = self._time() + _BLOCKED_S
 
     async def _route(self, ready: ReadyQueue, path: str) -> bool:
         stored = await self._runs.find(path)
         if stored.run.status is not Status.QUEUED or ReadyQueue.of(stored.run) != ready:
             return False
         if ready.need is Need.CODE:
-            return await self._router.route_again(stored)
+            # Without room here, the run would only go to a node that has to give it back.
+            return self._capacity.fits(stored.run) and await self._router.route_again(stored)
         return await self._router.move_out_of_the_way(ready, stored)
 
 

@@ -273,7 +273,9 @@ async def test_a_node_keeps_its_connections_and_replaces_lost_ones(project: Proj
                 polls = set()
                 while len(polls) < 8:  # The relay has four threads.
                     polls |= {
-                        *project.sql(f"SELECT pid, query_start {others} AND query LIKE 'SELECT id, token%'")
+                        *project.sql(
+                            f"SELECT pid, query_start {others} AND query LIKE '%FROM coterie_outbox%'"
+                        )
                     }
                     await asyncio.sleep(0.05)
                 assert len({pid for pid, _ in polls}) <= 4

@@ -207,6 +207,7 @@ DECLARE
   v_chosen record;
   v_runs json[] := '{}';
   v_retry_s float8;
+  v_next_unit_s float8;
 BEGIN
   IF NOT pg_try_advisory_xact_lock_shared(@.lock_id('root', '')) THEN
     RETURN json_build_object('runs', v_runs, 'waiting', v_waiting, 'retry_s', {soon_s});
@@ -231,6 +232,7 @@ BEGIN
     END IF;
     v_interval_s := v_queue ->> 'interval_s';
     v_due := v_state ->> 'due';
+    v_next_unit_s := NULL;
     IF v_interval_s IS NOT NULL THEN
       DECLARE
         v_time float8 := date_part('epoch', clock_timestamp());
@@ -239,7 +241,7 @@ BEGIN
         v_due := least(greatest(v_due, v_time), v_horizon);  -- The rate may have been lower before.
         IF v_due + v_most * v_interval_s > v_horizon THEN
           v_most := floor((v_horizon - v_due) / v_interval_s + 1e-3);
-          v_retry_s := least(v_retry_s, v_due + (v_most + 1) * v_interval_s - v_horizon);
+          v_next_unit_s := v_due + (v_most + 1) * v_interval_s - v_horizon;
         END IF;
       END;
     END IF;
@@ -250,7 +252,10 @@ BEGIN
     IF v_chosen.o_was_locked THEN
       v_retry_s := least(v_retry_s, {soon_s});
     END IF;
-    CONTINUE WHEN v_chosen.o_keys = '{}' AND v_interval_s IS NULL;
+    IF cardinality(v_chosen.o_keys) = v_most THEN  -- Otherwise it is not the rate that holds runs back.
+      v_retry_s := least(v_retry_s, v_next_unit_s);
+    END IF;
+    CONTINUE WHEN v_chosen.o_keys = '{}' AND v_due >= (v_state ->> 'due')::float8;
     WITH claimed AS (UPDATE @.run_rows SET status = 'running', ready = NULL, owner = p_claim ->> 'owner',
           has_slot = has_slot OR v_queue ? 'queue', began = coalesce(began, v_now), due_at = deadline,
           note = decode(p_claim ->> 'note', 'base64'), version = nextval('@.version')
