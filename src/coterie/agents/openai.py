@@ -160,7 +160,7 @@ class _Tool:
         stored = await record(
             partial(self._work, context, arguments),
             name=f"tool {tool.name}",
-            key=context.tool_call_id,
+            key=context.tool_call_id or tool.name,
             options=options,
             is_final=lambda error: isinstance(error, AgentsException) or _is_final(error),
             arguments=given,
@@ -269,7 +269,9 @@ class _Server:
 
     async def list_tools(self, *args: Any, **kwargs: Any) -> list[McpTool]:
         ask, name = partial(self._server.list_tools, *args, **kwargs), f"tools of {self._server.name}"
-        return await _recorded(ask, _MCP_TOOLS, name=name, key="", options=ToolOptions(), interruptible=True)
+        return await _recorded(
+            ask, _MCP_TOOLS, name=name, key=name, options=ToolOptions(), interruptible=True
+        )
 
     async def call_tool(
         self, tool_name: str, arguments: dict[str, Any] | None, **kwargs: Any
@@ -279,7 +281,7 @@ class _Server:
             partial(self._server.call_tool, tool_name, arguments, **kwargs),
             _MCP_RESULT,
             name=f"tool {tool_name}",
-            key=[self._server.name, json.dumps(arguments, sort_keys=True)],
+            key=(self._server.name, json.dumps(arguments, sort_keys=True)),
             options=self._adapter.tools.get(tool_name, ToolOptions()),
             arguments=arguments or {},
         )

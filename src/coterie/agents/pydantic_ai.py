@@ -142,13 +142,13 @@ class _Step(Generic[Params, Wire, Result]):
                     )
                     raise UserError(why) from error
 
-        key: object = ""
+        key: str | int = name
         options, arguments = backend.default, {}
         if isinstance(params, ModelRequestParams):
             key = params.run_context.run_step
             warn_of_unknown_tools(backend.tools, params.model_request_parameters.tool_defs)
         elif isinstance(params, ToolsetCallToolParams | DynamicToolsetCallToolParams):
-            key, options = params.ctx.tool_call_id or "", ToolOptions()
+            key, options = params.ctx.tool_call_id or name, ToolOptions()
             # This is a real tool call, not just argument validation.
             if isinstance(operation.operation_id, ToolsetCallToolId):
                 options, arguments = backend.tools.get(params.name, options), params.tool_args

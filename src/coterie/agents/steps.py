@@ -9,6 +9,7 @@ from typing import Any
 
 from coterie import Output, Retry, current_run, step
 from coterie._core.concurrency.synchronous.plain import as_async
+from coterie._core.effects import Key
 from coterie._core.effects.supervisor import RetryPolicy
 from coterie._core.tasks.running_step import FinalError
 from coterie._core.tasks.steps import running_step_key
@@ -46,7 +47,7 @@ async def record(
     work: Callable[[], Awaitable[str]],
     *,
     name: str,
-    key: object,
+    key: Key,
     options: ToolOptions,
     is_final: Callable[[Exception], bool],
     arguments: Mapping[str, Any] = {},

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import Any, ParamSpec, TypeVar
 
 import msgspec
@@ -52,6 +53,12 @@ class NodeLoop:
 
     def __init__(self) -> None:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
+
+
+@cache
+def _sender_threads(_pid: int) -> ThreadPoolExecutor:
+    """Return the pool that sends for event loops. A forked child inherits no threads, and needs others."""
+    return ThreadPoolExecutor(thread_name_prefix="coterie-celery-sender")
 
 
 class Broker:
@@ -148,8 +155,11 @@ class Broker:
                 "Celery's client would block the event loop that Coterie runs on",
                 hint="call it on a thread: await asyncio.to_thread(task.delay, ...)",
             )
-        with ThreadPoolExecutor(1) as thread:
-            return thread.submit(work).result()
+        return _sender_threads(os.getpid()).submit(self.call_on_sender_thread, work).result()
+
+    def call_on_sender_thread(self, work: Callable[[], R]) -> R:
+        """Call `work` for an event loop. The thread is reused, so a subclass may have to clean up."""
+        return work()
 
     def starter(self, message: CeleryMessage) -> Any:
         """Return the Coterie task for a message, with the options that start the message's run."""

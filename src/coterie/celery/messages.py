@@ -6,7 +6,6 @@ transaction. The repeated messages get the same run ids as before, so each messa
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -19,6 +18,7 @@ import msgspec
 from celery.utils.functional import maybe_list
 from kombu.utils import json
 
+from coterie._core.codec import text_digest
 from coterie._core.system.entropy import SystemEntropy
 
 __all__ = [
@@ -150,4 +150,4 @@ def queue_name(name: str) -> str:
 
 def digest(*parts: object) -> str:
     """Return a stable hash of `parts`, for use as a key."""
-    return hashlib.blake2b(repr(parts).encode(), digest_size=16).hexdigest()
+    return text_digest(repr(parts))

@@ -6,15 +6,14 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from functools import wraps
-from typing import Any
+from typing import Any, TypeVar
 
 from celery import current_app
 from celery._state import _get_active_apps
 from celery.app.utils import find_app
-from celery.result import AsyncResult, ResultSet
+from celery.result import AsyncResult, GroupResult
 from django.apps import apps
-from django.db import connections
+from django.db import close_old_connections, connections
 
 from coterie.celery import CeleryMessage, CeleryWorker
 from coterie.errors import InvalidArgument, InvalidConfiguration
@@ -23,6 +22,8 @@ from .connections import close_with_thread, in_test_case, in_transaction, is_tes
 from .project import app, db
 
 __all__ = ["declare_worker"]
+
+R = TypeVar("R")
 
 _log = logging.getLogger("coterie.celery")
 
@@ -57,6 +58,13 @@ class _DjangoWorker(CeleryWorker):
             if not in_test_case(connection):
                 connection.on_commit(_uncommitted.ids.clear)
 
+    def call_on_sender_thread(self, work: Callable[[], R]) -> R:
+        close_old_connections()  # As Django does around a request.
+        try:
+            return work()
+        finally:
+            close_old_connections()
+
     def load(self) -> None:
         if apps.is_installed("django_celery_beat") and "Persistent" in str(self.celery.conf.beat_scheduler):
             _log.warning('the entries of django-celery-beat run only with CELERY_BEAT_SCHEDULER = "django"')
@@ -81,24 +89,32 @@ def declare_worker(target: str) -> None:
             hint='name the one that you give to `celery -A`, in the setting COTERIE_CELERY = "mysite"',
         )
     _DjangoWorker(app, celery)
-    # Patch the methods that wait for a result, because Celery has no hook before a wait, and each result
-    # backend waits in its own way.
-    AsyncResult.get = AsyncResult.wait = _refusing_uncommitted(AsyncResult.get)
-    ResultSet.join_native = _refusing_uncommitted(ResultSet.join_native)
+    # Celery has no hook before a wait, but it creates each result from these classes of the app.
+    celery.AsyncResult = celery.subclass_with_self(_AsyncResult, "AsyncResult", reverse="AsyncResult")
+    celery.GroupResult = celery.subclass_with_self(_GroupResult, "GroupResult", reverse="GroupResult")
 
 
-def _refusing_uncommitted(wait: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(wait)
-    def checked(result: Any, *args: Any, **options: Any) -> Any:
-        is_open = _uncommitted.ids and in_transaction(connections[db.name])
-        if is_open and not set(_awaited_task_ids(result)).isdisjoint(_uncommitted.ids):
-            raise InvalidArgument(
-                "this task begins only when the open transaction commits, so waiting for it would never end",
-                hint="wait after the end of atomic(); ATOMIC_REQUESTS and the admin open one for you",
-            )
-        return wait(result, *args, **options)
+class _AsyncResult(AsyncResult):  # type: ignore[misc]
+    def get(self, *args: object, **options: object) -> object:
+        _check_committed(self)
+        return super().get(*args, **options)
 
-    return checked
+    wait = get
+
+
+class _GroupResult(GroupResult):  # type: ignore[misc]
+    def join_native(self, *args: object, **options: object) -> object:
+        _check_committed(self)
+        return super().join_native(*args, **options)
+
+
+def _check_committed(result: object) -> None:
+    is_open = _uncommitted.ids and in_transaction(connections[db.name])
+    if is_open and not set(_awaited_task_ids(result)).isdisjoint(_uncommitted.ids):
+        raise InvalidArgument(
+            "this task begins only when the open transaction commits, so waiting for it would never end",
+            hint="wait after the end of atomic(); ATOMIC_REQUESTS and the admin open one for you",
+        )
 
 
 def _awaited_task_ids(result: Any) -> Iterator[str]:

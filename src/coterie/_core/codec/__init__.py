@@ -29,7 +29,7 @@ from .values import (
     result_codec,
     type_name,
 )
-from .versions import UnknownFields, canonical, canonical_digest, fields_with_defaults
+from .versions import UnknownFields, canonical, canonical_digest, fields_with_defaults, text_digest
 
 __all__ = [
     "ENCODER",
@@ -62,6 +62,7 @@ __all__ = [
     "record_decoder",
     "refuse_loss",
     "result_codec",
+    "text_digest",
     "type_name",
     "with_explicit_defaults",
 ]

@@ -20,7 +20,7 @@ from .descriptions import UNSET_KEY, is_model, parts
 from .unknown import Find, field_finder, field_place
 from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
 
-__all__ = ["UnknownFields", "canonical", "canonical_digest", "fields_with_defaults"]
+__all__ = ["UnknownFields", "canonical", "canonical_digest", "fields_with_defaults", "text_digest"]
 
 _NEAR = 8
 """How many neighbouring list elements are searched for the previous state of a changed element."""
@@ -188,6 +188,11 @@ def canonical(value: Any) -> bytes:
 def canonical_digest(value: Any, size: int = 8) -> bytes:
     """Return a `size`-byte digest of `canonical(value)`."""
     return hashlib.blake2b(canonical(value), digest_size=size).digest()
+
+
+def text_digest(text: str) -> str:
+    """Return 32 hexadecimal digits that stand for `text` in a stored key."""
+    return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
 def _without_defaults(value: Any) -> Any:

@@ -7,8 +7,7 @@ changes to it. That includes the index entries of `store_storage.py`.
 
 from __future__ import annotations
 
-import hashlib
-
+from ..codec import text_digest
 from .state import RunRecord
 
 __all__ = ["RunKeys"]
@@ -69,7 +68,7 @@ class RunKeys:
     def receipt(self, run: RunRecord, signal: str, id_: str) -> str:
         """Return the key of a signal's receipt. A retry, or a later run with the same id, gets new keys."""
         identity = f"{run.request.created}/{run.progress.retries}/{signal}/{id_}"
-        digest = hashlib.blake2b(identity.encode(), digest_size=16).hexdigest()
+        digest = text_digest(identity)
         return f"{self.unwatched}receipt/{run.path}/{digest}"
 
     def queue_state(self, queue: str) -> str:

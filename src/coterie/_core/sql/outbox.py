@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -11,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import asdict
 
-from ..codec import PayloadHook
+from ..codec import PayloadHook, text_digest
 from ..effects import PLAIN
 from ..errors import NotFound
 from ..kernel.authorization import Authorize
@@ -97,7 +96,7 @@ _read_content = msgspec.msgpack.Decoder(_Start | _Signal | _Message).decode
 
 def lane_of(name: str) -> str:
     """Return the lane for a run's path or a destination's key. Rows in the same lane keep their order."""
-    return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
+    return text_digest(name)
 
 
 def checked_start(

@@ -8,7 +8,6 @@ failure. Either that insert finds the result, or it prevents every attempt from 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import inspect
 import math
 import threading
@@ -22,7 +21,7 @@ from typing import Any, Generic, NamedTuple, ParamSpec, Protocol, TypeVar, cast
 
 import msgspec
 
-from ..codec import UNENCODABLE, Codec, PayloadHook, codec_for
+from ..codec import UNENCODABLE, Codec, PayloadHook, codec_for, text_digest
 from ..codec.annotations import signature_of, type_of
 from ..concurrency.background import backoff_s
 from ..concurrency.synchronous import Synchronous, counts_as_async, has_loop, in_thread, is_plain, sync_types
@@ -43,13 +42,14 @@ from ..effects import (
 from ..errors import Diverged, InvalidArgument, InvalidConfiguration, Unavailable
 from ..kernel.declarations import Declarations
 from ..ports.context import CURRENT, acting, bound
+from ..ports.entropy import Entropy
 from ..replay.commands import Arguments, Coro
 from ..runs.causes import Cause
 from ..runs.journal import UNDO
 from ..runs.keys import RunKeys
 from ..runs.state import encode
-from ..storage.contention import Attempts
-from ..system import SystemClock
+from ..storage.contention import Attempts, conflict_backoff_s, pause_before_retry
+from ..system import SystemClock, SystemEntropy
 from ..tasks.running_step import RunningStep, StepKind
 from .binding import KEPT_S, TablesBinding
 from .connector import Connector, Dialect, DriverErrorKind, Isolation, OwnSql, Sql, classify_error
@@ -68,8 +68,8 @@ _INSERT = {
     Dialect.MYSQL: f"INSERT IGNORE INTO {_ROW}",
     Dialect.SQLITE: f"INSERT OR IGNORE INTO {_ROW}",
 }
-_ATTEMPTS = 15
-"""How many times a blocking call is tried. The attempts span about a minute."""
+_MAX_OUTAGES = 15
+"""How many times a blocking call tries to reach the database. The attempts span about a minute."""
 _read_cause = msgspec.msgpack.Decoder(Cause).decode
 
 
@@ -102,6 +102,30 @@ class Once:
 
 
 _ONCE: ContextVar[Once | None] = ContextVar("coterie.tables.once", default=None)
+
+
+class _Retries:
+    """Decides whether a failed transaction runs again, and after what backoff."""
+
+    def __init__(self, name: str, entropy: Entropy, *, max_outages: int = 1) -> None:
+        self._name = name
+        self._entropy = entropy
+        self._conflicts = 0
+        self._max_outages = max_outages
+        self._outages = 0
+
+    def backoff_s(self, error: Unavailable) -> float:
+        """Return how long to wait before the next attempt, or raise if there is to be none."""
+        kind = classify_error(error.__cause__ or error)
+        if kind is DriverErrorKind.CONTENTION:
+            self._conflicts += 1
+            if self._conflicts == Attempts.MAX:
+                raise Unavailable(f"{self._name} hit a deadlock or a conflict on every attempt") from error
+            return conflict_backoff_s(self._conflicts, self._entropy)
+        self._outages += 1
+        if kind is not DriverErrorKind.AWAY or self._outages >= self._max_outages:
+            raise error
+        return backoff_s(self._outages, first_s=0.01, longest_s=10.0)
 
 
 class SqlStep(StepKind, Synchronous, Generic[P, R]):
@@ -188,7 +212,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         The record is retained for as long as the run with the path `run` exists, and holds the call's result
         as encoded by `results`. No node is needed, so this also works in a worker process.
         """
-        record_key = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
+        record_key = text_digest(key)
         check_at = int(SystemClock().time()) + KEPT_S
         record = _Record(record_key, self._source, RunKeys(self._app.name).record(run), check_at)
         token = _ONCE.set(once := Once(self, record, results))
@@ -214,12 +238,14 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
 
     def _commit_here(self, once: Once | None, given: Arguments) -> R:
         """Commit on the current thread. With a record (`once`), retrying is safe even after an outage."""
-        retried = (
-            {DriverErrorKind.CONTENTION}
-            if once is None
-            else {DriverErrorKind.CONTENTION, DriverErrorKind.AWAY}
-        )
-        clock, hook, failures, outcome = SystemClock(), self._app.payload_hook, 0, None
+        record = None
+        max_outages = 1
+        if once is not None:
+            record = once.record
+            max_outages = _MAX_OUTAGES
+        retries = _Retries(self.__name__, SystemEntropy(), max_outages=max_outages)
+        time = SystemClock().monotonic
+        outcome = None
         returned: list[R] = []
 
         def encode_result(result: R) -> bytes:
@@ -229,14 +255,9 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         while outcome is None:
             returned.clear()
             try:
-                outcome = self._transaction(
-                    once.record if once else None, given, clock.monotonic, hook, encode_result
-                )
+                outcome = self._transaction(record, given, time, self._app.payload_hook, encode_result)
             except Unavailable as error:
-                failures += 1
-                if failures >= _ATTEMPTS or classify_error(error.__cause__ or error) not in retried:
-                    raise
-                threading.Event().wait(backoff_s(failures, first_s=0.01, longest_s=10.0))
+                threading.Event().wait(retries.backoff_s(error))
         if isinstance(outcome, Cause):
             raise self._app.errors.from_failure(outcome.failure)
         return returned[0] if returned or once is None else cast("R", once.results.decode(outcome))
@@ -300,21 +321,17 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
             f"{self.__name__} can only change its own database: nothing else would be rolled back with it",
             "start runs, publish events and send signals through the outbox, with db.start and its siblings",
         )
-        async for _ in Attempts(binding.runtime.ports.entropy):
+        retries = _Retries(self.__name__, binding.runtime.ports.entropy)
+        outcome = None
+        while outcome is None:
             try:
                 with within_scope(only_sql):
                     outcome = await run(partial(self._transaction, record, given, time, hook, self._encoded))
             except Unavailable as error:
-                if (
-                    error.__cause__ is None
-                    or classify_error(error.__cause__) is not DriverErrorKind.CONTENTION
-                ):
-                    raise
-            else:
-                if isinstance(outcome, Cause):
-                    raise binding.errors.from_failure(outcome.failure)
-                return outcome
-        raise Unavailable(f"{self.__name__} hit a deadlock or a conflict on every attempt")
+                await pause_before_retry(retries.backoff_s(error))
+        if isinstance(outcome, Cause):
+            raise binding.errors.from_failure(outcome.failure)
+        return outcome
 
     def _transaction(
         self,

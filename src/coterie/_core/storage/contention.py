@@ -10,7 +10,7 @@ from ..errors import Conflict, DeadlineExceeded, Outcome
 from ..ports.context import CURRENT
 from ..ports.entropy import Entropy
 
-__all__ = ["Attempts", "Overtaken"]
+__all__ = ["Attempts", "Overtaken", "conflict_backoff_s", "pause_before_retry"]
 
 
 class Overtaken(Conflict):
@@ -47,14 +47,20 @@ class Attempts:
         if failed == self.MAX:
             raise StopAsyncIteration
         self._made += 1
-        if failed == 1:
-            await _pause(0.0)
-        elif failed:
-            await _pause(backoff_s(failed - 2, first_s=0.002, longest_s=0.064) * self._entropy.random())
+        if failed:
+            await pause_before_retry(conflict_backoff_s(failed, self._entropy))
         return failed
 
 
-async def _pause(seconds: float) -> None:
+def conflict_backoff_s(conflicts: int, entropy: Entropy) -> float:
+    """Return how long to wait after this many conflicts in a row. See `Attempts`."""
+    if conflicts == 1:
+        return 0.0
+    return backoff_s(conflicts - 2, first_s=0.002, longest_s=0.064) * entropy.random()
+
+
+async def pause_before_retry(seconds: float) -> None:
+    """Sleep, or raise `DeadlineExceeded` if that would pass the deadline of the current call."""
     call = CURRENT.get(None)
     deadline = None if call is None else call.deadline
     if deadline is not None and asyncio.get_running_loop().time() + seconds >= deadline:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 from typing import Any, Protocol, TypeVar
 
 import msgspec
 
+from ..codec import text_digest
 from ..effects import Execution, Failed
 from ..errors import Diverged, Outcome, Parked
 from ..ports.context import RunInfo
@@ -112,4 +112,4 @@ def salted(key: str, run: RunRecord) -> str:
     """Return an id that a step shares with its undo. A later run with the same run id gets another id."""
     salt = run.request.salt or 0  # Storing a record turns 0 into 0.0, which must not change the id.
     identity = f"{key.removesuffix(UNDO)} {salt!r}"
-    return hashlib.blake2b(identity.encode(), digest_size=16).hexdigest()
+    return text_digest(identity)

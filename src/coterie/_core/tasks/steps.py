@@ -22,7 +22,7 @@ from ..codec import (
     with_explicit_defaults,
 )
 from ..codec.annotations import signature_of
-from ..effects import SelfRecording
+from ..effects import Key, SelfRecording, digest_of_key
 from ..effects.retry import Retry
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel.remote_methods import remote_method
@@ -64,7 +64,7 @@ def step(
     fn: Callable[[*Ts], Awaitable[R]],
     /,
     *args: *Ts,
-    key: object = None,
+    key: Key | None = None,
     undo: Callable[[*Ts], object] | None = None,
     retry: Retry | None = None,
     timeout_s: float | None = None,
@@ -80,7 +80,7 @@ def step(
     fn: Callable[[*Ts], R],
     /,
     *args: *Ts,
-    key: object = None,
+    key: Key | None = None,
     undo: Callable[[*Ts], object] | None = None,
     retry: Retry | None = None,
     timeout_s: float | None = None,
@@ -95,7 +95,7 @@ def step(  # type: ignore[misc] # it takes them all
     fn: Any,
     /,
     *args: Any,
-    key: object = None,
+    key: Key | None = None,
     undo: Any = None,
     retry: Retry | None = None,
     timeout_s: float | None = None,
@@ -108,8 +108,9 @@ def step(  # type: ignore[misc] # it takes them all
     """Call `fn(*args, **kwargs)` and record the result. A replay of the body returns the recorded result.
 
     A step is identified by its name, its arguments, its `key`, and how often the body has made that same
-    call. A lambda, a closure or a bound method holds data that Coterie cannot see, so it needs a `key`: any
-    plain value that names the item it works on. `name` replaces the name of the function.
+    call. A lambda, a closure or a bound method holds data that Coterie cannot see, so it needs a `key` that
+    names the item it works on: a string, an integer, a UUID or a tuple of those. `name` replaces the name of
+    the function.
 
     A transaction takes effect exactly once. Any other function runs at least once, because its node may die
     before the result is recorded. The changes that the function makes through handles still happen once, and
@@ -170,6 +171,8 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is interruptible",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
+    if key is not None:
+        digest_of_key(key, f"the step {name!r}")
     if key is None and (hidden := "holds a client" if given.clients else described.hidden_state):
         return body.refuse(
             f"the step {name!r} {hidden}, so a replay cannot tell which item it is for. Give it a key that "
