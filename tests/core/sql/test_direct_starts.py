@@ -301,3 +301,19 @@ async def test_a_start_that_commits_during_a_copy_is_not_left_behind(shop: Sende
         await copy()
     shop.engine_url = target
     assert await shop.finish(run) == ["tea"]
+
+
+@on_one_driver
+async def test_reusing_the_id_of_an_uncommitted_run_holds_up_no_other_run(shop: Sender) -> None:
+    async with running(shop.app, shop.engine_url), shop.session() as still_open:
+        uncommitted = await still_open("start", shop.echo, "first")
+        again = shop.echo.options(id=uncommitted.id)
+        async with shop.session() as call:
+            await call("start", again, "first")
+            behind_it = await call("start", shop.echo.options(id="other"), "through the outbox")
+            await call("commit")
+        direct = await shop.echo.start("directly")
+        assert await results(behind_it, direct) == ["through the outbox", "directly"]
+        await still_open("commit")
+        assert await results(await again.start("first")) == ["first"]
+    assert await stored_ids(shop) == {uncommitted.id, "other", direct.id}

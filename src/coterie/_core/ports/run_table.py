@@ -17,15 +17,18 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
+from ..errors import Conflict
 from .store import Entry
 
 __all__ = [
+    "BeingInserted",
     "Claim",
     "ClaimResult",
     "HasRunTable",
     "OldTransaction",
     "OwnedRow",
     "QueueClaim",
+    "QueuedRow",
     "RowFilter",
     "RunColumns",
     "RunListener",
@@ -43,6 +46,10 @@ _RUN_KEY = re.compile(r"[^/]+/run/[^~/][^/]*/[^/]+/")
 def is_run_key(key: str) -> bool:
     """Return whether a Store key is that of a run's record: `<app>/run/<task>/<id>/`."""
     return key[-1:] == "/" and _RUN_KEY.fullmatch(key) is not None
+
+
+class BeingInserted(Conflict):
+    """A run cannot be created, because an open transaction of the application has inserted its id."""
 
 
 class RunColumns(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -152,6 +159,15 @@ class TimedKey(NamedTuple):
     time: float
 
 
+class QueuedRow(NamedTuple):
+    """A queued run, and its place in its group."""
+
+    rank: int
+    queue_key: str
+    sort_at: float
+    key: str
+
+
 class OwnedRow(NamedTuple):
     """A run that a node owns."""
 
@@ -222,8 +238,16 @@ class RunTable(Protocol):
         """Return the groups that have runs."""
         ...
 
-    async def queued(self, app: str, prefix: str, *, since: float, limit: int) -> list[TimedKey]:
-        """Return the first runs that were queued after `since`, from the groups that start with `prefix`."""
+    async def queued(self, app: str, prefix: str, *, limit: int) -> list[TimedKey]:
+        """Return the first runs of the groups that start with `prefix`."""
+        ...
+
+    async def count_queued(self, app: str, prefix: str, *, since: float, limit: int) -> int:
+        """Count the runs that were queued in those groups after `since`, up to `limit`."""
+        ...
+
+    async def in_group(self, app: str, group: str, *, after: QueuedRow | None, limit: int) -> list[QueuedRow]:
+        """Return a page of the runs in one group."""
         ...
 
     async def timers(self, app: str, *, after: TimedKey, limit: int) -> list[TimedKey]:

@@ -15,7 +15,7 @@ from ..errors import CorruptData
 from . import transitions
 from .state import RunRecord, encode
 
-__all__ = ["claim_note", "decode_readable", "decode_run"]
+__all__ = ["apply_note", "claim_note", "decode_readable", "decode_run"]
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -46,9 +46,14 @@ def decode_run(value: bytes) -> RunRecord:
     if not value.startswith(_NOTE):
         return _decode_record(value)
     end = _HEADER_BYTES + int.from_bytes(value[1:_HEADER_BYTES])
-    note = _decode_note(value[_HEADER_BYTES:end])
+    return apply_note(value[:end], _decode_record(value[end:]))
+
+
+def apply_note(encoded: bytes, queued: RunRecord) -> RunRecord:
+    """Return the record of a run after the claim with this note. Raises `CorruptData`."""
+    note = _decode_note(encoded[_HEADER_BYTES:])
     try:
-        return transitions.claim(_decode_record(value[end:]), owner=note.owner, node=note.node, now=note.now)
+        return transitions.claim(queued, owner=note.owner, node=note.node, now=note.now)
     except transitions.InvalidTransition as error:
         raise CorruptData(f"the columns of a run do not match its record: {error}") from error
 

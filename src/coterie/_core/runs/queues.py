@@ -59,6 +59,8 @@ class Queue:
         self.concurrency: int | None = concurrency
         self.per_key: int | None = per_key
         self.per_node: int | None = per_node
+        self.is_ordered: bool = False
+        """Whether a task keeps its slot during a backoff, so that later runs cannot overtake it."""
         self.rate: Rate | None = None
         if per_s is not None:
             self.rate = Rate(rate=per_s, burst=max(1, round(per_s)))
@@ -75,6 +77,7 @@ class Queue:
 TICKS = Queue("schedules", per_key=1)
 """The queue for scheduled functions whose ticks must not overlap. A run's key is its schedule."""
 TICKS.name = ".schedules"  # No app can declare this name.
+TICKS.is_ordered = True
 
 
 class OwnDeclarations(dict[str, Any]):

@@ -70,10 +70,12 @@ class TableStorage:
         return sorted({ReadyQueue.of_group(group).ready for group in groups})
 
     async def queued(self, ready: ReadyQueue, limit: int) -> list[TimedRun]:
-        return self._timed_runs(await self.table.queued(self._app, ready.group(""), since=0, limit=limit))
+        return self._timed_runs(await self.table.queued(self._app, ready.group(""), limit=limit))
 
     async def count_arrivals(self, run: RunRecord, since: float, limit: int) -> int:
-        return len(await self.table.queued(self._app, ReadyQueue.of(run).group(""), since=since, limit=limit))
+        return await self.table.count_queued(
+            self._app, ReadyQueue.of(run).group(""), since=since, limit=limit
+        )
 
     async def slots(self, queue: str) -> Mapping[str, Slot]:
         path_in = self._keys.path_in

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from ..errors import Cancelled
 from ..ports.context import Carrier
 from .causes import Cause
-from .queues import TICKS
 from .state import (
     FOREVER_S,
     ON_TIMER,
@@ -261,11 +260,12 @@ def release(run: RunRecord, *, owner_died: bool, was_interrupted: bool) -> RunRe
     return replace(queued, ownership=ownership)
 
 
-def back_off(run: RunRecord, *, until: float, next_attempt: int, error: str) -> RunRecord:
-    """Let a task wait for its next attempt. Other runs may use its slot meanwhile."""
+def back_off(
+    run: RunRecord, *, until: float, next_attempt: int, error: str, keeps_slot: bool = False
+) -> RunRecord:
+    """Let a task wait for its next attempt. Other runs may use its slot meanwhile, unless `keeps_slot`."""
     ownership = replace(run.ownership, owner="", takeovers=0)
-    # Only the lender can use a borrowed slot, and a tick's slot keeps other ticks from overtaking it.
-    if not ownership.lender and run.routing.queue != TICKS.name:
+    if not keeps_slot and not ownership.lender:  # Only the lender could use a borrowed slot.
         ownership = _without_slot(ownership)
     return replace(
         run,

@@ -58,7 +58,9 @@ class DirectStarts:
 
     def __init__(self, app: Declarations, connector: Connector, source: str) -> None:
         self.schema: str | None = None
-        """The engine's schema, empty if the engine is elsewhere, or None until a node has recorded it."""
+        """The engine's schema, once it is known that runs can be inserted there."""
+        self._needs_outbox = False
+        """Whether the engine has turned out to be elsewhere, or closed to this login."""
         self._app = app.name
         self._keys = RunKeys(app.name)
         self._connector = connector
@@ -68,7 +70,7 @@ class DirectStarts:
 
     def may_be_possible(self) -> bool:
         """Return False if it is known without a query that starts have to go through the outbox."""
-        if self._connector.dialect is not Dialect.POSTGRESQL or self.schema == "":
+        if self._connector.dialect is not Dialect.POSTGRESQL or self._needs_outbox:
             return False
         return not self._connector.is_in_test_case()
 
@@ -78,13 +80,14 @@ class DirectStarts:
             return None
         if sql.execute(_MAY_INSERT, schema=engine.schema).rows[0][0]:
             return engine.schema
-        return ""
+        self._needs_outbox = True
+        return None
 
     def insert(self, sql: Sql, starts: Sequence[Start]) -> Insertion:
         """Insert new runs, unless the app's engine is elsewhere, or this login may not write to it."""
         schema = self.schema or self._find_schema(sql)
         self.schema = schema
-        if not schema:
+        if schema is None:
             return Insertion.REFUSED
         runs = [self._record_for(start) for start in starts]
         rows = [(self._keys.record(run.path), encode(run), columns_of(self._app, run)) for run in runs]
@@ -96,7 +99,7 @@ class DirectStarts:
             raise
         has_sent_hint = result.rows[0][0]
         if has_sent_hint is None:
-            self.schema = ""
+            self._needs_outbox = True
             return Insertion.REFUSED
         if has_sent_hint:
             return Insertion.ANNOUNCED

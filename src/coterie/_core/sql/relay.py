@@ -36,6 +36,7 @@ from ..errors import (
     outcome_of,
 )
 from ..maps.draft import Draft
+from ..ports.run_table import BeingInserted
 from ..ports.store import Entry
 from ..runs.causes import clipped
 from ..runs.keys import RunKeys
@@ -235,6 +236,8 @@ class Relay:
             version = await draft.commit(PLAIN)
         except _OUTAGES:
             raise
+        except BeingInserted as error:  # This conflict may last, and must not hold up the other rows.
+            return error
         except Exception as error:
             if is_prepared and (isinstance(error, Conflict) or outcome_of(error) is Outcome.UNKNOWN):
                 raise

@@ -75,6 +75,10 @@ async def _store_backoff(owned: OwnedRun, execution: Execution, verdict: Again, 
     await owned.runs.runtime.supervisor.postpone(execution, verdict)
     until = await owned.runs.clock.after(verdict.pause_s)
     next_attempt = verdict.tries.failures + 1
+    queue = owned.runs.queues.get(owned.writer.run.routing.queue)
+    keeps_slot = queue is not None and queue.is_ordered
     await owned.writer.apply(
-        partial(transitions.back_off, until=until, next_attempt=next_attempt, error=error)
+        partial(
+            transitions.back_off, until=until, next_attempt=next_attempt, error=error, keeps_slot=keeps_slot
+        )
     )

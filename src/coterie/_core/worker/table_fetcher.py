@@ -21,12 +21,12 @@ from typing import NamedTuple, NoReturn
 
 from ..concurrency.background import wait_at_most
 from ..errors import CorruptData, CoterieError, Outcome, outcome_of
-from ..ports.run_table import Claim, ClaimResult, QueueClaim, RunTable
+from ..ports.run_table import Claim, ClaimResult, QueueClaim, QueuedRow, RunTable
 from ..ports.store import Entry, version_offset
 from ..replay.definition import Definitions
 from ..runs import transitions
 from ..runs.client import Runs
-from ..runs.encoding import claim_note, decode_run
+from ..runs.encoding import apply_note, claim_note, decode_run
 from ..runs.hints import POLL_S
 from ..runs.ready_queues import Need, ReadyQueue, pool_for
 from ..runs.state import RunRecord, Status, StoredRun
@@ -89,13 +89,13 @@ class TableFetcher:
         """Those of the ready queues that had runs when this node last heard."""
         self._unclaimed: set[ReadyQueue] = set()
         """All ready queues that had runs then, also for other nodes."""
-        self._misplaced: set[ReadyQueue] = set()
-        """The ready queues whose runs this node may have to move, rather than claim."""
+        self._misplaced: set[str] = set()
+        """The groups whose runs this node may have to move, rather than claim."""
         self._sent: _SentClaim | None = None
         self._claim_at = 0.0
         self._follow_up_at = math.inf
         self._route_at = 0.0
-        self._route_offsets: dict[ReadyQueue, int] = {}
+        self._route_cursors: dict[str, QueuedRow] = {}
         self._found_nothing_at = -math.inf
         self._serials = itertools.count()
         self._woken = asyncio.Event()
@@ -165,9 +165,9 @@ class TableFetcher:
         definition = self._definitions.get(workflow)
         if definition is None:
             if ready.need is Need.ANY_NODE:
-                self._misplaced.add(ready)
+                self._misplaced.add(group)
         elif ready.need is Need.CODE:
-            self._misplaced.add(ready)
+            self._misplaced.add(group)
         elif ready.need is Need.ANY_NODE or self._capacity.serves(ready.queue):
             self._waiting.add(ready)
             if ready not in self._pools:
@@ -210,7 +210,8 @@ class TableFetcher:
     def _send(self) -> None:
         runtime = self._runs.runtime
         now = self._runs.clock.time()
-        queues = [self._claim_from(ready) for ready in self._pools if self._room_in(ready) > 0]
+        rooms = {ready: self._room_in(ready) for ready in self._pools}
+        queues = [self._claim_from(ready, room) for ready, room in rooms.items() if room > 0]
         pools = {pool for queue in queues for pool in queue.pools.values()}
         claim = Claim(
             app=self._app,
@@ -226,8 +227,8 @@ class TableFetcher:
         if self._follow_up_at <= self._time():
             self._follow_up_at = math.inf
 
-    def _claim_from(self, ready: ReadyQueue) -> QueueClaim:
-        claim = QueueClaim(pools=self._pools[ready], most=self._room_in(ready))
+    def _claim_from(self, ready: ReadyQueue, room: int) -> QueueClaim:
+        claim = QueueClaim(pools=self._pools[ready], most=room)
         if ready.need is Need.SLOT:
             queue = self._runs.queues[ready.queue]
             claim.queue = queue.name
@@ -242,7 +243,7 @@ class TableFetcher:
     # Beginning the claimed runs.
 
     async def _receive(self, sent: _SentClaim) -> None:
-        rooms_freed = self._capacity.releases
+        releases_before = self._capacity.releases
         try:
             try:
                 result = await sent.wait_for_result()
@@ -261,7 +262,7 @@ class TableFetcher:
             self._found_nothing_at = self._time()
         elif self._unclaimed and not had_backlog:  # Other nodes may have skipped runs that this claim locked.
             self._table.send_hint(self._app)
-        if len(result.entries) >= _MAX_RUNS_PER_POOL or self._capacity.releases != rooms_freed:
+        if len(result.entries) >= _MAX_RUNS_PER_POOL or self._capacity.releases != releases_before:
             self.wake()
         if result.next_due_at is not None:
             self._scheduler.expect(result.next_due_at)
@@ -289,7 +290,7 @@ class TableFetcher:
     async def _begin(self, note: bytes, entry: Entry) -> None:
         version = entry.version + version_offset(self._runs.store)
         before = decode_run(entry.value)
-        claimed = StoredRun(decode_run(note + entry.value), version)
+        claimed = StoredRun(apply_note(note, before), version)
         ready = ReadyQueue.of(before)
         if ready in self._pools:
             self._pools[ready] = self._pools.pop(ready)  # The other queues go first next time.
@@ -318,17 +319,16 @@ class TableFetcher:
     # Runs that no claim takes.
 
     async def _route_misplaced(self) -> None:
-        """Try a page of the runs in each such queue, beginning after those that were tried last time."""
+        """Try a page of the runs in each such group, beginning after those that were tried last time."""
         self._route_at = self._time() + POLL_S
-        for ready in sorted(self._misplaced):
-            offset = self._route_offsets.pop(ready, 0)
-            queued = await self._runs.storage.queued(ready, offset + PAGE)
-            paths = [each.path for each in queued[offset:]]
-            results = await for_each(partial(self._route, ready), paths)
-            moved = results.count(True)
-            if len(paths) == PAGE:
-                self._route_offsets[ready] = offset + PAGE - moved
-            if moved:  # Not at once: a node with older code may be setting the same runs aside again.
+        for group in sorted(self._misplaced):
+            after = self._route_cursors.pop(group, None)
+            rows = await self._table.in_group(self._app, group, after=after, limit=PAGE)
+            if len(rows) == PAGE:
+                self._route_cursors[group] = rows[-1]
+            paths = [self._runs.keys.path_in(row.key) for row in rows]
+            moved = await for_each(partial(self._route, ReadyQueue.of_group(group).ready), paths)
+            if any(moved):  # Not at once: a node with older code may be setting the same runs aside again.
                 self._route_at = self._time() + _BLOCKED_S
 
     async def _route(self, ready: ReadyQueue, path: str) -> bool:

@@ -9,14 +9,23 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ...errors import Conflict, Fenced
-from ...ports.run_table import RunColumns, is_run_key
-from ...ports.store import Commit, KeyRange
+from ...ports.run_table import BeingInserted, RunColumns, is_run_key
+from ...ports.store import ABSENT, Commit, KeyRange
 from ..common.commits import lease_lost
 from ..common.prefixes import prefix_upper_bound
 from .lane import Answer
 from .store_functions import KIND
 
-__all__ = ["Busy", "ClaimOperation", "DescribeRun", "LeaseOperation", "Operation", "pack", "unpack"]
+__all__ = [
+    "Busy",
+    "ClaimOperation",
+    "DescribeRun",
+    "LeaseOperation",
+    "Operation",
+    "pack",
+    "pack_run_update",
+    "unpack",
+]
 
 _Condition: TypeAlias = tuple[int, int, str | None, int, str | None]
 """A condition: its operation's number, its kind, a name, the expected number, and the end of a range."""
@@ -85,6 +94,18 @@ def pack(wait: bool, operations: Sequence[Operation], describe: DescribeRun | No
     )
 
 
+def pack_run_update(operation: Operation, describe: DescribeRun | None) -> tuple[object, ...] | None:
+    """Return the parameters of `update_run`, if the operation only replaces the record of an existing run."""
+    match operation:
+        case Commit(puts=[put], checks=[fence, *others], deletes=[], fences=[], ranges=[], relaxed=False):
+            is_update = is_run_key(put.key) and fence.key == put.key and fence.version > ABSENT
+            absent = [each.key for each in others if each.version == ABSENT and not is_run_key(each.key)]
+            if describe is not None and is_update and len(absent) == len(others):
+                columns = msgspec.json.encode(describe(put.key, put.value)).decode()
+                return put.key, fence.version, put.value, put.lease, columns, absent
+    return None
+
+
 def _writes(number: int, commit: Commit, describe: DescribeRun | None) -> list[_Write]:
     writes: list[_Write] = []
     for put in commit.puts:
@@ -143,6 +164,8 @@ def unpack(operations: Sequence[Operation], answer: Answer) -> list[int | Except
 
 def _error(condition: _Condition, found: int) -> Exception:
     _, kind, name, number, _ = condition
+    if kind == KIND.CHECK and found < 0:
+        return BeingInserted(f"{name!r} is being inserted by another transaction")
     if kind == KIND.CHECK:
         return Conflict(f"{name!r} is at version {found}, not {number}")
     if kind == KIND.RANGE:

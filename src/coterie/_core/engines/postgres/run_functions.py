@@ -59,6 +59,9 @@ CREATE VIEW @.runs AS SELECT app, task, task_version AS version, id, queue, stat
 _NAMES = RunColumns.__struct_fields__
 _COLUMNS = ", ".join(_NAMES)
 _VALUES = ", ".join(f"r.{name}" for name in _NAMES)
+# The server's clock orders inserted runs, because the clocks of the senders differ.
+_SET_BY_SERVER = {"sort_at": "coalesce(r.wake_at, date_part('epoch', clock_timestamp()))"}
+_INSERTED_VALUES = ", ".join(_SET_BY_SERVER.get(name, f"r.{name}") for name in _NAMES)
 _UPDATES = ", ".join(f"{name} = excluded.{name}" for name in _NAMES)
 
 # A part of `apply`. `w_row` holds the columns as JSON for the writes that go to this table.
@@ -79,6 +82,51 @@ WRITE_RUNS = f"""
   SELECT o_logged || array_agg(key) INTO o_logged FROM logged;
 """
 
+# `apply` for a batch that only replaces one run's record, as the end of a task does at an ordinary rate. If
+# anything is in the way, it reports that it could not get its locks, and `apply` then finds out what.
+# `p_absent` are keys that must not exist, such as the run's mailbox.
+_UPDATE = f"""
+CREATE PROCEDURE @.update_run(p_session text, p_batch bigint,
+  p_key text, p_version bigint, p_value bytea, p_lease bigint, p_columns text, p_absent text[],
+  INOUT o_codes bigint[], INOUT o_numbers bigint[], INOUT o_logged text[], INOUT o_claims text[])
+LANGUAGE plpgsql AS $body$
+DECLARE
+  r @.run_rows := jsonb_populate_record(NULL::@.run_rows, p_columns::jsonb);
+  v_locks bigint[] := @.locks_of_write(p_key);
+  v_has_locks boolean;
+  v_key text;
+  v_is_subscribed boolean;
+BEGIN
+  {{begin}}
+  {{safe}}
+  o_codes := ARRAY[-1];
+  o_numbers := ARRAY[0];
+  v_has_locks := pg_try_advisory_xact_lock(v_locks[1]) AND pg_try_advisory_xact_lock_shared(v_locks[2])
+    AND pg_try_advisory_xact_lock_shared(v_locks[3])
+    AND pg_try_advisory_xact_lock_shared(@.lock_id('lease', p_lease::text));
+  FOREACH v_key IN ARRAY p_absent LOOP
+    v_has_locks := v_has_locks AND pg_try_advisory_xact_lock_shared(@.lock_id('key', v_key));
+  END LOOP;
+  IF v_has_locks THEN
+    o_numbers[1] := nextval('@.version');
+    UPDATE @.run_rows SET note = '', record = p_value, version = o_numbers[1], lease = p_lease,
+        ({_COLUMNS}) = ({_VALUES})
+      WHERE key = p_key AND version = p_version AND NOT EXISTS (SELECT FROM @.kv WHERE key = ANY (p_absent))
+        AND (p_lease = 0 OR EXISTS (SELECT FROM @.leases
+          WHERE id = p_lease AND ends > statement_timestamp() AND ends > clock_timestamp()))
+      RETURNING {{is_subscribed}} INTO v_is_subscribed;
+    IF FOUND THEN
+      o_codes[1] := 0;
+    END IF;
+    IF v_is_subscribed THEN
+      INSERT INTO @.changes (version, key, value) VALUES (o_numbers[1], p_key, p_value);
+      o_logged := ARRAY[p_key];
+    END IF;
+  END IF;
+  {{record}}
+END $body$;
+"""
+
 # The application calls this in its own transaction: see `sql/direct_starts.py`. It takes no lock that a node
 # needs. It returns NULL, and inserts nothing, unless this engine is the one that drains the app's outbox.
 #
@@ -87,6 +135,9 @@ WRITE_RUNS = f"""
 _INSERT = f"""
 CREATE FUNCTION @.insert_runs(p_app text, p_engine_id text, p_runs text) RETURNS boolean
 LANGUAGE plpgsql AS $body$
+DECLARE
+  -- For `has_open_inserts`, which holds this lock only for an instant.
+  v_locked text := pg_advisory_xact_lock_shared(@.lock_id('inserting', ''));
 BEGIN
   IF NOT EXISTS (SELECT FROM @.kv
       WHERE key = p_app || '/engine-id' AND value = convert_to(p_engine_id, 'UTF8')) THEN
@@ -94,7 +145,7 @@ BEGIN
   END IF;
   INSERT INTO @.run_rows (key, record, version, lease, {_COLUMNS})
     SELECT run ->> 0, decode(run ->> 1, 'base64'), nextval('@.version'), 0,
-      {_VALUES.replace("r.sort_at", "coalesce(r.wake_at, date_part('epoch', clock_timestamp()))")}
+      {_INSERTED_VALUES}
     FROM jsonb_array_elements(p_runs::jsonb) AS run, jsonb_populate_record(NULL::@.run_rows, run -> 2) r
     ON CONFLICT DO NOTHING;
   IF current_setting('max_prepared_transactions') = '0' AND pg_try_advisory_xact_lock(@.lock_id('notify', ''))
@@ -103,6 +154,30 @@ BEGIN
     RETURN true;
   END IF;
   RETURN false;
+END $body$;
+"""
+
+# A node that inserted the key of an uncommitted row would wait for the application's transaction. Only an
+# INSERT can notice such a row. So while any are possible, a node first tries one, and rolls it back.
+_UNCOMMITTED = """
+CREATE FUNCTION @.has_open_inserts() RETURNS boolean LANGUAGE plpgsql AS $body$
+BEGIN
+  IF pg_try_advisory_xact_lock(@.lock_id('inserting', '')) THEN
+    RAISE 'release the lock' USING ERRCODE = 'CT002';
+  END IF;
+  RETURN true;
+EXCEPTION WHEN SQLSTATE 'CT002' THEN
+  RETURN false;
+END $body$;
+
+CREATE FUNCTION @.is_key_taken(p_key text) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '2ms' AS $body$
+BEGIN
+  INSERT INTO @.run_rows (key, record, version, lease, app, task, task_version, id, status)
+    VALUES (p_key, '', 0, 0, '', '', 0, '', '');
+  RAISE 'roll back' USING ERRCODE = 'CT002';
+EXCEPTION
+  WHEN SQLSTATE 'CT002' THEN RETURN false;
+  WHEN lock_not_available OR unique_violation THEN RETURN true;
 END $body$;
 """
 
@@ -190,7 +265,24 @@ BEGIN
 END $body$;
 """
 
-# `p_claim` is a `Claim`. The rate limit is the algorithm of `grant_units` in `kernel/rate.py`.
+# The algorithm of `grant_units` in `kernel/rate.py`. It lowers `io_most` to what the rate allows, and then
+# says when one more run may begin.
+_LIMIT_RATE = """
+CREATE FUNCTION @.limit_rate(p_interval_s float8, p_burst int,
+  INOUT io_due float8, INOUT io_most int, OUT o_next_unit_s float8) LANGUAGE plpgsql AS $body$
+DECLARE
+  v_time float8 := date_part('epoch', clock_timestamp());
+  v_horizon float8 := v_time + p_interval_s * p_burst;
+BEGIN
+  io_due := least(greatest(io_due, v_time), v_horizon);  -- The rate may have been lower before.
+  IF io_due + io_most * p_interval_s > v_horizon THEN
+    io_most := floor((v_horizon - io_due) / p_interval_s + 1e-3);
+    o_next_unit_s := io_due + (io_most + 1) * p_interval_s - v_horizon;
+  END IF;
+END $body$;
+"""
+
+# `p_claim` is a `Claim`.
 _CLAIM = """
 CREATE FUNCTION @.claim_runs(p_claim jsonb) RETURNS json LANGUAGE plpgsql
 SET enable_bitmapscan = off SET enable_sort = off AS $body$
@@ -212,9 +304,11 @@ BEGIN
   IF NOT pg_try_advisory_xact_lock_shared(@.lock_id('root', '')) THEN
     RETURN json_build_object('runs', v_runs, 'waiting', v_waiting, 'retry_s', {soon_s});
   END IF;
-  PERFORM pg_advisory_xact_lock(id) FROM (SELECT @.lock_id('key', q ->> 'state_key') AS id
-    FROM jsonb_array_elements(p_claim -> 'queues') q
-    WHERE q ?| {limits} AND q -> 'pools' ?| v_waiting ORDER BY id) AS locks;
+  IF jsonb_path_exists(p_claim, '$.queues[*].queue') THEN
+    PERFORM pg_advisory_xact_lock(id) FROM (SELECT @.lock_id('key', q ->> 'state_key') AS id
+      FROM jsonb_array_elements(p_claim -> 'queues') q
+      WHERE q ?| {limits} AND q -> 'pools' ?| v_waiting ORDER BY id) AS locks;
+  END IF;
   FOR at IN 0 .. jsonb_array_length(p_claim -> 'queues') - 1 LOOP
     v_queue := p_claim -> 'queues' -> at;
     CONTINUE WHEN NOT v_queue -> 'pools' ?| v_waiting;
@@ -234,16 +328,8 @@ BEGIN
     v_due := v_state ->> 'due';
     v_next_unit_s := NULL;
     IF v_interval_s IS NOT NULL THEN
-      DECLARE
-        v_time float8 := date_part('epoch', clock_timestamp());
-        v_horizon float8 := v_time + v_interval_s * (v_queue ->> 'burst')::int;
-      BEGIN
-        v_due := least(greatest(v_due, v_time), v_horizon);  -- The rate may have been lower before.
-        IF v_due + v_most * v_interval_s > v_horizon THEN
-          v_most := floor((v_horizon - v_due) / v_interval_s + 1e-3);
-          v_next_unit_s := v_due + (v_most + 1) * v_interval_s - v_horizon;
-        END IF;
-      END;
+      SELECT * INTO v_due, v_most, v_next_unit_s
+        FROM @.limit_rate(v_interval_s, (v_queue ->> 'burst')::int, v_due, v_most);
     END IF;
     v_chosen := @.choose_runs(v_app, v_now, v_queue,
       ARRAY(SELECT g FROM unnest(v_waiting) g WHERE v_queue -> 'pools' ? g),
@@ -282,5 +368,5 @@ BEGIN
 END $body$;
 """.replace("{limits}", "'{concurrency, per_key, interval_s}'").replace("{soon_s}", "0.01")
 
-RUNS = f"{_INSERT}{_GROUPS}{_CHOOSE}{_CLAIM}"
-"""The functions, with `{is_subscribed}` still to be filled in."""
+RUNS = f"{_UPDATE}{_INSERT}{_UNCOMMITTED}{_GROUPS}{_CHOOSE}{_LIMIT_RATE}{_CLAIM}"
+"""The functions, with the placeholders of `store_functions.py`."""

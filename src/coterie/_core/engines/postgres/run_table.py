@@ -16,6 +16,7 @@ from ...ports.run_table import (
     ClaimResult,
     OldTransaction,
     OwnedRow,
+    QueuedRow,
     RowFilter,
     RunColumns,
     RunListener,
@@ -38,8 +39,17 @@ ORDER BY rank, sort_at
 """
 _QUEUED = """
 SELECT key, sort_at FROM unnest(@.run_groups($1)) g, LATERAL (SELECT key, rank, sort_at FROM @.run_rows
-  WHERE app = $1 AND ready = g AND sort_at > $3 ORDER BY rank, queue_key, sort_at LIMIT $4) AS first
-WHERE starts_with(g, $2) ORDER BY rank, sort_at LIMIT $4
+  WHERE app = $1 AND ready = g ORDER BY rank, queue_key, sort_at LIMIT $3) AS first
+WHERE starts_with(g, $2) ORDER BY rank, sort_at LIMIT $3
+"""
+_COUNT_QUEUED = """
+SELECT count(*) FROM (SELECT FROM @.run_rows
+  WHERE status = 'queued' AND app = $1 AND sort_at > $3 AND starts_with(ready, $2) LIMIT $4) AS recent
+"""
+_IN_GROUP = """
+SELECT rank, queue_key, sort_at, key FROM @.run_rows
+WHERE app = $1 AND ready = $2 AND (rank, queue_key, sort_at, key) > ($3, $4, $5, $6)
+ORDER BY rank, queue_key, sort_at, key LIMIT $7
 """
 _TIMERS = """
 SELECT key, due_at FROM @.run_rows WHERE app = $1 AND due_at IS NOT NULL AND (due_at, key) > ($2, $3)
@@ -131,8 +141,17 @@ class PostgresRunTable:
         [[groups]] = await self._database.query("SELECT @.run_groups($1)", app)
         return list(groups)
 
-    async def queued(self, app: str, prefix: str, *, since: float, limit: int) -> list[TimedKey]:
-        return [TimedKey(*row) for row in await self._database.query(_QUEUED, app, prefix, since, limit)]
+    async def queued(self, app: str, prefix: str, *, limit: int) -> list[TimedKey]:
+        return [TimedKey(*row) for row in await self._database.query(_QUEUED, app, prefix, limit)]
+
+    async def count_queued(self, app: str, prefix: str, *, since: float, limit: int) -> int:
+        [[count]] = await self._database.query(_COUNT_QUEUED, app, prefix, since, limit)
+        return int(count)
+
+    async def in_group(self, app: str, group: str, *, after: QueuedRow | None, limit: int) -> list[QueuedRow]:
+        if after is None:
+            after = QueuedRow(-1, "", 0, "")
+        return [QueuedRow(*row) for row in await self._database.query(_IN_GROUP, app, group, *after, limit)]
 
     async def timers(self, app: str, *, after: TimedKey, limit: int) -> list[TimedKey]:
         return [

@@ -23,7 +23,16 @@ from .changes import ChangeLog
 from .database import PostgresDatabase
 from .hosting import Hosting
 from .lane import Answer, BatchLane
-from .operations import Busy, ClaimOperation, DescribeRun, LeaseOperation, Operation, pack, unpack
+from .operations import (
+    Busy,
+    ClaimOperation,
+    DescribeRun,
+    LeaseOperation,
+    Operation,
+    pack,
+    pack_run_update,
+    unpack,
+)
 from .participant import PostgresBranch
 from .poller import Poller
 from .store_functions import BEYOND_ALL, KIND
@@ -48,6 +57,7 @@ _APPLY = """
 CALL @.apply($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, NULL, NULL, NULL, NULL)
 """
 _APPLY_CLAIMS = "CALL @.apply_claims($1, $2, true, $3, NULL, NULL, NULL, NULL)"
+_UPDATE_RUN = "CALL @.update_run($1, $2, $3, $4, $5, $6, $7, $8, NULL, NULL, NULL, NULL)"
 _END_LEASE = "CALL @.end_lease($1, $2)"
 # `end_lease` locks each entry, and by default the server has room for only a few thousand locks. So a lease
 # with more than 2,000 entries is first marked as expired, which blocks renewals, and its surplus entries are
@@ -159,6 +169,10 @@ class PostgresStore(BaseStore):
         claims = [each.request for each in batch if isinstance(each, ClaimOperation)]
         if len(claims) == len(batch):
             return _APPLY_CLAIMS.replace("@", schema), (claims,)
+        if len(batch) == 1 and not wait:
+            update = pack_run_update(batch[0], self.describe_run)
+            if update is not None:
+                return _UPDATE_RUN.replace("@", schema), update
         return _APPLY.replace("@", schema), pack(wait, batch, self.describe_run)
 
     def _unpack(self, operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:

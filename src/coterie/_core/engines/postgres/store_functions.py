@@ -156,6 +156,7 @@ DECLARE
   v record;
   v_done int[] := '{0, 0, 0}';
   v_end int[];
+  v_has_open_inserts boolean := false;
 BEGIN
   {begin}
   {safe}
@@ -172,10 +173,15 @@ BEGIN
       o_codes[v.op] := -1;
     END LOOP;
   END IF;
+  IF 0 = ANY (c_number) AND array_remove(w_row, NULL) <> '{}' THEN
+    v_has_open_inserts := @.has_open_inserts();
+  END IF;
   FOREACH v_end SLICE 1 IN ARRAY p_ends LOOP
     FOR v IN SELECT * FROM (SELECT at, number, CASE kind
           WHEN {CHECK} THEN coalesce((SELECT version FROM @.kv WHERE key = c.name),
-            (SELECT version FROM @.run_rows WHERE key = c.name AND right(c.name, 1) = '/'), 0)
+            (SELECT version FROM @.run_rows WHERE key = c.name AND right(c.name, 1) = '/'),
+            CASE WHEN v_has_open_inserts AND c.name LIKE '%/run/%/' AND @.is_key_taken(c.name)
+              THEN -1 ELSE 0 END)
           WHEN {FENCE} THEN greatest((SELECT token FROM @.fences f WHERE f.name = c.name), number)
           WHEN {RANGE} THEN (SELECT count(*) FROM @.kv WHERE key >= c.name
             AND key < coalesce(c_end[at], {beyond_all}))
