@@ -47,6 +47,8 @@ _MAX_RUNS_PER_POOL = 100
 """How many runs one claim takes for each pool. Each holds a lock in the server's limited table of locks."""
 _BACKOFF_PER_NODE_S = 0.01
 """After an empty claim, a node ignores hints for this long for each node, because all nodes get each hint."""
+_GATHER_S = 0.01
+"""After a claim of several runs, a node ignores hints for this long, so that more runs share a claim."""
 _BLOCKED_S = 0.25
 """After an empty claim, a node ignores polls for this long, because a limit may be holding the runs back."""
 _FOLLOW_UP_S = 0.03
@@ -97,6 +99,7 @@ class TableFetcher:
         self._route_at = 0.0
         self._route_cursors: dict[str, QueuedRow] = {}
         self._found_nothing_at = -math.inf
+        self._gather_until = -math.inf
         self._serials = itertools.count()
         self._woken = asyncio.Event()
         self._is_idle = False
@@ -131,7 +134,8 @@ class TableFetcher:
             self._schedule_claim(0.0)
 
     def on_hint(self, *, more_may_follow: bool) -> None:
-        self._schedule_claim(self._found_nothing_at + _BACKOFF_PER_NODE_S * len(self._runs.nodes))
+        backoff_until = self._found_nothing_at + _BACKOFF_PER_NODE_S * len(self._runs.nodes)
+        self._schedule_claim(max(backoff_until, self._gather_until))
         if more_may_follow:
             self._follow_up_at = self._time() + _FOLLOW_UP_S
 
@@ -262,6 +266,8 @@ class TableFetcher:
             self._found_nothing_at = self._time()
         elif self._unclaimed and not had_backlog:  # Other nodes may have skipped runs that this claim locked.
             self._table.send_hint(self._app)
+        if len(result.entries) > 1:
+            self._gather_until = self._time() + _GATHER_S
         if len(result.entries) >= _MAX_RUNS_PER_POOL or self._capacity.releases != releases_before:
             self.wake()
         if result.next_due_at is not None:
