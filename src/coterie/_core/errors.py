@@ -23,6 +23,7 @@ __all__ = [
     "DeadlineExceeded",
     "Diverged",
     "Fenced",
+    "FinalError",
     "HeuristicOutcome",
     "InvalidArgument",
     "InvalidConfiguration",
@@ -275,6 +276,23 @@ class CorruptData(CoterieError):
 
     code = "corrupt_data"
     default_outcome = Outcome.NOT_APPLIED
+
+
+class FinalError(CoterieError):
+    """Raised by a task or a step to fail at once, because another attempt would fail in the same way.
+
+    Give it a message, or an exception. In that case the step fails with that exception.
+    """
+
+    code = "final_error"
+
+    def __init__(
+        self, error: Exception | str = "", *, hint: str | None = None, outcome: Outcome | None = None
+    ) -> None:
+        super().__init__(str(error), hint=hint, outcome=outcome)
+        self.error: Exception | None = None
+        if isinstance(error, Exception):
+            self.error = error
 
 
 class RemoteError(CoterieError):

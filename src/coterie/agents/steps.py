@@ -11,9 +11,8 @@ from coterie import Output, Retry, current_run, step
 from coterie._core.concurrency.synchronous.plain import as_async
 from coterie._core.effects import Key
 from coterie._core.effects.supervisor import RetryPolicy
-from coterie._core.tasks.running_step import FinalError
 from coterie._core.tasks.steps import running_step_key
-from coterie.errors import CoterieError
+from coterie.errors import CoterieError, FinalError
 
 __all__ = ["RETRY", "ToolOptions", "is_transient", "record", "warn_of_unknown_tools", "write_token"]
 

@@ -26,6 +26,7 @@ from coterie._core.runs.queues import ImplicitQueues, run_queues_of
 from coterie._core.runs.starting import Start
 from coterie._core.sql.outbox import apply_row, checked_start, of_start
 from coterie._core.sql.tables import AnyWorkflow
+from coterie._core.tasks.handle import DebouncedHandle
 from coterie.errors import CoterieError, InvalidArgument
 
 from . import requests
@@ -77,6 +78,8 @@ class Broker:
         if is_worker_process():
             start = checked_start(self.app.authorizer.enforce, starter, args, kwargs)
             requests.ask(requests.StartRun(of_start(self.app.payload_hook, start).body))
+            if start.options.debounce_s:
+                return DebouncedHandle(starter.workflow, start.id)
             return Handle(starter.workflow, start.id)
         return starter.workflow.handle(starter.sync.start(*args, **kwargs).id)  # type: ignore[no-any-return]
 

@@ -27,6 +27,7 @@ from coterie._core.ports.context import current
 from coterie._core.runs import control
 from coterie._core.runs.client import Runs
 from coterie._core.runs.state import PENDING, Status
+from coterie._core.tasks.recovery import retry
 from coterie.errors import CoterieError, NotFound
 
 from .models import Run, Schedule
@@ -35,7 +36,7 @@ from .project import app
 __all__ = ["RunAdmin", "ScheduleAdmin"]
 
 _ROWS = 100
-_ACTIONS = {"retry": control.retry, "resume": control.resume, "cancel": control.cancel}
+_ACTIONS = {"retry": retry, "cancel": control.cancel}
 _TIMES = ("started", "due", "ended", "next", "at")
 
 

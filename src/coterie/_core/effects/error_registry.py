@@ -22,10 +22,11 @@ from ..ports.wire import Failure
 from ..ranges import Range
 from ..telemetry.logs import redact
 
-__all__ = ["MODULE_PREFIX", "ErrorRegistry", "is_confidential", "mark_confidential"]
+__all__ = ["MODULE_PREFIX", "ErrorRegistry", "cut_traceback", "is_confidential", "mark_confidential"]
 
 MODULE_PREFIX = __name__.partition(".")[0] + "."
 """The prefix that the names of all Coterie modules share."""
+_PLUMBING = (MODULE_PREFIX, "asyncio.", "concurrent.", "contextlib")
 _CONFIDENTIAL = "_coterie_confidential"
 _TRACEBACK = "_coterie_traceback"
 _BUILT_IN: dict[str, type[CoterieError]] = {
@@ -220,6 +221,16 @@ def _fields_of(cls: type[Exception]) -> Codec[Any] | None:
 def _text(text: str) -> str:
     """Escape the characters in `text` that UTF-8 cannot encode, which occur in some file names."""
     return text.encode("utf-8", "backslashreplace").decode()
+
+
+def cut_traceback(error: BaseException) -> None:
+    """Make the traceback of `error` begin at the application's code, unless it has none of that."""
+    trace = error.__traceback__
+    while trace is not None:
+        if not trace.tb_frame.f_globals.get("__name__", "").startswith(_PLUMBING):
+            error.with_traceback(trace)
+            return
+        trace = trace.tb_next
 
 
 def _traceback(error: BaseException) -> str:

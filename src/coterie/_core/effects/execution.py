@@ -14,7 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from contextvars import Context, copy_context
 from typing import Any, NamedTuple, Self, TypeVar
 
@@ -125,6 +125,8 @@ class Execution:
         """The threads that the code has started."""
         self.remembered: set[bytes] = set()
         """The digests of the keys that this attempt has passed to `remember`."""
+        self.showing_stall: Callable[[str, int], AbstractAsyncContextManager[None]] | None = None
+        """Entered while the replay is blocked, with an explanation and the number of the attempt."""
         self._before_effect = before_effect
         self.branches: TaskBranches = TaskBranches()
         self._replay: Replay | None = None
@@ -178,7 +180,7 @@ class Execution:
         """
         await self.load()
         if self.pages.records and not self.repeatable:
-            self._replay = Replay(self.pages.records, self.branches, self.pages.changed)
+            self._replay = Replay(self.pages.records, self.branches, self.pages.changed, self._showing_stall)
             self._replaying = asyncio.create_task(self._replay.run(self.stop), context=Context())
         threads, outer = self.threads, ATTEMPT_THREADS.get()
         ATTEMPT_THREADS.set(threads)
@@ -198,6 +200,11 @@ class Execution:
         ATTEMPT_THREADS.set(outer)
         await self.end()
         return result
+
+    def _showing_stall(self, reason: str) -> AbstractAsyncContextManager[None]:
+        if self.showing_stall is None:
+            return nullcontext()
+        return self.showing_stall(reason, self.pages.tries.failures + 1)
 
     async def wait_for_threads(self, threads: AttemptThreads, error: BaseException) -> None:
         """Wait for the threads of failed code, since neither a retry nor an undo may run alongside them."""
@@ -226,6 +233,8 @@ class Execution:
         async with self._turn:  # A task that outlives the code may be in the middle of a commit.
             self._check()
             self.is_over, self._stopped = True, error
+        if self._replay is not None:
+            self._replay.warn_of_changed_messages()
         if self.has_called:
             try:
                 await self.pages.survey()  # Find the pages of callees, so that the block deletes those too.

@@ -26,7 +26,7 @@ from ..storage.versions import move_key
 from .journal import RAW, Journal, StepRecord, read_record
 from .records import Record, RecordKind, up_to_last_effect
 
-__all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries", "read_tries"]
+__all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries", "read_tries", "with_first_version"]
 
 Send: TypeAlias = Callable[[Commit], Awaitable[int]]
 """A function that applies a commit and returns its revision."""
@@ -58,6 +58,14 @@ def read_tries(value: bytes) -> Tries:
     return _read_tries(read_record(value).result)
 
 
+def with_first_version(entry: Entry, record: StepRecord) -> StepRecord:
+    """Prepare an entry to be stored again. A replayed write must return the version that it first had."""
+    is_page = entry.key.rpartition("/")[2].isdigit()
+    if not is_page or record.detail:
+        return record
+    return msgspec.structs.replace(record, detail=b"%d" % entry.version)
+
+
 class Pages:
     """The records of the execution under `prefix`, as seen by one attempt.
 
@@ -73,6 +81,7 @@ class Pages:
         """The keys of all entries that may exist in the Store. `survey` adds the keys written by callees."""
         self._stored = 0  # How many of the records are in the Store.
         self._number = 0
+        self._versions: dict[int, int] = {}  # The current version of each page.
         self.changed: set[str] = set()
         """The keys of the calls that are known to have had an effect."""
         self._lease: int | None = None
@@ -108,7 +117,7 @@ class Pages:
     def caller(self, intent: Record, *, resent: bool) -> Caller:
         """Return where the callee of `intent` stores its pages, and the conditions for writing them."""
         # Also check the intent's page, so that a late duplicate of the call cannot act after it is deleted.
-        conditions = self.conditions(Check(self._key(intent.page), intent.version))
+        conditions = self.conditions(Check(self._key(intent.page), self._versions[intent.page]))
         prefix = f"{self.prefix}{intent.answer.decode()}/"
         return Caller(prefix, conditions.checks, conditions.fences, self._lease or 0, resent)
 
@@ -121,11 +130,12 @@ class Pages:
             if name == TRIES:
                 self.tries, self._tries_version = read_tries(entry.value), entry.version
             elif name.isdigit():
-                last = (await self.journal.open(entry.value)).result[1:]
+                page = await self.journal.open(entry.value)
+                last = page.result[1:]
                 parts = [await self.journal.open(entries[f"{key}.{part}"].value) for part in range(last[0])]
                 records = _read_page(b"".join([*(part.result[1:] for part in parts), last[1:]]))
                 self.records += records
-                self._note_stored(int(name), entry.version)
+                self._note_stored(int(name), entry.version, first_version=int(page.detail or 0))
                 self._lease = entry.lease  # All pages share a lease, or a replay might find only some.
 
     async def is_older(self, version: int) -> bool:
@@ -203,9 +213,11 @@ class Pages:
         """Return the page number or the call key that an entry belongs to."""
         return key[len(self.prefix) :].partition("/")[0].partition(".")[0]
 
-    def _note_stored(self, page: int, version: int) -> None:
+    def _note_stored(self, page: int, version: int, *, first_version: int = 0) -> None:
+        self._versions[page] = version
         for record in self.records[self._stored :]:
-            record.page, record.version = page, version
+            record.page = page
+            record.version = first_version or version
         self._number, self._stored = page, len(self.records)
 
     async def _put(self, key: str, record: StepRecord) -> Put:

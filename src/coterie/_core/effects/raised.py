@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import date, datetime, timedelta
+from decimal import Decimal
 from typing import Any, NoReturn
+from uuid import UUID
 
 import msgspec
 
 from ..codec import UNENCODABLE
-from ..errors import CoterieError, Diverged, Outcome
+from ..errors import CoterieError, Diverged, FinalError, Outcome
+from ..telemetry.logs import redact
+from .error_registry import MODULE_PREFIX
 from .execution import Execution
 
-__all__ = ["deserialize_error", "serialize_error"]
+__all__ = ["attach_original", "deserialize_error", "preserve_error", "serialize_error"]
 
 _MAX_TEXT = 4000
 _MAX_CAUSES = 3
 _FIELDS = ("errno", "strerror", "filename", "filename2")
 """The attributes of an `OSError`, which `vars` does not show."""
+_MAX_PRESERVED_BYTES = 32 * 1024
+_ORIGINAL = "_coterie_original"
+_CONVERTED = {each.__name__: each for each in (date, datetime, Decimal, timedelta, tuple, UUID)}
+"""Types that come back from MessagePack as another type, but can be converted."""
 _CATCH = "catch the error inside of the function, and return a value"
 
 
@@ -46,23 +55,57 @@ class _Unstored:
     __getattr__ = __getitem__ = __iter__ = __len__ = __eq__ = __hash__ = _diverge
 
 
-def serialize_error(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
+def attach_original(copy: Exception, preserved: bytes) -> Exception:
+    """Attach the result of `preserve_error` to the copy of an error from another process. Return `copy`."""
+    if preserved:
+        vars(copy)[_ORIGINAL] = preserved
+    return copy
+
+
+def preserve_error(error: BaseException) -> bytes:
+    """Serialize a step's error for the body of a workflow, with secrets masked.
+
+    Returns nothing for Coterie's own errors, which keep their type anyway, and for errors that are too large
+    or cannot be rebuilt in this process.
+    """
+    if isinstance(error, FinalError) and error.error is not None:
+        error = error.error
+    preserved: bytes = vars(error).get(_ORIGINAL, b"")
+    try:
+        if preserved:
+            deserialize_error(preserved)
+            return preserved
+        if not isinstance(error, Exception) or type(error).__module__.startswith(MODULE_PREFIX):
+            return b""
+        preserved = serialize_error(error, mask=redact)
+        copy = deserialize_error(preserved)
+        str(copy)
+    except Exception:  # noqa: BLE001 - the class of the error may do anything
+        return b""
+    if type(copy) is not type(error) or len(preserved) > _MAX_PRESERVED_BYTES:
+        return b""
+    return preserved
+
+
+def serialize_error(
+    error: BaseException, depth: int = _MAX_CAUSES, mask: Callable[[str], str] = str
+) -> bytes:
     """Serialize an error's class, arguments and attributes. Each part is tagged with how it is stored."""
 
     def part(value: object) -> tuple[str, object]:
         if depth and isinstance(value, Exception):
-            return "error", serialize_error(value, depth - 1)
+            with suppress(Diverged):  # A part that cannot be rebuilt must not spoil the whole error.
+                inner = serialize_error(value, depth - 1, mask)
+                deserialize_error(inner)
+                return "error", inner
         if (
             depth
             and isinstance(error, ExceptionGroup)
             and isinstance(value, list | tuple)
             and tuple(value) == error.exceptions
         ):
-            return "errors", [serialize_error(each, depth - 1) for each in error.exceptions]
-        with suppress(*UNENCODABLE):
-            if repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value))) == repr(value):
-                return "whole", value
-        return "text", str(value)[:_MAX_TEXT]
+            return "errors", [serialize_error(each, depth - 1, mask) for each in error.exceptions]
+        return _plain_part(value, mask)
 
     fields = {name: each for name in _FIELDS if (each := getattr(error, name, None)) is not None}
     attributes = {name: part(each) for name, each in (fields | vars(error)).items()}
@@ -71,15 +114,31 @@ def serialize_error(error: BaseException, depth: int = _MAX_CAUSES) -> bytes:
     return msgspec.msgpack.encode((names, [*map(part, error.args)], attributes, cause))
 
 
+def _plain_part(value: object, mask: Callable[[str], str]) -> tuple[str, object]:
+    if type(value) is str:
+        value = mask(value)
+    with suppress(*UNENCODABLE, msgspec.ValidationError):
+        how = "whole"
+        copy = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
+        if type(value) in _CONVERTED.values():
+            how = type(value).__name__
+            copy = msgspec.convert(copy, type(value))
+        if repr(copy) == repr(value) and (type(value) is str or mask(repr(value)) == repr(value)):
+            return how, value
+    return "text", mask(str(value))[:_MAX_TEXT]
+
+
 def deserialize_error(preserved: bytes, execution: Execution | None = None) -> Exception:
     """Rebuild an error from the output of `serialize_error`. Raises `Diverged` if that is impossible.
 
     If `execution` is given, it diverges when its code uses a part of the error that could not be stored.
-    Otherwise such a part is None.
+    Otherwise such an attribute is None, and such an argument, from which the message is made, is its text.
     """
 
     def value(part: tuple[str, Any]) -> Any:
         how, kept = part
+        if how in _CONVERTED:
+            return msgspec.convert(kept, _CONVERTED[how])
         if how == "error":
             return deserialize_error(kept, execution)
         if how == "errors":
@@ -89,18 +148,12 @@ def deserialize_error(preserved: bytes, execution: Execution | None = None) -> E
         return None if execution is None else _Unstored(kept, execution)
 
     (name, *bases), parts, attributes, cause = msgspec.msgpack.decode(preserved)
-    kinds = [each for each in _subclasses(Exception) if _name_of(each) == name]
-    # Two classes may have the same name, so prefer the class with the same bases.
-    kinds.sort(key=lambda each: [*map(_name_of, each.__bases__)] == bases)
-    arguments = tuple(map(value, parts))
-    try:
-        error = kinds[-1].__new__(kinds[-1], *arguments)  # Skip `__init__`, whose signature is unknown.
-    except (IndexError, TypeError, ValueError):
-        refusal = Diverged(f"a function has raised {name} before, which cannot be made again", hint=_CATCH)
-        if execution is not None:
-            execution.stop(refusal)
-        raise refusal from None
-    error.args, error.__cause__ = arguments, value(cause)
+    arguments = tuple(
+        kept if how == "text" and execution is None else value((how, kept)) for how, kept in parts
+    )
+    error = _instantiate(name, bases, arguments, execution)
+    if cause[0] == "error":
+        object.__setattr__(error, "__cause__", value(cause))
     for key, each in attributes.items():
         if key in _FIELDS and isinstance(error, OSError):
             setattr(error, key, value(each))
@@ -110,6 +163,26 @@ def deserialize_error(preserved: bytes, execution: Execution | None = None) -> E
             vars(error)[key] = value(each)
     if isinstance(error, CoterieError):
         error.outcome = Outcome(str(error.outcome))
+    return error
+
+
+def _instantiate(
+    name: str, bases: list[str], arguments: tuple[object, ...], execution: Execution | None
+) -> Exception:
+    """Create an error of a class that is already loaded. Stored data never causes an import."""
+    kinds = [each for each in _subclasses(Exception) if _name_of(each) == name]
+    # Two classes may have the same name, so prefer the class with the same bases.
+    kinds.sort(key=lambda each: [*map(_name_of, each.__bases__)] == bases)
+    try:
+        error = kinds[-1].__new__(kinds[-1], *arguments)  # Skip `__init__`, whose signature is unknown.
+        if type(error) in {UnicodeDecodeError, UnicodeEncodeError}:  # Only `__init__` sets their fields.
+            error = type(error)(*arguments)
+    except (IndexError, TypeError, ValueError):
+        refusal = Diverged(f"a function has raised {name} before, which cannot be made again", hint=_CATCH)
+        if execution is not None:
+            execution.stop(refusal)
+        raise refusal from None
+    object.__setattr__(error, "args", arguments)  # The error may be a frozen dataclass.
     return error
 
 

@@ -12,6 +12,7 @@ from ..ports.context import CURRENT
 
 __all__ = [
     "FINAL_READS",
+    "REMEMBER",
     "REPLY_TO",
     "WRITES_OF",
     "Ask",
@@ -24,6 +25,8 @@ __all__ = [
 
 FINAL_READS = "the end of what was read"
 """The name of a marker record that makes all earlier reads final. A replay never asks for it."""
+REMEMBER = "remember"
+"""The name of the record of a remembered value."""
 WRITES_OF = "the writes of "
 """The name prefix for the record of a rehearsed transaction's writes. The transaction's name follows."""
 REPLY_TO = "the reply to "

@@ -18,7 +18,7 @@ from ..errors import InvalidArgument
 from ..ports.store import Commit
 from .execution import Execution
 from .raised import deserialize_error, serialize_error
-from .records import Ask, RecordKind, digest_of
+from .records import REMEMBER, Ask, RecordKind, digest_of
 from .steps import OUTLIVED, RecordedStep, current_scope, keep_reads, recording, within_scope
 
 __all__ = ["Key", "digest_of_key", "remember"]
@@ -92,7 +92,7 @@ async def remember(key: Key, function: Callable[[], Any] | None = None, /) -> An
         )
     execution.remembered.add(digest)
     try:
-        return await _recorded(Ask("remember", digest, is_optional=True), function, execution)
+        return await _recorded(Ask(REMEMBER, digest, is_optional=True), function, execution)
     except BaseException:
         execution.remembered.discard(digest)  # The key has no value yet, so the code may try again.
         raise

@@ -11,7 +11,8 @@ optional operation may go ahead.
 The branch whose record is next may be blocked by a branch that is waiting here, for example on a semaphore.
 So after a few seconds the replay abandons the recorded order. From then on nothing is optional, because code
 that runs in a different order may compute different messages, and would send those in addition to the
-original ones.
+original ones. But if the journal holds only messages and remembered values, there are no reads or writes to
+keep in order, so its records are simply matched by identity.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ import math
 from bisect import bisect
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
+from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple
 
 from ..concurrency.background import wait_at_most
 from ..errors import Diverged
 from .branches import TaskBranch, TaskBranches
-from .records import FINAL_READS, REPLY_TO, WRITES_OF, Ask, Record, RecordKind
+from .records import FINAL_READS, REMEMBER, REPLY_TO, WRITES_OF, Ask, Record, RecordKind
 
 __all__ = ["END", "Replay", "diverged"]
 
@@ -56,6 +58,9 @@ _ERROR_PATIENCE_S = 1.0
 
 An error in the record's branch may still be propagating, and be about to end the attempt.
 """
+_STALL_REMEDY = (
+    "Start a task for each item, and limit those with a queue; or declare the code with repeatable=True"
+)
 _TURNS = 4
 """How many event loop iterations the code gets to start or join tasks before the next record is delivered."""
 
@@ -69,10 +74,17 @@ class _Waiter(NamedTuple):
 class Replay:
     """The records that the code has not asked for yet. `run` delivers them.
 
-    `changed` contains the keys of the calls that had an effect.
+    `changed` contains the keys of the calls that had an effect. `showing_stall` is entered, with an
+    explanation for people, while the replay is blocked.
     """
 
-    def __init__(self, records: Iterable[Record], branches: TaskBranches, changed: Collection[str]) -> None:
+    def __init__(
+        self,
+        records: Iterable[Record],
+        branches: TaskBranches,
+        changed: Collection[str],
+        showing_stall: Callable[[str], AbstractAsyncContextManager[None]],
+    ) -> None:
         self.unmatched: OrderedDict[int, Record] = OrderedDict(enumerate(records))
         """The records that have not been delivered yet, by their position in the journal."""
         self.is_over: bool = False
@@ -91,6 +103,12 @@ class Replay:
         self._reached: dict[str, int] = {}
         """The position of each branch's last record, by branch name. An older read would be stale for it."""
         self._is_ordered = True
+        self._has_only_messages = all(
+            each.is_optional or each.name == FINAL_READS for each in self.unmatched.values()
+        )
+        self._showing_stall = showing_stall
+        self._added: set[str] = set()
+        """The names of the optional operations that had no record."""
         self._has_deviated = False
         """Whether the code has omitted or added an optional operation."""
         self._has_swapped = False
@@ -124,6 +142,22 @@ class Replay:
 
     async def take(self, ask: Ask, branch: TaskBranch) -> Record | None:
         """Wait for the turn of the record that matches `ask` and return it, or None for a new operation."""
+        record = await self._take(ask, branch)
+        if record is None and ask.is_optional:
+            self._added.add(ask.name)
+        return record
+
+    def warn_of_changed_messages(self) -> None:
+        """Log the targets for which finished code has left out a recorded message, and has sent a new one."""
+        left_out = {name for (name, _), records in self._set_aside.items() if records}
+        for name in sorted((left_out & self._added) - {REMEMBER}):
+            _log.warning(
+                "a retry has sent %r with other values than an earlier attempt, so both were sent. If they "
+                "mean the same, give the message an id, or take times and random values from remember(...)",
+                name,
+            )
+
+    async def _take(self, ask: Ask, branch: TaskBranch) -> Record | None:
         if found := self._set_aside.get((ask.name, ask.digest)):
             return found.popleft()
         if self.is_over:
@@ -184,6 +218,9 @@ class Replay:
             busy = any(not each.children for each in active)
             if may_come and not busy and own is not None and own.joins:
                 await wait_at_most(self._changed, _PARENT_PATIENCE_S)
+            elif (may_come or (patient and busy)) and waiters and self._has_only_messages:
+                await self._match_by_identity_after_stall()
+                return True
             elif may_come or (patient and busy):
                 if not is_stalled and any(self._positions_of(each.ask) for each in waiters):
                     # A branch that waits on Coterie, such as for a dead node's lock, is not stalled.
@@ -200,6 +237,19 @@ class Replay:
             else:
                 return False
             patient = self._changed.is_set() or not waiters  # If no branch is waiting, the code is just slow.
+
+    async def _match_by_identity_after_stall(self) -> None:
+        """Unless the code moves on soon, give each remaining record to any branch that asks for it."""
+        await wait_at_most(self._changed, _STALL_S)
+        if self._changed.is_set():
+            return
+        for position in list(self.unmatched):
+            record = self._remove(position)
+            self._set_aside[record.name, record.digest].append(record)
+        for waiter in self._waiters.values():
+            found = self._set_aside.get((waiter.ask.name, waiter.ask.digest))
+            if found and not waiter.answer.done():
+                waiter.answer.set_result(found.popleft())
 
     def _fits(self, waiter: _Waiter, position: int) -> bool:
         is_newer = position > self._reached.get(waiter.branch.name, -1)
@@ -239,13 +289,15 @@ class Replay:
     async def _wait_for_busy_branches(self, record: Record, *, is_blocking: bool) -> None:
         await wait_at_most(self._changed, _WARNING_S)
         if is_blocking and not self._changed.is_set():
-            _log.warning(
-                "a retry cannot do anything new until its code has repeated %r. If the task that did it is "
-                "blocked by another one, as behind a semaphore, the work is parked in %g s",
-                record.name.partition(" ")[0],  # The rest may contain a key of the application's data.
-                _PATIENCE_S - _WARNING_S,
+            operation = record.name.partition(" ")[0]  # The rest may contain a key of the application's data.
+            reason = (
+                f"a retry cannot do anything new until its code has repeated {operation!r}. If the task "
+                "that did it is blocked by another one, as behind a semaphore, the work is parked in "
+                f"{_PATIENCE_S - _WARNING_S:g} s. {_STALL_REMEDY}"
             )
-            await wait_at_most(self._changed, _PATIENCE_S - _WARNING_S)
+            _log.warning("%s", reason)
+            async with self._showing_stall(reason):
+                await wait_at_most(self._changed, _PATIENCE_S - _WARNING_S)
             if not self._changed.is_set():
                 self._is_ordered, self._has_timed_out = False, True
 
@@ -312,8 +364,7 @@ class Replay:
         if self._has_timed_out:
             return Diverged(
                 f"a retry has waited {_PATIENCE_S:g} s for one of its tasks to repeat {record.name!r}",
-                hint="a task with new work may hold a lock or a semaphore that it needs. Start a task for "
-                "each item, and limit those with a queue; or declare the code with repeatable=True",
+                hint=f"a task with new work may hold a lock or a semaphore that it needs. {_STALL_REMEDY}",
             )
         if record.in_handler:
             return Diverged(

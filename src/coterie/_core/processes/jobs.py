@@ -125,6 +125,8 @@ class JobReply(msgspec.Struct, frozen=True, array_like=True):
     """Whether the worker must not be reused for another call."""
     is_request: bool = False
     """Whether the call is still running, and waits for a response to the request `value`. See `ask_node`."""
+    preserved: bytes = b""
+    """The result of `preserve_error` for the call's error."""
 
 
 def framed(message: object) -> bytes:

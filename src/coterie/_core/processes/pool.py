@@ -17,6 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from ..concurrency.threads import run_in_own_thread
+from ..effects.raised import attach_original
 from ..errors import InvalidConfiguration, Outcome, Overloaded, RemoteError, TooLarge
 from ..ports.context import current
 from ..ports.usage import Usage
@@ -189,9 +190,10 @@ class Workers:
         code, message, hint, outcome, trace = reply.failure
         if reply.is_last and job.memory_mb:
             message = f"{job.declared.name} needs more than its memory_mb of {job.memory_mb}"
-        raise job.declared.errors.from_failure(
+        error = job.declared.errors.from_failure(
             Failure(code, message, hint=hint, outcome=outcome, detail=reply.value, traceback=trace)
         )
+        raise attach_original(error, reply.preserved)
 
     async def _call(self, job: Job, request: JobRequest, answer: Answering | None) -> JobReply:
         worker = await self._free_worker(job)

@@ -27,6 +27,8 @@ import msgspec
 from ..codec import ENCODER
 from ..concurrency.patches import run_in_forked_children
 from ..concurrency.synchronous import Presence
+from ..effects.error_registry import cut_traceback
+from ..effects.raised import preserve_error
 from ..errors import InvalidArgument, NotRunning, TooLarge
 from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call, own_context
@@ -144,10 +146,13 @@ def reply_to(
             given = msgspec.structs.asdict(job.declared.arguments.decode(request.arguments))
             return JobReply(_encoded(job, _managed(job)(**given)))
     except BaseException as error:  # noqa: BLE001 - even `sys.exit()` fails only the call
+        cut_traceback(error)
         on_error(error)
         sent = job.declared.errors.to_failure_with_traceback(error)
         failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
-        return JobReply(sent.detail, failure, is_last=isinstance(error, MemoryError))
+        return JobReply(
+            sent.detail, failure, is_last=isinstance(error, MemoryError), preserved=preserve_error(error)
+        )
 
 
 def _limited(memory_mb: int) -> ExitStack:

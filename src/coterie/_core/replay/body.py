@@ -9,22 +9,24 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar, cast
 
 import msgspec
 
 from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidArgument
 from ..ports.bindings import Bindings, Key
-from ..ports.context import CURRENT, Call
+from ..ports.context import CURRENT, Call, RunInfo
 from ..runs.exceptions import MustPark
 from ..runs.state import FOREVER_S, RunRecord
-from ..telemetry.logs import ErrorGroups
+from ..telemetry.logs import ErrorGroups, LogSwitch, add_context
 from .commands import Coro, Recorded, SignalType, SleepCall, StepCall, UndoCall, WaitCall
 from .event_loop import DeterministicLoop, HeldFuture, Timer
+from .failures import StepFailures
 from .positions import Positions
 
 __all__ = ["UNDO_SCOPES", "Body", "Continue", "Ended", "body_here", "is_in_body"]
@@ -52,14 +54,22 @@ class Ended(msgspec.Struct, frozen=True):
 
     value: Any = None
     error: BaseException | None = None
+    raised: BaseException | None = None
+    """What the body has raised. If that is an exception group, `error` is its first error."""
 
 
 class _NoHandles(Bindings):
     """Bindings that park the run if its body uses a handle, because a replay could read another value."""
 
-    def get(self, key: Key[object]) -> None:
+    def __init__(self, logs: LogSwitch) -> None:
+        super().__init__()
+        self._logs = logs
+
+    def get(self, key: Key[R]) -> R | None:
+        if key is LogSwitch:
+            return cast("R", self._logs)
         if key is ErrorGroups:  # Logging is allowed in a body.
-            return
+            return None
         used = key[1] if isinstance(key, tuple) else key
         why = f"the body used {used!r} directly, which cannot be replayed: do it in a step"
         body_here("a handle").loop.fail(why)
@@ -79,6 +89,7 @@ class Body:
         answers: dict[str, bytes],
         errors: ErrorRegistry,
         positions: Positions,
+        is_replay: bool,
     ) -> None:
         self.open: dict[str, Recorded] = {}
         """The open calls, which the body is waiting for, by position."""
@@ -96,16 +107,22 @@ class Body:
         self.answers: dict[str, bytes] = answers
         """The run's answers to queries, by name."""
         self.loop: DeterministicLoop = DeterministicLoop(run.progress.began)  # type: ignore[abstract] # it refuses the rest
+        self.run_info: RunInfo = run.info(1)
+        self.failures: StepFailures = StepFailures()
+        self.clock_read_at: float = 0
+        """The latest time that `now()` has returned."""
+        self.logs: LogSwitch = LogSwitch(is_off=is_replay)
+        """Off while the body repeats what it has done before."""
+        add_context()
         self._path = run.path
         self._errors = errors
-        self._positions = positions
+        self.positions: Positions = positions
         self._turn = 0  # How many records the body has received.
         self._waiters: dict[str, asyncio.Future[Any] | Timer] = {}
-        self._step_errors: dict[int, BaseException] = {}  # The errors that steps have raised, by `id()`.
         self._must_await: list[tuple[str, Coro[Any]]] = []
         self._leftovers: list[asyncio.Task[Any]] = []
         context = copy_context()
-        context.run(CURRENT.set, Call(node, _NoHandles(), execution=self))
+        context.run(CURRENT.set, Call(node, _NoHandles(self.logs), execution=self))
         with self.loop.advance(run.progress.began):
             self._main = self.loop.create_task(_call(function), context=context)
         self._end_turn()
@@ -138,7 +155,7 @@ class Body:
             elif error is None:
                 waiter.set_result(value)
             else:
-                self._step_errors[id(error)] = error
+                self.failures.add(error, call.position)
                 waiter.set_exception(error)
         self._end_turn()
 
@@ -157,6 +174,7 @@ class Body:
 
     def close(self) -> None:
         """Close the body's coroutines, because the run is being unloaded from memory."""
+        self.logs.is_off = True
         self.loop.unload()
         for _, coroutine in self._must_await:
             if _is_unstarted(coroutine):
@@ -167,6 +185,9 @@ class Body:
     def expect_await(self, name: str, coroutine: Coro[R]) -> Coro[R]:
         """Return `coroutine`, and record that the body must await it before the body returns."""
         self._must_await.append((name, coroutine))
+        passing = sys.exception()
+        if passing is not None:
+            self.failures.add_cleanup(passing)
         return coroutine
 
     def refuse(self, why: str) -> Coro[Any]:
@@ -183,7 +204,7 @@ class Body:
             )
         if call.pivot and self.is_cancelled:
             raise asyncio.CancelledError
-        call.position = self._positions.of_step(call.digests)
+        call.position = self.positions.of_step(call.digests)
         for scope in UNDO_SCOPES.get():
             scope.add(call.position)
         future = self._wait_for(call)
@@ -193,6 +214,7 @@ class Body:
             # A pivot cannot be undone, so the body must learn that it succeeded.
             if call.pivot and future.exception() is None:
                 return future.result()
+            self.failures.cancelled.add(call.position)
             await self.undo(call)
             raise
 
@@ -203,8 +225,18 @@ class Body:
 
     async def receive(self, signal: SignalType, timeout_s: float | None) -> Any:
         """Wait for a signal."""
-        position = self._positions.of_wait(signal.name)
+        position = self.positions.of_wait(signal.name)
         return await self._wait_for(WaitCall(position, f"signal {signal.name}", signal, timeout_s))
+
+    async def sleep_until(self, time: float) -> None:
+        """Wait until a time, however long ago the body's clock last moved."""
+        due = asyncio.Event()
+        timer = self.loop.call_at(time, due.set)
+        timer.is_absolute = True
+        try:
+            await due.wait()
+        finally:
+            timer.cancel()
 
     async def shield(self, coroutine: Coro[R]) -> R:
         """Run a coroutine in a task that is never cancelled. Cancelling the caller waits for that task."""
@@ -225,11 +257,11 @@ class Body:
 
     def check_error(self, error: BaseException | None) -> None:
         """Park the run if an error that the body did not handle is a bug rather than an expected failure."""
-        for each in _leaves(error, self._is_from_a_step):
+        for each in _leaves(error, self.failures.is_from_a_step):
             if not (
                 isinstance(each, TimeoutError | Continue)
                 or (isinstance(each, asyncio.CancelledError) and self.is_cancelled)
-                or self._is_from_a_step(each)
+                or self.failures.is_from_a_step(each)
                 or self._errors.find(each) is not None
             ):
                 self.loop.fail(
@@ -246,10 +278,6 @@ class Body:
         """Do nothing: the body's own loop keeps track of its tasks."""
 
     # Internals.
-
-    def _is_from_a_step(self, error: BaseException) -> bool:
-        """Return whether a step raised `error`, or raised the error that `error` was raised `from`."""
-        return id(error) in self._step_errors or id(error.__cause__) in self._step_errors
 
     def _add(self, call: Recorded) -> None:
         self.open[call.position] = self._changed[call.position] = call
@@ -299,9 +327,11 @@ class Body:
         self.loop.new_timers.clear()
         delays = [max(0.0, min(timer.deadline - self.loop.time(), FOREVER_S)) for timer in timers]
         for timer, delay, position in zip(
-            timers, delays, self._positions.of_timers(self._turn, delays), strict=True
+            timers, delays, self.positions.of_timers(self._turn, delays), strict=True
         ):
             call = SleepCall(position, delay)
+            if timer.is_absolute:
+                call = SleepCall(position, delay, until=self.loop.time() + delay)
             timer.on_cancel = partial(self._on_cancel, call)
             self._waiters[position] = timer
             self._add(call)
@@ -327,9 +357,9 @@ class Body:
         elif loop.close_next_generator():
             self._leftovers = list(loop.tasks)
         elif failures := [
-            each for each in _leaves(error, self._is_from_a_step) if not isinstance(each, Continue)
+            each for each in _leaves(error, self.failures.is_from_a_step) if not isinstance(each, Continue)
         ]:
-            self.ended = Ended(error=failures[0])
+            self.ended = Ended(error=failures[0], raised=error)
         elif forgotten := self._unawaited_call():
             loop.fail(f"the body called {forgotten!r} without awaiting it")
         else:

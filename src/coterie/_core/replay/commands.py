@@ -8,21 +8,23 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
-from ..codec import Codec, is_immutable
+from ..codec import UNENCODABLE, Codec, canonical_digest, is_immutable
 from ..effects import SelfRecording
 from ..effects.retry import Retry
-from ..errors import Outcome
+from ..errors import InvalidArgument, Outcome
 from ..runs.causes import Cause
 
 __all__ = [
     "Arguments",
     "Coro",
     "Recorded",
+    "ResultCodec",
     "SignalType",
     "SleepCall",
     "StepCall",
     "UndoCall",
     "WaitCall",
+    "digest",
 ]
 
 R = TypeVar("R")
@@ -46,6 +48,15 @@ class Arguments(msgspec.Struct, frozen=True):
         return Arguments(*deepcopy((self.positional, self.keywords), shared), self.clients)
 
 
+class ResultCodec(Protocol):
+    """The part of a `Codec` that stores the result of a step."""
+
+    @property
+    def type(self) -> object: ...
+    def encode(self, value: Any, /) -> bytes: ...
+    def decode(self, encoded: bytes, /) -> Any: ...
+
+
 class StepCall(msgspec.Struct, kw_only=True, eq=False):
     """A step that the body of a workflow has called."""
 
@@ -56,7 +67,7 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     arguments: Arguments
     digests: tuple[bytes, ...]
     """Digests of the step's name, key and arguments. A replay must match the first or the last digest."""
-    result: Codec[Any]
+    result: ResultCodec
     undo: Callable[..., object] | None = None
     undo_arguments: Arguments
     retry: Retry | None
@@ -87,6 +98,8 @@ class SleepCall(msgspec.Struct, frozen=True, eq=False):
     position: str
     seconds: float
     name: str = "sleep"
+    until: float = 0
+    """The time at which the timer is due, if the body has given a time and not a delay."""
 
 
 class UndoCall(msgspec.Struct, frozen=True, eq=False):
@@ -115,3 +128,14 @@ class WaitCall(msgspec.Struct, frozen=True, eq=False):
 
 Recorded: TypeAlias = StepCall | SleepCall | WaitCall | UndoCall
 """Any call that ends with a record in the journal."""
+
+
+def digest(what: str, arguments: Any) -> bytes:
+    """Return a digest of arguments; raise `InvalidArgument` if they cannot be encoded."""
+    try:
+        return canonical_digest(arguments)
+    except UNENCODABLE as error:
+        raise InvalidArgument(
+            f"an argument of {what} cannot be compared when the body is replayed: {error}",
+            hint="pass plain values, and open files, connections and the like in the function itself",
+        ) from error

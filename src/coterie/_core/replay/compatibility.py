@@ -50,11 +50,18 @@ def replay(
         if not workflow.has_body:
             return Replayed(open=[] if TASK_STEP in records else [(TASK_STEP, workflow.base)])
         make_body = partial(
-            workflow.body, run, run.request.arguments, node="replay", answers={}, errors=errors
+            workflow.body,
+            run,
+            run.request.arguments,
+            node="replay",
+            answers={},
+            errors=errors,
+            is_replay=True,
         )
         replayer = Replayer(make_body, errors, run, records)
     except InvalidArgument as error:
         return Replayed(f"{run.title} cannot continue it: {error}")
+    replayer.replay_nowait()
     body = replayer.body
     for call in replayer.begun():
         replayer.mark_undoable(call)

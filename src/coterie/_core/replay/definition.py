@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from typing import Any, Generic, Literal, ParamSpec, TypeVar
 
 import msgspec
@@ -122,6 +123,7 @@ class WorkflowDefinition(Generic[P, R]):
         node: str,
         answers: dict[str, bytes],
         errors: ErrorRegistry,
+        is_replay: bool,
     ) -> Body:
         """Return the body of a run; raise `InvalidArgument` if this version has other parameters."""
         return Body(
@@ -132,6 +134,7 @@ class WorkflowDefinition(Generic[P, R]):
             answers=answers,
             errors=errors,
             positions=Positions(recorded),
+            is_replay=is_replay,
         )
 
     def _decode(self, arguments: bytes) -> dict[str, Any]:
@@ -148,6 +151,15 @@ class WorkflowDefinition(Generic[P, R]):
         find = self._find_unknown
         if find is not None and (found := find(msgspec.msgpack.decode(arguments))):
             raise InvalidArgument(f"its arguments have a field {found[1]!r}, which is not known here")
+
+    def without_unknown_fields(self, arguments: bytes) -> bytes:
+        """Drop the parameters and nested fields that this version lacks. Raises `InvalidArgument`."""
+        with suppress(InvalidArgument):
+            self.check(arguments)
+            return arguments
+        given = msgspec.msgpack.decode(arguments, type=dict[str, msgspec.Raw])
+        known = {name: value for name, value in given.items() if name in self._defaults}
+        return self._encode(self._decode(msgspec.msgpack.encode(known)))
 
     @functools.cached_property
     def _find_unknown(self) -> Find | None:

@@ -16,13 +16,13 @@ import sys
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import contextmanager, suppress
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from typing import Any, TypeVar
 
 from ..concurrency.patches import freeze_garbage_at_exit
 from ..runs.exceptions import MustPark
 
-__all__ = ["DeterministicLoop", "HeldFuture", "Timer", "Unloaded"]
+__all__ = ["DeterministicLoop", "HeldFuture", "Timer", "Unloaded", "inline_threads"]
 
 T = TypeVar("T")
 
@@ -44,6 +44,23 @@ _MAX_NEW_TASKS = 10_000
 
 _abandoned: list[object] = []
 """Coroutines that refused to finish. If they were freed, Python would resume them outside their run."""
+
+
+_IS_INLINE: ContextVar[bool] = ContextVar("coterie_inline_threads", default=False)
+
+
+@contextmanager
+def inline_threads() -> Generator[None, None, None]:
+    """In the body of a workflow, call functions directly that a library would send to a thread.
+
+    They become part of the body, so each replay calls them again: they must be quick, deterministic and free
+    of effects. Outside a body, this changes nothing.
+    """
+    token = _IS_INLINE.set(True)
+    try:
+        yield
+    finally:
+        _IS_INLINE.reset(token)
 
 
 class Unloaded(BaseException):
@@ -111,6 +128,8 @@ class Timer(_Handle):
     """A callback that is scheduled for a time. It runs when the loop's owner passes it to `fire`."""
 
     deadline: float
+    is_absolute: bool = False
+    """Whether the deadline is a real time. Otherwise the delay counts from when the timer is stored."""
     on_cancel: Callable[[], object] | None = None
 
     def cancel(self) -> None:
@@ -325,6 +344,15 @@ class DeterministicLoop(_WithoutIO):
         self.tasks[task] = context
         task.add_done_callback(self._on_task_done)
         return task
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        if not _IS_INLINE.get():
+            return super().run_in_executor(executor, func, *args)  # type: ignore[safe-super] # it refuses
+
+        async def call() -> T:
+            return func(*args)
+
+        return self.create_task(call())
 
     def create_future(self) -> asyncio.Future[Any]:
         return _Future(self)

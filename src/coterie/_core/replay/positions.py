@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from ..runs.journal import StepDetail
+from ..runs.journal import TIMER, StepDetail
 
 __all__ = ["Positions"]
 
@@ -25,11 +25,20 @@ class Positions:
     def __init__(self, recorded: Mapping[str, StepDetail]) -> None:
         self._recorded = recorded
         self._counts: Counter[str] = Counter()
+        self._calls: Counter[bytes] = Counter()
         self._steps = {
             each.arguments: at.partition(".")[0] for at, each in recorded.items() if each.arguments
         }
         """Maps the last digest of each recorded step to its first digest."""
         self._known = {*self._steps.values()}
+
+    def has_outcome(self, digest: bytes) -> bool:
+        """Count a call of a step with this first digest, and return whether that many have finished."""
+        if digest.hex() not in self._known:
+            return False
+        self._calls[digest] += 1
+        detail = self._recorded.get(f"{digest.hex()}.{self._calls[digest]}")
+        return detail is not None and not detail.until
 
     def of_step(self, digests: Sequence[bytes]) -> str:
         """Return the position of the next step that has these `StepCall.digests`."""
@@ -47,7 +56,7 @@ class Positions:
         their order. But if the same delays appear in another order, each timer is matched to the record with
         its delay.
         """
-        positions = [f"timer.{turn}.{number}" for number in range(1, len(delays) + 1)]
+        positions = [f"{TIMER}{turn}.{number}" for number in range(1, len(delays) + 1)]
         recorded = sorted(
             (self._recorded[at].delay_s, n, at) for n, at in enumerate(positions) if at in self._recorded
         )

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from ..effects import StepRecord, deserialize_error
@@ -19,15 +19,14 @@ from .commands import Recorded, StepCall, UndoCall, WaitCall
 __all__ = ["Replayer"]
 
 _UNFINISHED_STEP_ADVICE = (
-    "It had only begun, but may have had an effect. Bring back the code or the item, and resume. In a new "
-    "version, read lists in a step. To go on without that step, use `coterie workflows restart`, unless it "
-    "is a child"
+    "It had only begun, but may have had an effect. Bring back the code or the item, and retry. In a new "
+    "version, read lists in a step. To go on without that step, retry with restart, unless it is a child"
 )
 """The advice for users when the start record of a step does not match the body."""
 
 
 class Replayer:
-    """A body that has been fed the `records` of its run, as far as they match its calls.
+    """Feeds a new body the `records` of its run, as far as they match its calls.
 
     `records` maps positions to records, in the order of `ordered_records`. `make_body` is called with the
     records' details.
@@ -54,11 +53,25 @@ class Replayer:
         """The positions of the steps that were undone after the body had ended."""
         self.last: int = max((detail.number for detail in details.values()), default=0)
         """The highest sequence number among the records."""
+        self.unmatched: set[str] = set()
+        """The positions of all records that do not match the body."""
+        self.new_digests: dict[str, bytes] = {}
+        """For each such record that can only mean one call with other arguments, that call's last digest."""
         self._errors = errors
         self._run = run
         self._records = records
-        for position, record in records.items():
-            self._match(position, record, details[position])
+        self._details = details
+
+    async def replay(self) -> None:
+        """Feed the body all records. Other tasks run in between, because a long replay takes seconds."""
+        for position, record in self._records.items():
+            await asyncio.sleep(0)
+            self._match(position, record, self._details[position])
+
+    def replay_nowait(self) -> None:
+        """Like `replay`, for code that has no event loop to share."""
+        for position, record in self._records.items():
+            self._match(position, record, self._details[position])
 
     @property
     def problem(self) -> MustPark | None:
@@ -100,13 +113,20 @@ class Replayer:
         if detail.cause is None:
             self.body.answer(call, detail.at, _result(call, record), None)
         else:
-            self.body.answer(call, detail.at, None, self._error_of(detail.cause))
+            self.body.answer(call, detail.at, None, self._error_of(call, detail.cause))
 
-    def _error_of(self, cause: Cause) -> Exception:
-        if cause.preserved:
-            with suppress(Diverged):  # This version of the application no longer has the error's class.
-                return deserialize_error(cause.preserved)
-        return self._errors.from_failure(cause.failure)
+    def _error_of(self, call: Recorded, cause: Cause) -> Exception:
+        if not cause.preserved:
+            return self._errors.from_failure(cause.failure)
+        try:
+            error = deserialize_error(cause.preserved)
+        except Diverged as missing:  # With another type, the body could take another path than before.
+            raise MustPark(
+                f"the error of the step {call.name!r} cannot be replayed: {missing.message}. Import its "
+                "class at the top of a module of the program, and retry the run"
+            ) from None
+        vars(error).setdefault("__notes__", []).append(f"\nIn the step:\n{cause.traceback}")
+        return error
 
     def _match(self, position: str, record: StepRecord, detail: StepDetail) -> None:
         """Deliver a record, or note how it diverges. Later records may still match and need an undo."""
@@ -117,7 +137,8 @@ class Replayer:
             if position != target and not isinstance(call, UndoCall):
                 self.undone.append(target)
             elif call is None and position != CANCEL:
-                if not (detail.until and position in body.withdrawn):
+                may_come_later = detail.on_retry is not None
+                if not (detail.until and (may_come_later or position in body.withdrawn)):
                     self._record_unmatched(position, record, detail)
             elif detail.interrupted and call is not None and target not in body.to_interrupt:
                 self._record_difference(
@@ -126,6 +147,7 @@ class Replayer:
             elif not detail.until:
                 self.deliver(target, record, detail)
         except MustPark as stuck:
+            self.unmatched.add(position)
             self.divergence = self.divergence or stuck
 
     def _record_unmatched(self, position: str, record: StepRecord, detail: StepDetail) -> None:
@@ -133,6 +155,8 @@ class Replayer:
         unrecorded = [call for call in self.body.open.values() if call.position not in self._records]
         similar = next((call for call in unrecorded if call.name == record.name), None)
         if isinstance(similar, StepCall):
+            if sum(call.name == record.name for call in unrecorded) == 1:
+                self.new_digests[position] = similar.digests[-1]
             self._record_difference(position, f" is {record.name!r} now, but had other arguments when it ran")
             if not detail.until:
                 self._answer(similar, record, detail)
@@ -144,6 +168,7 @@ class Replayer:
             self._record_difference(position, f", {record.name!r}, is recorded, but the body skips it now")
 
     def _record_difference(self, position: str, difference: str) -> None:
+        self.unmatched.add(position)
         run = self._run
         record = self._records[position]
         detail = read_detail(record.detail)
@@ -159,7 +184,11 @@ class Replayer:
                 f"If the code of {run.title} has changed, restore it and declare the new code with "
                 f"version={run.version + 1}. Otherwise move clocks, random numbers and reads into steps"
             )
-            stuck = MustPark(f"{step}{difference}. {_UNFINISHED_STEP_ADVICE if detail.is_start else remedy}")
+            if detail.is_start:
+                remedy = _UNFINISHED_STEP_ADVICE
+            if position in self.new_digests:
+                remedy += ". If the change is harmless, retry with accept_changes"
+            stuck = MustPark(f"{step}{difference}. {remedy}")
             self.divergence = self.body.programming_error or stuck
             self.mismatch = position if detail.is_start and self.body.programming_error is None else ""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from ..effects import serialize_error
 from ..errors import Outcome, RemoteError
 from ..ports.wire import Failure
 
@@ -28,14 +27,7 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     traceback: str = ""
     """The end of the traceback. Empty if nothing was raised, as for a cancellation or a crashed worker."""
     preserved: bytes = b""
-    """The serialized exception, with its type and attributes, if a step raised it as a `FinalError`."""
-
-    def preserving(self, error: Exception) -> Cause:
-        """Return this cause with a serialized copy of `error`, unless the copy is too large."""
-        preserved = serialize_error(error)
-        if len(preserved) > _MAX_DETAIL_BYTES:
-            return self
-        return msgspec.structs.replace(self, preserved=preserved)
+    """The result of `preserve_error`, for a body. In a run's outcome, the payload codec has encoded it."""
 
     @classmethod
     def of(cls, failure: Failure) -> Cause:

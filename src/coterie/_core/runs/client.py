@@ -79,6 +79,7 @@ class Runs:
         """How many callers are using a Store watch to wait for a run to end."""
         self.pollers: dict[str, asyncio.Event] = {}
         """By run path, the event that wakes polling callers early if the run ends on this node."""
+        self.has_warned_of_no_node: bool = False
         self._membership = runtime.block(MembershipBlock)
 
     def attach(self, worker: LocalWorker) -> None:

@@ -1,7 +1,4 @@
-"""What a person or a handle can do to a run: cancel, resume, restart, retry or terminate it.
-
-None of this needs a node. For the automatic retries of failed attempts, see `worker/retries.py`.
-"""
+"""Cancels or terminates a run. Neither needs a node. For `retry`, see `tasks/recovery.py`."""
 
 from __future__ import annotations
 
@@ -13,21 +10,16 @@ from ..cluster.claims import Lost
 from ..concurrency.stepping import within
 from ..effects import PLAIN, Step
 from ..errors import Cancelled, Conflict, DeadlineExceeded
-from ..ports.store import Check
 from ..ports.wire import to_failure
-from ..storage.commits import erase
 from ..storage.contention import Attempts
 from . import transitions
 from .causes import Cause
 from .client import Runs
 from .ending import end_run
-from .history import load_journal
-from .journal import CHILD, START_SUFFIX
-from .payloads import blob_prefix
-from .state import RunRecord, Status, encode
+from .state import RunRecord
 from .writer import RunWriter
 
-__all__ = ["cancel", "restart", "resume", "retry", "terminate"]
+__all__ = ["cancel", "terminate"]
 
 _TERMINATE_S = 60.0
 
@@ -47,79 +39,9 @@ async def cancel(runs: Runs, path: str, step: Step = PLAIN) -> bool:
         if run.progress.pivot:
             raise Conflict(
                 f"the run {path} cannot be cancelled after its pivot {run.progress.pivot!r}",
-                hint="it can only go forward: if it is parked, fix the cause and resume it",
+                hint="it can only go forward: if it is parked, fix the cause and retry it",
             )
         return transitions.cancel(run, now=runs.clock.time(), cause=cause)
-
-    return await runs.update(path, change, step)
-
-
-async def resume(runs: Runs, path: str, step: Step = PLAIN) -> bool:
-    """Continue a parked run, and return whether it was parked."""
-
-    def change(run: RunRecord) -> RunRecord | None:
-        if run.status is not Status.PARKED:
-            return None
-        return transitions.resume(run, now=runs.clock.time())
-
-    return await runs.update(path, change, step)
-
-
-async def restart(runs: Runs, path: str) -> bool:
-    """Resume a parked run with empty journals for its unfinished steps. Return whether it was parked.
-
-    If the run was parked because of a `RunOutcome.mismatch`, only the start record of that step is erased.
-    The entries of child runs are left unchanged.
-    """
-    stored = await runs.find(path)
-    run, version = stored
-    if run.status is not Status.PARKED:
-        return False
-    prefix = runs.keys.journal(path, run.progress.generation)
-    journal = await load_journal(runs, run)
-    mismatch = run.outcome.mismatch
-    stale = []
-    if not mismatch:
-        for key in journal.step_keys:
-            position = key.removeprefix(prefix).partition("/")[0]
-            if position not in journal.records and not key.endswith(CHILD):
-                stale.append(key)
-    elif prefix + mismatch + CHILD not in journal.step_keys:
-        # The start record may be in any page, so move all others into the run's record, and delete the pages.
-        journal.records.pop(mismatch + START_SUFFIX, None)
-        merged = await runs.payloads(path).keep(encode(journal.records))
-        version = await runs.replace(stored, transitions.with_journal(run, merged))
-        stale = journal.page_keys
-    # Delete from the end, so that an interruption leaves no gap in a journal.
-    await erase(runs.store, sorted(stale, reverse=True), (Check(runs.keys.record(path), version),))
-    return await resume(runs, path)
-
-
-async def retry(runs: Runs, path: str, step: Step = PLAIN) -> bool:
-    """Restart a failed or cancelled run with the same arguments. Return False for any other run."""
-    before = await runs.read(path)
-    arguments = before.request.arguments
-    if before.has_ended and blob_prefix(arguments):  # The blob expires with the finished run.
-        payloads = runs.payloads(path)
-        arguments = await payloads.keep(await payloads.read(arguments))
-    deadline: float = 0
-    if before.request.timeout_s:
-        deadline = await runs.clock.after(before.request.timeout_s)
-
-    def change(run: RunRecord) -> RunRecord | None:
-        if run.status not in {Status.FAILED, Status.CANCELLED}:
-            return None
-        if run.request.chunk is not None and run.ownership.claims:
-            raise Conflict(
-                f"the run {path} is a chunk of a batch, so a retry would repeat its effects",
-                hint="map the inputs that you still need, with a new id",
-            )
-        if run.outcome.error:
-            raise Conflict(
-                f"the run {path} {run.outcome.error}, so a retry would repeat its effects",
-                hint="fork it at the step where it has stopped, or start a run with a new id",
-            )
-        return transitions.retry(run, now=runs.clock.time(), arguments=arguments, deadline=deadline)
 
     return await runs.update(path, change, step)
 

@@ -23,6 +23,7 @@ from ..storage.reading import read_all
 from . import transitions
 from .client import Runs
 from .expiry import retention_of
+from .mailbox import Mailbox
 from .output_log import OutputState, read_items
 from .payloads import blob_prefix
 from .state import Parent, RunRecord, Status, StoredRun, encode
@@ -45,30 +46,29 @@ class _Ending(NamedTuple):
 async def end_run(writer: RunWriter, transition: Transition) -> None:
     """Store a transition that ends the run. Raises `Lost` if the run has another owner."""
     # Most mailboxes are empty, so skip the read.
-    mailbox_check = Check(writer.runs.keys.mailbox(writer.path), ABSENT)
+    mailbox = Mailbox([], Check(writer.runs.keys.mailbox(writer.path), ABSENT))
     async with writer.lock:
         if writer.is_in_doubt:
             await writer.resolve_doubt()
         run = transition(writer.run)
-        while not await _try_to_end(writer, run, mailbox_check):
+        while not await _try_to_end(writer, run, mailbox):
             mailbox = await writer.read_mailbox()
-            mailbox_check = mailbox.unchanged
             unread = Counter(signal.name for signal in mailbox.signals)
             run = transitions.with_unread(run, dict(unread))
     if run.outcome.unread:
         _log.warning("the run %s %s", writer.path, run.outcome.describe_unread())
 
 
-async def _try_to_end(writer: RunWriter, run: RunRecord, mailbox_check: Check) -> bool:
+async def _try_to_end(writer: RunWriter, run: RunRecord, mailbox: Mailbox) -> bool:
     """Commit the final record. Return False if the mailbox has changed, or the lease was lost."""
     retention = retention_of(writer.runs, run)
     try:
         ending = None
         if run.request.keep_s == 0 and run.status is Status.DONE and writer.output is None:
-            ending = await _discard(writer, run, mailbox_check)
+            ending = await _discard(writer, run, mailbox.unchanged)
         if ending is None:
             lease = retention.lease_nowait() or await writer.retry_outages(retention.lease)
-            ending = await _retain(writer, run, mailbox_check, lease)
+            ending = await _retain(writer, run, mailbox, lease)
         if writer.on_ending is not None:
             writer.on_ending()
         version = await writer.commit_with_retries(ending.commit)
@@ -99,7 +99,7 @@ async def _discard(writer: RunWriter, run: RunRecord, mailbox_check: Check) -> _
     return _Ending(run, commit)
 
 
-async def _retain(writer: RunWriter, run: RunRecord, mailbox_check: Check, lease: int) -> _Ending:
+async def _retain(writer: RunWriter, run: RunRecord, mailbox: Mailbox, lease: int) -> _Ending:
     """Prepare to store the run's outcome until `lease` ends."""
     keys = writer.runs.keys
     final = await _store_payloads(writer, run, lease)
@@ -108,13 +108,15 @@ async def _retain(writer: RunWriter, run: RunRecord, mailbox_check: Check, lease
         garbage += await writer.keys_under(keys.output_pages(writer.path))
     puts: tuple[Put, ...] = ()
     deletes: tuple[str, ...] = ()
-    checks: tuple[Check, ...] = (mailbox_check,)
+    checks: tuple[Check, ...] = (mailbox.unchanged,)
     if writer.answers:
         puts += (writer.put_answers(lease),)
     if writer.output is not None:
         puts += (await _archive_output(writer, writer.output.state, lease),)
-    if mailbox_check.version != ABSENT:
-        deletes += (mailbox_check.key,)
+    if mailbox.signals and run.outcome.has_whole_journal:  # A retry may still receive them.
+        puts += (Put(mailbox.unchanged.key, encode(mailbox.signals), lease),)
+    elif mailbox.signals:
+        deletes += (mailbox.unchanged.key,)
     if run.request.parent is not None:
         copy = await writer.retry_outages(partial(_copy_to_parent, writer, run.request.parent, run))
         puts += copy.puts

@@ -20,19 +20,21 @@ from .state import RunRequest, encode, path_of
 __all__ = ["fork"]
 
 
-async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
+async def fork(runs: Runs, path: str, step: str = "", id_: str = "") -> str:
     """Start a run that reuses the records of the run `path` from before `step`. Return its path.
 
-    `step` is the step's name, or its number if the run has several steps of that name. The new run never
-    undoes the work of the original run. Raises `InvalidArgument` if there is no such step, and `Conflict` if
-    an earlier step was undone.
+    `step` is the step's name, or its number if the run has several steps of that name. Without a step, the
+    new run reuses nothing. It never undoes the work of the original run. Raises `InvalidArgument` if there is
+    no such step, and `Conflict` if an earlier step was undone.
     """
     original, records = await read_history(runs, path)
     if original.request.chunk is not None:
         raise InvalidArgument(f"the run {path} is a chunk of a batch", hint="map its inputs with a new id")
-    copies = _copy_records_before(step, records, path)
     new_id = id_ or runs.entropy.identifier()
     payloads = runs.payloads(path_of(original.workflow, new_id))
+    journal = b""
+    if step:
+        journal = await payloads.keep(encode(_copy_records_before(step, records, path)))
     now = runs.clock.time()
     deadline: float = 0
     if original.request.timeout_s:
@@ -48,7 +50,7 @@ async def fork(runs: Runs, path: str, step: str, id_: str = "") -> str:
         timeout_s=original.request.timeout_s,
         deadline=deadline,
     )
-    run = transitions.fork(original, new_id, request, journal=await payloads.keep(encode(copies)))
+    run = transitions.fork(original, new_id, request, journal=journal)
     try:
         await runs.store.commit(runs.storage.change(None, ABSENT, run))
     except Conflict:
@@ -75,7 +77,7 @@ def _copy_records_before(step: str, records: Mapping[str, StepRecord], path: str
     copies = {}
     for position, record in records.items():
         if 0 < details[position].number < fork_at:
-            detail = replace(details[position], copied=True)
+            detail = replace(details[position], copied=True, on_retry=None)
             copies[position] = StepRecord(record.name, record.result, encode(detail))
     # An undo from before the fork point, such as for a loser of `first`, is copied as part of the history. A
     # later undo would leave the new run relying on a step that was undone.
@@ -84,6 +86,6 @@ def _copy_records_before(step: str, records: Mapping[str, StepRecord], path: str
         if undo in records and undo not in copies:
             raise Conflict(
                 f"the run {path} has undone a step before {step!r}: {records[undo].name}",
-                hint="retry it from the beginning",
+                hint="fork it from the beginning",
             )
     return copies

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import NamedTuple
 
 from ..effects import StepRecord
 from ..errors import Conflict
 from ..storage.contention import Attempts
-from ..storage.reading import read_all
+from ..storage.reading import pages
 from . import transitions
 from .client import Runs
 from .journal import TASK_STEP, StepDetail, ordered_records, read_detail, read_journal
@@ -51,12 +52,14 @@ async def load_journal(runs: Runs, run: RunRecord) -> StoredJournal:
     if run.has_ended:
         return journal
     prefix = runs.keys.journal(run.path, run.progress.generation)
-    for entry in await read_all(runs.store, prefix):
-        if "/" in entry.key.removeprefix(prefix):
-            journal.step_keys.append(entry.key)
-        else:
-            journal.page_keys.append(entry.key)
-            journal.records.update(read_journal(await payloads.read(entry.value)))
+    async for entries in pages(runs.store, prefix):
+        for entry in entries:
+            if "/" in entry.key.removeprefix(prefix):
+                journal.step_keys.append(entry.key)
+            else:
+                journal.page_keys.append(entry.key)
+                journal.records.update(read_journal(await payloads.read(entry.value)))
+        await asyncio.sleep(0)  # An embedded engine may answer without yielding.
     return journal
 
 

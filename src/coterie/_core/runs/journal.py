@@ -5,6 +5,7 @@ A record is stored under its *position*, which identifies the call (see `replay/
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
@@ -18,7 +19,9 @@ __all__ = [
     "CHILD",
     "START_SUFFIX",
     "TASK_STEP",
+    "TIMER",
     "UNDO",
+    "OnRetry",
     "StepDetail",
     "ordered_records",
     "read_detail",
@@ -36,6 +39,17 @@ CANCEL = "cancel"
 """The position of the record that marks when the body was notified of the run's cancellation."""
 TASK_STEP = "step"
 """The position of the only step of a task."""
+TIMER = "timer."
+"""The prefix of the positions of timers."""
+
+
+class OnRetry(enum.IntEnum):
+    """What becomes of a call when its failed run is retried. See `tasks/recovery.py`."""
+
+    EXECUTE = 1
+    """The call has failed the run, and is executed again. Its record's result is a step archive."""
+    REUSE = 2
+    """The call finished after that failure. Its start record holds its outcome until the body needs it."""
 
 
 class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -65,6 +79,7 @@ class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The delay that the body requested, if the call is a timer."""
     interrupts_all: bool = False
     """In the `CANCEL` record, whether even the steps that are not `interruptible` are interrupted."""
+    on_retry: OnRetry | None = None
 
     @property
     def is_start(self) -> bool:

@@ -66,8 +66,8 @@ class RunKeys:
         return f"{self.records}~mail/{path}/"
 
     def receipt(self, run: RunRecord, signal: str, id_: str) -> str:
-        """Return the key of a signal's receipt. A retry, or a later run with the same id, gets new keys."""
-        identity = f"{run.request.created}/{run.progress.retries}/{signal}/{id_}"
+        """Return the key of a signal's receipt. A later run with the same id gets new keys."""
+        identity = f"{run.request.created}/0/{signal}/{id_}"  # The 0 keeps stored receipts valid.
         digest = text_digest(identity)
         return f"{self.unwatched}receipt/{run.path}/{digest}"
 

@@ -9,13 +9,14 @@ nothing. When the run ends, the pages are merged into one archive, which expires
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from contextvars import Context
 from functools import partial
 from typing import Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from ..codec import record_decoder
 from ..concurrency.background import cancel_and_wait, wait_at_most
@@ -65,7 +66,7 @@ class OutputState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     open: tuple[tuple[str, str], ...] = ()
     """The pairs of output and step whose items must be retracted if the step turns out to have no record."""
     dropped: int = 0
-    """The id of the last item that a retry of the run has deleted."""
+    """The id of the last item that was deleted. Only a retry under release 0.2 did that."""
     archive: bytes = b""
     """All items, as a payload, once the run has ended."""
 
@@ -128,15 +129,26 @@ class OutputWriter:
         """Retract the items of all steps that will run again."""
         await self.retract(*(step for _, step in self._open if not self._run.is_finished(step)))
 
-    async def begin_again(self, archived: Iterable[OutputRecord]) -> None:
-        """Retract and delete the items of a run that had ended, and is now being retried."""
-        self.state = OutputState(last=self._last, dropped=self._last)
-        self._open = {}
-        self._size = 0
-        self._batched_size = 0
-        for output, step in dict.fromkeys((item.output, item.step) for item in archived):
-            self._append(output, step, None)
-        await self.flush()
+    async def reopen(self, archived: Sequence[OutputRecord]) -> None:
+        """Store the items of a failed run as pages again, because the run is being retried."""
+        run = self._run
+        page: list[OutputRecord] = []
+        size = 0
+        for item in archived:
+            page.append(item)
+            size += len(encode(item))
+            if size >= INLINE_BYTES or item is archived[-1]:
+                await run.commit((self._put_page(page),))
+                page = []
+                size = 0
+        self.state = replace(self.state, archive=b"")
+        await run.commit((Put(run.runs.keys.output_state(run.path), encode(self.state)),))
+
+    def _put_page(self, items: list[OutputRecord]) -> Put:
+        runs = self._run.runs
+        return Put(
+            runs.keys.output_page(self._run.path, items[-1].id), runs.payload_hook.encode(encode(items))
+        )
 
     async def flush(self) -> None:
         """Return once all items are stored. Raises `Lost` if the run has another owner."""
@@ -173,7 +185,7 @@ class OutputWriter:
         self._batched_size = self._size
         self._open = {(output, step): None for output, step in self._open if not run.is_finished(step)}
         state = OutputState(self._last, self._size, tuple(self._open), self.state.dropped)
-        page = Put(runs.keys.output_page(run.path, state.last), runs.payload_hook.encode(encode(items)))
+        page = self._put_page(items)
         # The check rejects a delayed duplicate of this commit, which would restore an older state.
         await run.commit(
             (page, Put(runs.keys.output_state(run.path), encode(state))), Check(page.key, ABSENT)

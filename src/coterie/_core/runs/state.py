@@ -192,9 +192,9 @@ class RunProgress(_Part, frozen=True, kw_only=True):
     attempts: int = 1
     """The number of a task's current, next or final attempt. A finished task has no journal to say that."""
     generation: int = 0
-    """How many times the run has restarted with an empty journal, by `continue_as_new` or `retry`."""
+    """How many times the run has restarted with an empty journal, by `continue_as_new`."""
     retries: int = 0
-    """How many of those restarts were caused by `retry`."""
+    """How many times `retry` has reopened the run after it had failed."""
     pivot: str = ""
     """The name of the pivot step (the point of no return), once that step has started."""
 
@@ -216,6 +216,10 @@ class RunOutcome(_Part, frozen=True, kw_only=True):
     """How many of a chunk's inputs have failed."""
     unread: Mapping[str, int] = {}
     """By signal name, how many signals the run had not received when it ended."""
+    has_whole_journal: bool = False
+    """Whether a run that did not succeed has kept all that a retry needs in order to repeat nothing."""
+    retry_risk: str = ""
+    """Why a person has to approve a retry, in words that follow the run's name."""
 
     def describe_unread(self) -> str:
         """Describe `unread` in words that follow the run's name, or return an empty string."""

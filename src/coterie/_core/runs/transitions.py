@@ -55,8 +55,8 @@ TRANSITIONS: Mapping[str, Mapping[Status, Status]] = {
     "end_cancelled": {Status.RUNNING: Status.CANCELLED},
     # On request. A cancelled run needs a node, which undoes its steps.
     "cancel": dict.fromkeys((*PENDING, Status.PARKED), Status.QUEUED) | {Status.RUNNING: Status.RUNNING},
-    "resume": {Status.PARKED: Status.QUEUED},
-    "retry": {Status.FAILED: Status.QUEUED, Status.CANCELLED: Status.QUEUED},
+    "retry": {Status.PARKED: Status.QUEUED, Status.RETRYING: Status.QUEUED},
+    "reopen": {Status.FAILED: Status.QUEUED, Status.CANCELLED: Status.QUEUED},
     "begin_termination": dict.fromkeys(UNFINISHED, Status.WAITING),
     "terminate": {Status.WAITING: Status.CANCELLED},
 }
@@ -80,7 +80,7 @@ __all__ = [
     "fork",
     "park",
     "release",
-    "resume",
+    "reopen",
     "retry",
     "set_pivot",
     "set_unroutable",
@@ -89,10 +89,12 @@ __all__ = [
     "terminate",
     "unclaim",
     "wake",
+    "with_arguments",
     "with_journal",
     "with_payloads",
     "with_takeovers",
     "with_unread",
+    "with_whole_journal",
     "without_owner",
 ]
 
@@ -158,8 +160,10 @@ def create(
 
 
 def fork(original: RunRecord, id_: str, request: RunRequest, *, journal: bytes) -> RunRecord:
-    """Return a new, queued run that begins with a part of the journal of `original`."""
+    """Return a new, queued run that begins with a part of the journal of `original`, or with none."""
     run = create(original.workflow, id_, request, replace(original.routing, lenders={}))
+    if not journal:
+        return run
     # With the same `began`, `now()` returns the same time before the first step.
     return replace(run, progress=RunProgress(began=original.progress.began, journal=journal))
 
@@ -337,19 +341,19 @@ def cancel(run: RunRecord, *, now: float, cause: Cause) -> RunRecord:
     return _enqueue("cancel", cancelled, now)
 
 
-def resume(run: RunRecord, *, now: float) -> RunRecord:
-    """Continue a parked run where it stopped."""
-    return _enqueue("resume", run, now)
+def retry(run: RunRecord, *, now: float) -> RunRecord:
+    """Continue a parked run, or end a task's backoff."""
+    return _enqueue("retry", run, now)
 
 
-def retry(run: RunRecord, *, now: float, arguments: bytes, deadline: float) -> RunRecord:
-    """Start a run again. A new generation gives its steps new keys, because their work was undone."""
-    queued = _enqueue("retry", run, now)
+def reopen(run: RunRecord, *, now: float, arguments: bytes, journal: bytes, deadline: float) -> RunRecord:
+    """Continue a failed run, or a child that it had cancelled. The steps keep their idempotency keys."""
+    queued = _enqueue("reopen", run, now)
     return replace(
         queued,
         request=replace(run.request, arguments=arguments, deadline=deadline, expires=0),
         ownership=replace(queued.ownership, entries_at_limit=0),
-        progress=RunProgress(generation=run.progress.generation + 1, retries=run.progress.retries + 1),
+        progress=replace(run.progress, journal=journal, attempts=1, retries=run.progress.retries + 1),
         outcome=RunOutcome(),
     )
 
@@ -377,6 +381,16 @@ def terminate(run: RunRecord, *, now: float, cause: Cause, journal: bytes) -> Ru
 def with_journal(run: RunRecord, journal: bytes) -> RunRecord:
     """Replace the records that are stored inside the run's record."""
     return replace(run, progress=replace(run.progress, journal=journal))
+
+
+def with_arguments(run: RunRecord, arguments: bytes) -> RunRecord:
+    """Replace the stored arguments, because an operator has accepted that a field is gone."""
+    return replace(run, request=replace(run.request, arguments=arguments))
+
+
+def with_whole_journal(run: RunRecord, *, retry_risk: str) -> RunRecord:
+    """Record that a run which has just ended can be reopened."""
+    return replace(run, outcome=replace(run.outcome, has_whole_journal=True, retry_risk=retry_risk))
 
 
 def with_payloads(run: RunRecord, *, arguments: bytes, result: bytes, journal: bytes) -> RunRecord:

@@ -119,7 +119,7 @@ async def _poll_for_answer(runs: Runs, path: str, update: str, id_: str) -> byte
                     outcome=Outcome.UNKNOWN,
                 )
             if run.status is Status.PARKED:
-                hint = f"resume it, and send the update again with id={id_!r} to get the answer"
+                hint = f"retry it, and send the update again with id={id_!r} to get the answer"
                 raise Parked(f"the run {path} is parked: {run.outcome.error}", hint=hint)
 
 

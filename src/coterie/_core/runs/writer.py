@@ -457,7 +457,7 @@ class RunWriter:
         self.output = OutputWriter(self, state)
         if state.archive:
             items = await self.retry_outages(partial(read_items, self.runs, self.path, state))
-            await self.output.begin_again(items)
+            await self.output.reopen(items)
         else:
             await self.output.retract_unfinished()
 

@@ -36,7 +36,7 @@ __all__ = [
 Missed: TypeAlias = Literal["skip", "latest", "all"]
 Overlap: TypeAlias = Literal["skip", "queue", "allow"]
 Crashed: TypeAlias = Literal["again", "leave"]
-Unparking: TypeAlias = Literal["resume", "restart", "end"]
+Unparking: TypeAlias = Literal["retry", "restart", "end"]
 
 MAX_PARKED = 50
 """A schedule with this many parked ticks starts no further ticks."""

@@ -30,13 +30,14 @@ from ..locks.names import checked_name
 from ..maps.draft import Draft
 from ..ports.context import Principal, current
 from ..runs.client import Runs
-from ..runs.control import restart, resume, terminate
+from ..runs.control import terminate
 from ..runs.starting import draft_start
 from ..runs.state import ON_TIMER, RunRecord, Status
 from ..runs.watching import wait_until_settled
 from ..storage.contention import Attempts
 from ..storage.names import quoted
 from ..tasks.handle import in_several_commits
+from ..tasks.recovery import retry
 from ..tasks.workflow import Starter, Workflow
 from ..telemetry.logs import redact
 from ..telemetry.tracing import resumed_span
@@ -159,20 +160,22 @@ class Schedule(Synchronous):
 
         await self._change("trigger", start)
 
-    async def unpark(self, tick: float, how: Unparking = "resume") -> None:
+    async def unpark(self, tick: float, how: Unparking = "retry") -> None:
         """Resolve a parked tick, identified by its time in seconds since 1970. Does not wait for the run.
 
-        `resume` continues the run where it stopped. `restart` runs it from the top, so its effects happen
+        `retry` continues the run where it stopped. `restart` runs it from the top, so its effects happen
         again. `end` leaves it half done. Raises `NotFound` if that tick is not parked.
         """
         if how not in get_args(Unparking):
-            raise InvalidArgument(f"a parked tick can resume, restart or end, but not {how!r}")
+            raise InvalidArgument(f"a parked tick can retry, restart or end, but not {how!r}")
 
         async def settle(_key: str, resent: bool) -> None:
             parked = [] if (record := await self.read()) is None else record.parked
             if paths := [run.run for run in parked if round(run.tick, 6) == round(tick, 6)]:
-                change = terminate if how == "end" else restart if how == "restart" else resume
-                await change(self._runs, paths[0])
+                if how == "end":
+                    await terminate(self._runs, paths[0])
+                else:
+                    await retry(self._runs, paths[0], restart=how == "restart")
             elif not resent:
                 ticks = ", ".join(str(run.tick) for run in parked)
                 raise NotFound(f"the tick {tick} is not parked", hint=f"parked are: {ticks or 'none'}")

@@ -187,7 +187,7 @@ class TablesBinding:
     async def clean(self) -> None:
         """Delete the step records whose owner is no longer in the Store.
 
-        Age alone is not enough, because a parked run may be resumed at any time.
+        Age alone is not enough, because a parked run may be retried at any time.
         """
         store, now = self.runtime.ports.store, int(self.runtime.ports.clock.time())
         due = "SELECT step_key, owner FROM coterie_step WHERE check_at < :now AND source = :source LIMIT 500"

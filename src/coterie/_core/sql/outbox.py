@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -66,8 +67,10 @@ class _Start(msgspec.Struct, frozen=True, tag="start"):
     priority: int
     attributes: Mapping[str, str]
     timeout_s: float | None
-    expires: datetime | None
+    expires: datetime | float | None
     unique: bool = False
+    debounce_s: float = 0.0
+    longest_s: float = math.inf
 
 
 class _Signal(msgspec.Struct, frozen=True, tag="signal"):
@@ -106,7 +109,6 @@ def checked_start(
     workflow = starter.workflow
     options = starter.chosen
     given = workflow.authorize_start(authorize, options.id, args, kwargs)
-    starter.check_staged()
     arguments = workflow.encode_call(args, kwargs)
     check_size(arguments)
     options.begins_at(SystemClock().time())  # Raises if that is too late.
@@ -128,11 +130,12 @@ def of_start(hook: PayloadHook, start: Start) -> OutboxRow:
     now = datetime.fromtimestamp(SystemClock().time(), UTC)
     at = now + timedelta(seconds=options.after_s) if options.after_s else options.at
     expires = options.expires
-    if isinstance(expires, int | float):
+    if isinstance(expires, int | float) and not options.debounce_s:
         expires = max(now, at or now) + timedelta(seconds=expires)
     content = _Start(
         start.arguments, start.message, start.id, at, "" if options.queue is None else options.queue.name,
         options.key, options.priority, options.attributes, options.timeout_s, expires, options.unique,
+        options.debounce_s, options.longest_s,
     )  # fmt: skip
     return _row(hook, start.workflow.name, content, start.path, f"start {start.path}")
 
@@ -172,9 +175,11 @@ def arguments_in(hook: PayloadHook, body: bytes) -> bytes:
 
 
 def is_plain_start(hook: PayloadHook, body: bytes) -> bool:
-    """Return whether a row is idempotent, which holds for a start without `unique` or a signal."""
+    """Return whether a row is idempotent: a start without `unique`, debouncing or a signal."""
     content = _read_content(hook.decode(_read_body(body).content))
-    return isinstance(content, _Start) and content.message is None and not content.unique
+    if not isinstance(content, _Start):
+        return False
+    return content.message is None and not content.unique and not content.debounce_s
 
 
 def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:

@@ -39,9 +39,9 @@ from ..effects import (
     serialize_error,
     within_scope,
 )
-from ..errors import Diverged, InvalidArgument, InvalidConfiguration, Unavailable
+from ..errors import Cancelled, Diverged, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from ..kernel.declarations import Declarations
-from ..ports.context import CURRENT, acting, bound
+from ..ports.context import CURRENT, acting, bound, current
 from ..ports.entropy import Entropy
 from ..replay.commands import Arguments, Coro
 from ..runs.causes import Cause
@@ -70,6 +70,7 @@ _INSERT = {
 }
 _MAX_OUTAGES = 15
 """How many times a blocking call tries to reach the database. The attempts span about a minute."""
+_SUPERSEDED = Cause(Cancelled.code, "its run was retried", "", Outcome.NOT_APPLIED)
 _read_cause = msgspec.msgpack.Decoder(Cause).decode
 
 
@@ -271,7 +272,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         async with Intent(execution, ask, is_effect=True) as intent:
             if intent.record is None:
                 try:
-                    record = self._record(intent.key, execution.pages.prefix, 0)
+                    record = self._record(intent.key, self._owner_of(execution), 0)
                     encoded = await acting(self._run(record, given))
                 except Exception as error:
                     # The transaction has been rolled back.
@@ -285,10 +286,13 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         return self._decoded(intent.answer)
 
     async def attempt(self, step: RunningStep, given: Arguments) -> R:
-        return self._decoded(await self._run(self._record_of(step), given))
+        return self._decoded(await self._run(await self._record_of(step), given))
 
     async def settle(self, step: RunningStep, cause: Cause) -> bool:
-        record = self._record_of(step)
+        return await self._has_committed(await self._record_of(step), cause)
+
+    async def _has_committed(self, record: _Record, cause: Cause) -> bool:
+        """Return whether the transaction with this record has committed. If not, it never will."""
 
         def give_up() -> bool:
             with self._connector.connected() as sql, self._idle_limit(sql), sql.atomic():
@@ -301,12 +305,24 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
     def _binding(self) -> TablesBinding:
         return bound(TablesBinding, self._connector)
 
-    def _record_of(self, step: RunningStep) -> _Record:
+    async def _record_of(self, step: RunningStep) -> _Record:
+        """Return a step's record. A failure is final for its key, so each retry of the run has another."""
         runtime = self._binding.runtime
+        run = step.run.record
         key = step.step_key + ("undo" if step.key.endswith(UNDO) else "")
-        return self._record(
-            key, RunKeys(runtime.app.name).record(step.run.record.path), runtime.config.runs_s
-        )
+        record = self._record(key, RunKeys(runtime.app.name).record(run.path), runtime.config.runs_s)
+        for retries in range(1, run.progress.retries + 1):
+            if await self._has_committed(record, _SUPERSEDED):
+                break
+            record = record._replace(key=text_digest(f"{key} {retries}"))
+        return record
+
+    def _owner_of(self, execution: Execution) -> str:
+        """Return the Store prefix that keeps a record alive. A failed run outlasts the pages of its steps."""
+        work = current().work
+        if isinstance(work, RunningStep):
+            return RunKeys(self._app.name).record(work.run.record.path)
+        return execution.pages.prefix
 
     def _record(self, key: str, owner: str, needed_s: float) -> _Record:
         return _Record(key, self._binding.source, owner, self._binding.next_check(needed_s))

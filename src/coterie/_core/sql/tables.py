@@ -32,7 +32,7 @@ from ..ranges import Range
 from ..runs.queues import run_queues_of
 from ..runs.starting import Start
 from ..system import SystemClock
-from ..tasks.handle import Handle, WorkflowOfHandle
+from ..tasks.handle import DebouncedHandle, Handle, WorkflowOfHandle
 from ..tasks.signals import Signal
 from ..tasks.updates import message_of
 from ..tasks.workflow import Starter, Workflow
@@ -106,6 +106,8 @@ class BaseTables:
         starter = self._starter_of(run)
         start = checked_start(self._app.authorizer.enforce, starter, args, kwargs)
         self._insert_starts(session, [start])
+        if start.options.debounce_s:
+            return DebouncedHandle(starter.workflow, start.id)
         return Handle(starter.workflow, start.id)
 
     def start_with_new_id(self, session: Any, run: object, *args: object) -> None:

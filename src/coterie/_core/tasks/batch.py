@@ -26,6 +26,7 @@ from ..effects import PLAIN, recorded
 from ..errors import Cancelled, Conflict, InvalidArgument, KeyReused, NotFound
 from ..maps.draft import Draft
 from ..ports.context import Principal, current
+from ..replay.commands import digest
 from ..runs import control
 from ..runs.client import Runs
 from ..runs.history import with_result_loaded
@@ -36,7 +37,6 @@ from ..runs.watching import in_time, wait_until_settled
 from ..storage.contention import Attempts
 from .chunks import Chunks, Outcomes
 from .handle import in_several_commits
-from .steps import digest
 from .workflow import Workflow
 
 __all__ = ["MAX_CHUNK", "Batch", "BatchRecord", "Progress", "progress_of", "read_batch"]

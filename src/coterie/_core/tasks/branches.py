@@ -72,6 +72,10 @@ async def _gather(body: Body, branches: Iterable[Coro[Any]], limit: int, result:
         for branch in islice(branches, len(tasks), None) if isinstance(branches, Collection) else ():
             if inspect.iscoroutine(branch):
                 branch.close()
+    outcomes = [task.exception() for task in tasks if not task.cancelled()]
+    errors = [error for error in outcomes if error is not None]
+    if errors:
+        body.failures.add_together(errors)
     results = result(task.result() for task in tasks)
     if failure is not None:
         raise failure

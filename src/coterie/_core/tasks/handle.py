@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
+import msgspec
 from msgspec.structs import replace
 
-from ..codec import PayloadHook
+from ..codec import Codec, PayloadHook
 from ..concurrency.synchronous import Presence, Synchronous, sync_types
 from ..effects import (
     Ask,
@@ -32,6 +35,7 @@ from ..replay.commands import Coro
 from ..runs import control, transitions
 from ..runs.answers import follow_answer, read_answer
 from ..runs.client import Runs
+from ..runs.delays import read_delay
 from ..runs.fork import fork
 from ..runs.history import with_result_loaded
 from ..runs.mailbox import SignalMessage, draft_signal, send_signal
@@ -45,20 +49,33 @@ from ..runs.watching import (
     wait_until_settled,
 )
 from ..telemetry.tracing import current_carrier, resumed
+from .other_runs import RefersToRun
 from .outputs import Output, OutputItem
 from .queries import Query
+from .recovery import retry
 from .signals import Signal
 from .status import RunStatus
 from .updates import Update, message_of
 
-__all__ = ["Handle", "WorkflowOfHandle", "defer_as_caller", "in_several_commits"]
+__all__ = [
+    "DebouncedHandle",
+    "Handle",
+    "HandleCodec",
+    "WorkflowOfHandle",
+    "defer_as_caller",
+    "in_several_commits",
+]
 
 A = TypeVar("A")
 B = TypeVar("B")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
+_log = logging.getLogger("coterie.workflows")
+
 _MAX_ID_DIGITS = 12
+_NO_NODE_S = 5.0
+"""How long `result()` waits before it warns that no node is running."""
 _NOT_OUTAGES = (DeadlineExceeded,)
 """Errors that count as the outcome of a wait for a run, not as an outage. User code may catch them."""
 
@@ -71,13 +88,14 @@ class WorkflowOfHandle(Protocol[R_co]):
     keep_s: float | None
     presence: Presence
     payload_hook: PayloadHook
+    result: Codec[Any]
 
     def runs(self) -> Runs: ...
 
     def result_of(self, run: RunRecord) -> R_co: ...
 
 
-class Handle(Synchronous, Generic[R]):
+class Handle(RefersToRun, Synchronous, Generic[R]):
     """A reference to a run of a workflow. It works on any node, and in any connected process."""
 
     def __init__(self, workflow: WorkflowOfHandle[R], id_: str) -> None:
@@ -94,6 +112,10 @@ class Handle(Synchronous, Generic[R]):
 
     def __repr__(self) -> str:
         return f"<run {self.path}>"
+
+    @property
+    def result_codec(self) -> Codec[R]:
+        return self.workflow.result
 
     async def _runs(self) -> Runs:
         runs = self.workflow.runs()
@@ -125,8 +147,16 @@ class Handle(Synchronous, Generic[R]):
         return self.workflow.result_of(run)
 
     async def _settled(self) -> RunRecord:
-        runs = await self._runs()
-        return await with_result_loaded(runs, await wait_until_settled(runs, self.path))
+        runs = self.workflow.runs()
+        warning = None
+        if runs.worker is None:
+            warning = asyncio.get_running_loop().call_later(_NO_NODE_S, _warn_if_no_node, runs, self.path)
+        try:
+            await self._runs()
+            return await with_result_loaded(runs, await wait_until_settled(runs, self.path))
+        finally:
+            if warning is not None:
+                warning.cancel()
 
     async def status(self) -> RunStatus:
         """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
@@ -138,7 +168,8 @@ class Handle(Synchronous, Generic[R]):
                 request = RunRequest(arguments=b"", digest=b"", created=runs.clock.time())
                 return RunStatus.of(transitions.create(self.workflow.name, self.id, request, Routing()))
             runs = await self._runs()
-            return RunStatus.of(await runs.read(self.path))
+            run = await runs.read(self.path)
+            return RunStatus.of(run, await read_delay(runs, run))
 
         return await recorded(f"status of {self.path}", read, RunStatus)
 
@@ -161,10 +192,6 @@ class Handle(Synchronous, Generic[R]):
         await fetch_from_outbox(self.workflow.runs(), self.path)
         runs = await self._runs()
         await in_several_commits(f"terminate {self.path}", lambda *_: control.terminate(runs, self.path))
-
-    async def resume(self) -> None:
-        """Continue a parked run from the step where it stopped. Does nothing if the run is not parked."""
-        await self._change("resume", control.resume)
 
     async def signal(self, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
         """Send the run a value of up to 32 KiB, which it receives with `receive`, now or later.
@@ -248,17 +275,28 @@ class Handle(Synchronous, Generic[R]):
                         value = None if item.value is None else output.codec.decode(item.value)
                         yield OutputItem(item.id, item.step, value, retracts=item.value is None)
 
-    async def retry(self) -> None:
-        """Restart a failed or cancelled run from the beginning. Does nothing if it has another status.
+    async def retry(self, *, restart: bool = False, accept_changes: bool = False) -> None:
+        """Continue a failed, parked or retrying run now, under its id. Does nothing if there is no need.
 
-        Raises `Conflict` if the run was terminated, because its steps were not undone.
+        No finished step, committed transaction or sent message is repeated, and `step_key()` stays the same.
+        Children that have failed the run are retried too. Code with `repeatable=True` and plain Celery tasks
+        have no journal, so they repeat their effects. With `restart`, the unfinished steps, or the task,
+        forget their journals and repeat their effects as well.
+
+        With `accept_changes`, a recorded step counts for a call that now has other arguments, if only one
+        call can be meant, and fields that the run's arguments no longer have are dropped. It is also needed
+        if the body has run steps in an `except` or `finally` block after the failure.
+
+        Raises `Conflict` if the run was cancelled or steps were undone: use `fork` then. Also raises it if
+        the run has failed and does not match the code in this process.
         """
-        await self._change("retry", control.retry)
+        await self._change("retry", partial(retry, restart=restart, accept_changes=accept_changes))
 
-    async def fork(self, step: str, *, id: str = "") -> Handle[R]:  # noqa: A002
+    async def fork(self, step: str = "", *, id: str = "") -> Handle[R]:  # noqa: A002
         """Start a new run that reuses this run's results before `step`, which is a name or a number.
 
-        The new run never undoes the steps that it reuses.
+        Without a step, the new run begins from the top, and repeats all effects. It never undoes the steps
+        that it reuses.
         """
         runs = await self._runs()
 
@@ -275,6 +313,44 @@ class Handle(Synchronous, Generic[R]):
         async with begin_step(f"{verb} {self.path}") as step:
             if step.record is None:
                 await acting(change(runs, self.path, step))
+
+
+class DebouncedHandle(Handle[R]):
+    """The handle of a debounced start in an outbox. Its first use finds the latest run for the start's id."""
+
+    _is_resolved = False
+
+    async def _runs(self) -> Runs:
+        if not self._is_resolved:
+            runs = self.workflow.runs()
+            await wait_for_outbox(runs, self.path)
+            latest = await runs.store.get(runs.keys.latest(self.path))
+            if latest is not None:
+                self.id = latest.value.decode()
+                self.path = path_of(self.workflow.name, self.id)
+                self._is_resolved = True
+        return await super()._runs()
+
+
+class HandleCodec:
+    """A `ResultCodec` for a step that starts a run of `workflow`. It stores the run's id."""
+
+    type = Handle
+
+    def __init__(self, workflow: WorkflowOfHandle[object]) -> None:
+        self._workflow = workflow
+
+    def encode(self, handle: Handle[object], /) -> bytes:
+        return msgspec.msgpack.encode(handle.id)
+
+    def decode(self, encoded: bytes, /) -> Handle[object]:
+        return Handle(self._workflow, msgspec.msgpack.decode(encoded, type=str))
+
+
+def _warn_if_no_node(runs: Runs, path: str) -> None:
+    if not runs.nodes and not runs.has_warned_of_no_node:
+        runs.has_warned_of_no_node = True
+        _log.warning("waiting for the run %s, but no node is running. Start one with `coterie run`", path)
 
 
 def defer_as_caller(draft: Draft, chore: DeferredWork) -> None:

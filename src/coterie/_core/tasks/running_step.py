@@ -18,20 +18,9 @@ from ..runs.journal import UNDO
 from ..runs.state import RunRecord
 from ..runs.writer import RunWriter
 
-__all__ = ["FinalError", "RunOfStep", "RunningStep", "StepKind", "salted"]
+__all__ = ["RunOfStep", "RunningStep", "StepKind", "salted"]
 
 T = TypeVar("T")
-
-
-class FinalError(Exception):
-    """Raised by a step to fail with `error` without retries, as if the app had declared that error.
-
-    The body gets a copy of `error` with the same type, and with those attributes that are plain values.
-    """
-
-    def __init__(self, error: Exception) -> None:
-        super().__init__(error)
-        self.error: Exception = error
 
 
 class StepKind(ABC):

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
-import msgspec
-
+from ..runs.delays import Delay
 from ..runs.state import RunRecord, Status
 from ..telemetry.logs import redact
 
 __all__ = ["RunStatus"]
 
 
-class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
+@dataclass(frozen=True, kw_only=True)
+class RunStatus:
     """A snapshot of the state of a run. Times are in UTC."""
 
     id: str
@@ -29,13 +30,23 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     waits_for: tuple[str, ...]
     """The names of the signals that would wake the run, while it is `waiting`."""
     error: str
-    """Why the run is retrying, is parked, is being undone, or did not succeed. Otherwise empty."""
+    """Why the run is retrying, is parked, is being undone, or did not succeed. Otherwise empty.
+
+    For a running run, `Handle.status` gives the last error of a step that waits for its next attempt.
+    """
     unread: Mapping[str, int]
     """By signal name, how many signals the run had not received when it ended."""
+    attempt: int = 1
+    """The number of the current, next or final attempt of a task, or of the step that `error` is about."""
 
     @classmethod
-    def of(cls, run: RunRecord) -> RunStatus:
+    def of(cls, run: RunRecord, delay: Delay | None = None) -> RunStatus:
         """Return the status of a run."""
+        error = run.outcome.error or str(run.outcome.cause or "")
+        attempt = run.progress.attempts
+        if delay is not None:
+            error = delay.reason
+            attempt = delay.attempt
         return cls(
             id=run.id,
             version=run.version,
@@ -44,6 +55,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
             ended=datetime.fromtimestamp(run.outcome.ended, UTC) if run.has_ended else None,
             attributes=run.request.attributes,
             waits_for=run.wait.signals,
-            error=redact(run.outcome.error or str(run.outcome.cause or "")),
+            error=redact(error),
+            attempt=attempt,
             unread=run.outcome.unread,
         )

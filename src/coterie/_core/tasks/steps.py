@@ -7,14 +7,13 @@ import functools
 import inspect
 import sys
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from types import CoroutineType, MethodType, ModuleType
 from typing import Any, NamedTuple, ParamSpec, TypeVar, TypeVarTuple, overload
 
 from ..codec import (
     ENCODER,
     UNENCODABLE,
-    Codec,
     canonical,
     canonical_digest,
     codec_for,
@@ -28,15 +27,16 @@ from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel.remote_methods import remote_method
 from ..ports.context import CURRENT, RunInfo
 from ..processes import WorkerStep
-from ..replay.body import body_here
-from ..replay.commands import Arguments, Coro, StepCall
+from ..replay.body import body_here, is_in_body
+from ..replay.commands import Arguments, Coro, ResultCodec, StepCall, digest
+from ..replay.definition import WorkflowDefinition
 from ..runs.state import FOREVER_S
+from .other_runs import RefersToRun, StartsRuns
 from .running_step import RunningStep, StepKind
 from .signals import Signal
 
 __all__ = [
     "current_run",
-    "digest",
     "encode_result",
     "now",
     "patched",
@@ -125,13 +125,17 @@ def step(  # type: ignore[misc] # it takes them all
     `undo` is called with the same arguments as `fn`. It is called immediately if a cancellation is raised
     instead of the result, and otherwise if the run later fails or is cancelled. A transaction is undone only
     if it committed. Any other step is undone if it may have had an effect, so its `undo` must also be correct
-    if the step had none.
+    if the step had none. Once the run is cancelled, a step with an `undo` begins no further attempt.
 
     `retry` says how a failed step is retried: by default 10 attempts in about a minute. `timeout_s` limits
     each attempt. Errors that the app declares are raised immediately, without retries. An outage does not
     count as an attempt. `repeatable=True` says that the step is safe to run again from the top, so it gets no
-    journal and never diverges. If `fn` is a workflow, it runs once, as a child run, and `timeout_s` limits
-    that whole run.
+    journal and never diverges. The body gets a copy of the step's last error, of the same type, with the
+    attributes that are plain values. An error that cannot be copied arrives as `RemoteError`.
+
+    If `fn` is a workflow or a task, with or without `options(...)`, it runs once, as a child run, and
+    `timeout_s` limits that whole run. `step(task.start, ...)` returns a handle without waiting, and that run
+    continues whatever becomes of this one.
 
     A `pivot` is a point of no return. Once it has started, the run cannot be cancelled and nothing is undone,
     unless the pivot itself raises a declared error or certainly had no effect.
@@ -159,11 +163,7 @@ def step(  # type: ignore[misc] # it takes them all
         _check_signature(undo, len(for_undo.positional), tuple(for_undo.keywords))
     name = name or described.name
     if not name:
-        if not callable(fn):
-            raise InvalidArgument(
-                f"step got {fn!r:.60}, not a function", hint="write step(f, x), not step(f(x))"
-            )
-        raise InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
+        raise _nameless(fn)
     if timeout_s is not None and not 0 < timeout_s < FOREVER_S:
         raise InvalidArgument(f"the timeout of the step {name!r} must be above 0 s, not {timeout_s!r}")
     if pivot and (undo is not None or interruptible):
@@ -171,6 +171,8 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is interruptible",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
+    if isinstance(fn, StartsRuns):
+        fn.template.check_as_child(has_attempt_options=retry is not None or repeatable, timeout_s=timeout_s)
     if key is not None:
         digest_of_key(key, f"the step {name!r}")
     if key is None and (hidden := "holds a client" if given.clients else described.hidden_state):
@@ -178,11 +180,17 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} {hidden}, so a replay cannot tell which item it is for. Give it a key that "
             "names the item, as in step(..., key=order.id). Or pass plain values to a module-level function"
         )
+    identity = _identity(name, key, described.target, given)
+    digests: tuple[bytes, ...] = (digest(name, identity),)
+    arguments = given
+    if not body.positions.has_outcome(digests[0]) or undo is not None:  # Otherwise nothing will be called.
+        arguments = given.isolated()  # The body may mutate them before the step or its undo runs.
+        digests += _digest_with_defaults(identity, key, given)
     call = StepCall(
         name=name,
         function=fn,
-        arguments=given.isolated(),  # The body may mutate them before the step or its undo runs.
-        digests=_digests(name, key, described.target, given),
+        arguments=arguments,
+        digests=digests,
         result=described.result,
         undo=undo,
         undo_arguments=given if undo is None else for_undo.isolated(),
@@ -195,16 +203,30 @@ def step(  # type: ignore[misc] # it takes them all
     return body.expect_await(name, body.perform(call))
 
 
-def sleep(seconds: float) -> Coro[None]:
-    """Pause the run. It wakes on time even if its node dies, and a long sleep uses no memory.
+def sleep(seconds: float | timedelta | datetime) -> Coro[None]:
+    """Pause the run for a number of seconds or a `timedelta`, or until a `datetime` that has a time zone.
+
+    The run wakes on time even if its node dies, and a long sleep uses no memory. A negative delay or a time
+    in the past ends the sleep at once.
 
     In the body of a workflow, `asyncio.sleep` does the same, except that it sets no timer for 0 s. So prefer
     this function if a replay may compute 0 for a delay that was originally longer.
     """
     body = body_here("sleep(...) of a workflow")
-    if not 0 <= seconds <= FOREVER_S:
-        raise InvalidArgument(f"a workflow sleeps for 0 s to 100 years, not for {seconds!r} s")
+    if isinstance(seconds, datetime):
+        if seconds.utcoffset() is None:
+            raise InvalidArgument(f"the time {seconds} has no time zone", hint="now() has one")
+        _check_sleep(seconds.timestamp() - body.loop.time())
+        return body.expect_await("sleep", body.sleep_until(seconds.timestamp()))
+    if isinstance(seconds, timedelta):
+        seconds = seconds.total_seconds()
+    _check_sleep(seconds)
     return body.expect_await("sleep", asyncio.sleep(max(seconds, sys.float_info.min)))
+
+
+def _check_sleep(seconds: float) -> None:
+    if not seconds <= FOREVER_S:  # Also true for NaN.
+        raise InvalidArgument(f"a workflow sleeps for up to 100 years, not for {seconds!r} s")
 
 
 @overload
@@ -243,7 +265,9 @@ def patched(name: str) -> bool:
 
 def now() -> datetime:
     """Return when the last step, sleep or wait of the body ended, in UTC. Replays get the same answer."""
-    return datetime.fromtimestamp(body_here("now() of a workflow").loop.time(), UTC)
+    body = body_here("now() of a workflow")
+    body.clock_read_at = body.loop.time()
+    return datetime.fromtimestamp(body.clock_read_at, UTC)
 
 
 def step_key() -> str:
@@ -252,14 +276,16 @@ def step_key() -> str:
 
 
 def current_run() -> RunInfo:
-    """Return the name, the id and the attempt of the run that the calling task or step belongs to.
+    """Return the name, the id and the attempt of the run that the calling task, step or body belongs to.
 
-    `task.handle(current_run().id)` finds or cancels the run later. Raises `InvalidArgument` in other code,
-    including the body of a workflow.
+    `task.handle(current_run().id)` finds or cancels the run later. In the body of a workflow, the attempt is
+    always 1, so that replays get the same answer. Raises `InvalidArgument` in other code.
     """
+    if is_in_body():
+        return body_here("current_run()").run_info
     if (step := worker_step()) is None:
         raise InvalidArgument(
-            "current_run() is for a task, or for a step of a workflow",
+            "current_run() is for a task, or for a workflow and its steps",
             hint="task.function(...) and task.local(...) start no run",
         )
     return step.run_info
@@ -290,7 +316,7 @@ def step_here(what: str) -> RunningStep:
     return running
 
 
-def encode_result(codec: Codec[Any], result: object) -> bytes:
+def encode_result(codec: ResultCodec, result: object) -> bytes:
     """Encode a step's result. Raises `InvalidArgument` if the body would decode a different value."""
     copy = codec.decode(encoded := codec.encode(result))
     if codec.type is Any and _with_lists(result) != copy:
@@ -303,6 +329,14 @@ def _with_lists(value: Any) -> Any:
     if type(value) in {list, tuple}:
         return [*map(_with_lists, value)]
     return {key: _with_lists(each) for key, each in value.items()} if type(value) is dict else value
+
+
+def _nameless(fn: object) -> InvalidArgument:
+    if not callable(fn):
+        return InvalidArgument(
+            f"step got {fn!r:.60}, not a function", hint="write step(f, x), not step(f(x))"
+        )
+    return InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
 
 
 def _name_of(function: Any) -> str:
@@ -329,6 +363,8 @@ def _as_method(function: Any) -> Any:
     """Replace a callable object with its `__call__` method, which has a name, annotations and a hash."""
     if hasattr(function, "__qualname__") or hasattr(function, "__wrapped__") or _is_mock(function):
         return function
+    if isinstance(function, StartsRuns):
+        return function
     return function.__call__ if callable(function) and type(function.__call__) is MethodType else function
 
 
@@ -342,8 +378,8 @@ def _check_signature(function: Any, count: int, keywords: tuple[str, ...]) -> fr
     called: Any = function
     if isinstance(function, SelfRecording):
         called, count = called.__wrapped__, count + 1  # The function also receives its transaction.
-    elif _is_workflow(function):
-        called = called.__wrapped__
+    elif isinstance(function, StartsRuns):
+        called = vars(function.template.workflow)["__wrapped__"]
     if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
         raise InvalidArgument(
             f"{_name_of(function)} yields, so calling it would do nothing", hint="return a list"
@@ -363,16 +399,11 @@ def _check_signature(function: Any, count: int, keywords: tuple[str, ...]) -> fr
     return frozenset(_OPTIONS) & (signature.parameters.keys() - bound.arguments.keys())
 
 
-def _is_workflow(function: object) -> bool:
-    # No `isinstance`, because `Workflow` imports this module.
-    return hasattr(type(function), "continue_as_new")
-
-
 class _Description(NamedTuple):
     """What `step` needs to know about a function."""
 
     name: str
-    result: Codec[Any]
+    result: ResultCodec
     clashes: frozenset[str]
     """The function's parameters that got no argument and have the same name as an option of `step`."""
     target: tuple[object, ...] = ()
@@ -388,25 +419,33 @@ def _describe(function: Any, count: int, keywords: tuple[str, ...]) -> _Descript
     """Describe a function that gets `count` positional arguments and these keywords."""
     if _is_mock(function):  # A mock has no name and no annotations, but has every other attribute.
         return _Description("mock", codec_for(Any), frozenset())
+    if isinstance(function, StartsRuns) and not isinstance(function, WorkflowDefinition):  # It has options.
+        template = function.template
+        return _describe(template.workflow, count, keywords)._replace(target=template.identity)
     clashes, name = _check_signature(function, count, keywords), _name_of(function)
     if (method := remote_method(function)) is not None:
         return _Description(method.name, method.result, clashes, method.leading)
     owner = getattr(function, "__self__", None)
-    if _is_workflow(owner) and function.__name__ == "local":  # `task.local`
+    if isinstance(owner, StartsRuns) and function.__name__ == "local":
         return _describe(owner, count, keywords)
+    if isinstance(owner, StartsRuns) and function.__name__ == "start":
+        child = _describe(owner, count, keywords)
+        return _Description(f"start {child.name}", owner.template.handles, child.clashes, child.target)
     try:
-        result = result_codec(function)
+        result: ResultCodec = result_codec(function)
     except InvalidConfiguration as error:
         raise InvalidConfiguration(
             f"the result of the step {name!r}: {error.message}", hint=error.hint
         ) from error
+    if isinstance(owner, RefersToRun) and function.__name__ == "result":
+        result = owner.result_codec
     if type(owner).__module__.startswith("coterie."):
         target = str(getattr(owner, "id", "")), str(getattr(owner, "name", ""))
         return _Description(name, result, clashes, target)
     # A class method's name gives the class that defines it, not the class it is called on, so add that.
     if isinstance(owner, type):
         return _Description(name, result, clashes, (owner.__name__,))
-    return _Description(name, result, clashes, (), _hidden_state(function), _is_workflow(function))
+    return _Description(name, result, clashes, (), _hidden_state(function), isinstance(function, StartsRuns))
 
 
 def _hidden_state(function: Any) -> str:
@@ -421,30 +460,18 @@ def _hidden_state(function: Any) -> str:
     return "is a closure" if has_captured and "<locals>" in function.__qualname__ else ""
 
 
-def _digests(name: str, key: object, target: tuple[object, ...], given: Arguments) -> tuple[bytes, ...]:
-    """Return the digests that identify a step. Raises `InvalidArgument` if an argument is not plain data.
-
-    The first digest still matches after a field with a default has been added. The last digest still matches
-    after a default has changed.
-    """
+def _identity(name: str, key: object, target: tuple[object, ...], given: Arguments) -> tuple[object, ...]:
+    """Return what identifies a step. Its digest still matches after a field with a default has been added."""
     positional, keywords = given.positional, given.keywords
     if given.clients:  # Clients cannot be digested. The step's key stands in for them.
         clients = {*map(id, given.clients)}
         positional = tuple(each for each in positional if id(each) not in clients)
         keywords = {each: value for each, value in keywords.items() if id(value) not in clients}
-    identity = name, key, target or None, keywords or None, *positional  # A flat tuple is quicker to digest.
-    first = digest(name, identity)
-    if _SCALARS.issuperset(map(type, (key, *positional, *keywords.values()))):
-        return (first,)
-    return first, canonical_digest(ENCODER.encode(with_explicit_defaults(identity)))
+    return name, key, target or None, keywords or None, *positional  # A flat tuple is quicker to digest.
 
 
-def digest(what: str, arguments: Any) -> bytes:
-    """Return a digest of arguments; raise `InvalidArgument` if they cannot be encoded."""
-    try:
-        return canonical_digest(arguments)
-    except UNENCODABLE as error:
-        raise InvalidArgument(
-            f"an argument of {what} cannot be compared when the body is replayed: {error}",
-            hint="pass plain values, and open files, connections and the like in the function itself",
-        ) from error
+def _digest_with_defaults(identity: tuple[object, ...], key: object, given: Arguments) -> tuple[bytes, ...]:
+    """Return a second digest, which still matches after a default has changed. Scalars need none."""
+    if _SCALARS.issuperset(map(type, (key, *given.positional, *given.keywords.values()))):
+        return ()
+    return (canonical_digest(ENCODER.encode(with_explicit_defaults(identity))),)

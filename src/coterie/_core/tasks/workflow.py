@@ -23,7 +23,7 @@ from ..kernel.authorization import Authorize
 from ..maps.draft import Draft
 from ..ports.context import acting, current, principal_in
 from ..replay.body import body_here
-from ..replay.commands import Coro
+from ..replay.commands import Coro, digest
 from ..replay.definition import Definitions, WorkflowDefinition
 from ..runs.client import Runs
 from ..runs.mailbox import SignalMessage
@@ -33,10 +33,10 @@ from ..runs.search import find_runs
 from ..runs.starting import Start, draft_start, start_run
 from ..runs.state import RunRecord, Status, checked_id
 from ..runs.storage import Filter
-from .handle import Handle, defer_as_caller
+from .handle import Handle, HandleCodec, defer_as_caller
+from .other_runs import RunTemplate, StartsRuns
 from .signals import Signal
 from .status import RunStatus
-from .steps import digest
 from .updates import message_of
 
 __all__ = ["Starter", "Workflow"]
@@ -56,7 +56,7 @@ Larger arguments may need commits of their own, which would be left behind if th
 """
 
 
-class Starter(Synchronous, Generic[P, R]):
+class Starter(StartsRuns, Synchronous, Generic[P, R]):
     """A workflow with options, as returned by `Workflow.options`. It can start any number of runs."""
 
     def __init__(
@@ -72,6 +72,15 @@ class Starter(Synchronous, Generic[P, R]):
         @property
         def sync(self) -> sync_types.BlockingStarter[P, R]: ...
 
+    @counts_as_async
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
+        """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
+        return self.run(*args, **kwargs)
+
+    @property
+    def template(self) -> RunTemplate:
+        return RunTemplate(self.workflow, HandleCodec(self.workflow), self.chosen, self.message)
+
     def with_signal(self, signal: Signal[A], value: A, *, id: str = "") -> Starter[P, R]:  # noqa: A002
         """Also send the run a signal, in the commit that starts it, or on its own if the run exists.
 
@@ -81,6 +90,12 @@ class Starter(Synchronous, Generic[P, R]):
         """
         if self.message is not None:
             raise InvalidArgument("a start takes one signal", hint="a transaction can send several")
+        if self.chosen.unique:
+            raise InvalidArgument(
+                "with_signal excludes unique=True: a run that is ending would lose the signal",
+                hint="let one run for each id loop with continue_as_new, or start a task for each value, "
+                "in a queue with per_key=1",
+            )
         return Starter(self.workflow, self.chosen, message_of(signal, value, id))
 
     @property
@@ -139,7 +154,10 @@ class Starter(Synchronous, Generic[P, R]):
             args, kwargs, options, self.message, options.id or draft.new_id(workflow.runs().entropy)
         )
         draft.ask("start", workflow.name, self._identity(start))
-        self.check_staged()
+        if options.debounce_s:
+            raise InvalidArgument(
+                "a transaction on maps cannot start a debounced run", hint="start it after the transaction"
+            )
         if len(start.arguments) > _MAX_STAGED_BYTES:
             raise TooLarge(
                 f"the arguments of {self.workflow.name} are too large for a start in a transaction",
@@ -148,15 +166,8 @@ class Starter(Synchronous, Generic[P, R]):
         defer_as_caller(draft, partial(draft_start, workflow.runs(), start=start))
         return Handle(workflow, start.id)
 
-    def check_staged(self) -> None:
-        """Raise `InvalidArgument` unless a transaction can start a run with these options."""
-        if self.chosen.debounce_s:
-            raise InvalidArgument(
-                "a transaction cannot start a debounced run", hint="start it after the transaction"
-            )
 
-
-class Workflow(WorkflowDefinition[P, R], Synchronous):
+class Workflow(WorkflowDefinition[P, R], StartsRuns, Synchronous):
     """A function whose runs continue until they end, on another node if necessary."""
 
     if TYPE_CHECKING:
@@ -168,6 +179,10 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
         """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
         return self._starter.run(*args, **kwargs)
+
+    @property
+    def template(self) -> RunTemplate:
+        return RunTemplate(self, HandleCodec(self))
 
     @cached_property
     def _starter(self) -> Starter[P, R]:
@@ -210,7 +225,8 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
 
         With `debounce_s`, the run begins once the same `id` has not been started for that long, or at the
         latest `longest_s` after the first start. The run gets the arguments of the last start. A start after
-        the run has begun creates another run, so each run gets its own id, which is in the handle.
+        the run has begun creates another run, so each run gets its own id, which is in the handle. Those
+        runs may overlap. To keep them in order, pass the id as the `key` in a queue with `per_key=1`.
         """
         options = RunOptions(
             id="" if id is None else checked_id("a run", id),  # An empty id would start a new run every time.
@@ -355,7 +371,7 @@ class Workflow(WorkflowDefinition[P, R], Synchronous):
         if run.outcome.cause is not None and run.has_ended:
             raise self.runs().error_of(run.outcome.cause)
         raise Parked(
-            f"the run {run.path} is parked: {run.outcome.error}", hint="fix the cause, then resume it"
+            f"the run {run.path} is parked: {run.outcome.error}", hint="fix the cause, then retry it"
         )
 
     def continue_as_new(self, *args: P.args, **kwargs: P.kwargs) -> Coro[NoReturn]:

@@ -9,6 +9,7 @@ import traceback
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -22,6 +23,7 @@ from .tracing import trace_ids
 __all__ = [
     "ErrorGroup",
     "ErrorGroups",
+    "LogSwitch",
     "add_context",
     "conceal",
     "describe_error",
@@ -223,6 +225,13 @@ def _latest(new: str, known: tuple[str, ...]) -> tuple[str, ...]:
     return (new, *known)[:MAX_EXAMPLES] if new and new not in known else known
 
 
+@dataclass
+class LogSwitch:
+    """Turns off the log records of the code that runs with this object in its bindings."""
+
+    is_off: bool
+
+
 class _RecordFactory:
     def __init__(self, inner: Callable[..., logging.LogRecord]) -> None:
         self._inner = inner
@@ -242,6 +251,9 @@ class _RecordFactory:
             coterie_request_id=request,
             coterie_principal=str(call.principal or "") if call else "",
         )
+        switch = call and call.bindings.get(LogSwitch)
+        if switch and switch.is_off:
+            record.levelno = logging.NOTSET - 1  # Below the level of every handler.
         least = logging.WARNING if record.exc_info else logging.ERROR
         if call and (record.levelno or 0) >= least and (groups := call.bindings.get(ErrorGroups)):
             with suppress(Exception):  # Logging never raises. The handler reports a malformed record.

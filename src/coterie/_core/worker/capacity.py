@@ -19,6 +19,7 @@ from ..runs.queues import DEFAULT, Queue, run_queues_of, served_as
 from ..runs.ready_queues import ASYNC, THREADS, WORKERS, Need, ReadyQueue, pool_for
 from ..runs.state import RunRecord
 from ..telemetry.recent import RecentCount
+from .step_threads import StepThreads
 
 __all__ = ["PACE", "Capacity", "Pace"]
 
@@ -69,6 +70,7 @@ class Capacity:
         self._last_activity: dict[str, float] = {}
         self._begun: defaultdict[str, RecentCount] = defaultdict(partial(RecentCount, _RATE_S))
         self._threads = runtime.bindings[ProgramThreads]
+        self.step_threads: StepThreads = StepThreads(self)
         self._threads.on_slot_free = partial(self._announce_room, THREADS)
         for name in sorted(self._config.queue_names):
             if name != DEFAULT and name not in self._queues:
@@ -127,9 +129,10 @@ class Capacity:
 
     def free(self, name: str) -> float:
         """Return how many more runs the node has room for in a pool or a queue."""
-        return self._limit(name) - self._used[name]
+        return self.limit(name) - self._used[name]
 
-    def _limit(self, name: str) -> float:
+    def limit(self, name: str) -> float:
+        """Return how many runs of a pool or a queue the node may work on at once."""
         if name == ASYNC:
             return _MAX_ASYNC_TASKS
         if name == THREADS or (name == WORKERS and self._config.workers == 0):
@@ -174,6 +177,8 @@ class Capacity:
             self.on_room()
 
     def _announce_room(self, name: str) -> None:
+        if name == THREADS:
+            self.step_threads.on_room()
         if self.free(name) == 1:  # It was full until now.
             self.on_room()
 

@@ -15,6 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ..effects import OUTAGES, FinalStep, StepRecord, read_record
+from ..effects.raised import attach_original
 from ..errors import Conflict, NotFound
 from ..ports.context import CURRENT, Call
 from ..ports.store import ABSENT, Check
@@ -25,14 +26,13 @@ from ..runs.encoding import decode_run
 from ..runs.exceptions import MustPark
 from ..runs.history import with_result_loaded
 from ..runs.journal import CHILD, UNDO
-from ..runs.options import RunOptions
 from ..runs.payloads import blob_prefix
 from ..runs.starting import Start, start_run
 from ..runs.state import Parent, RunRecord, Status
 from ..runs.watching import wait_until_settled
 from ..runs.writer import RunWriter
 from ..tasks.running_step import RunningStep, StepKind
-from ..tasks.workflow import Workflow
+from ..tasks.workflow import Starter
 
 __all__ = ["ChildStep"]
 
@@ -42,22 +42,29 @@ class ChildStep(StepKind):
 
     is_a_run = True
 
-    def __init__(self, workflow: Workflow[..., Any]) -> None:
-        self._workflow = workflow
+    def __init__(self, starter: Starter[..., Any]) -> None:
+        self._starter = starter
 
     async def attempt(self, step: RunningStep, given: Arguments) -> Any:
         """Start the child unless it has already started, and return its result."""
-        workflow = self._workflow
+        workflow = self._starter.workflow
         parent = step.run.writer
-        timeout_s = step.call.timeout_s
-        if step.key.endswith(UNDO):
-            timeout_s = None
-        options = RunOptions(id=step.step_key, queue=workflow.queue, timeout_s=timeout_s)
-        start = workflow.to_start(given.positional, given.keywords, options, None, options.id, awaited=True)
-        start = replace(start, is_unique=True, parent=Parent(parent.path, step.key + CHILD))
+        chosen = self._starter.chosen
+        options = replace(chosen, id=chosen.id or step.step_key)
+        if step.call.timeout_s is not None and not step.key.endswith(UNDO):
+            options = replace(options, timeout_s=step.call.timeout_s)
+        message = self._starter.message
+        start = workflow.to_start(
+            given.positional, given.keywords, options, message, options.id, awaited=True
+        )
+        start = replace(start, is_unique=not chosen.id, parent=Parent(parent.path, step.key + CHILD))
         path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
         child = await _wait_for_child(step, path)
         child = await parent.retry_outages(partial(with_result_loaded, parent.runs, child))
+        cause = child.outcome.cause
+        if child.has_ended and cause is not None and cause.preserved:
+            preserved = parent.runs.payload_hook.decode(cause.preserved)
+            raise attach_original(parent.runs.error_of(cause), preserved)
         return workflow.result_of(child)
 
     async def settle(self, step: RunningStep, cause: Cause) -> bool:
@@ -74,11 +81,15 @@ class ChildStep(StepKind):
         path = entry.name
         if not path:
             return False
+        if self._starter.chosen.id:
+            found = await parent.retry_outages(partial(parent.runs.get, path))
+            if found is not None and found.run.request.parent != Parent(parent.path, key):
+                return True  # The step has only joined a run that someone else had started with this id.
         with suppress(Conflict, NotFound):  # The child is past its pivot and will finish, or has expired.
             await parent.retry_outages(partial(cancel, parent.runs, path))
         child = await _wait_for_child(step, path)
         if child.status is Status.PARKED:
-            raise MustPark(f"the child run {path} is parked. Resume it, and then this one")
+            raise MustPark(f"the child run {path} is parked. Retry it, and then this one")
         was_terminated = bool(child.outcome.error)
         # Earlier generations are not undone.
         return child.status is Status.DONE or was_terminated or child.progress.generation > 0

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Collection
 from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from ..effects import StepRecord, is_cancelled
 from ..effects.journal import PendingCommits
@@ -15,8 +18,12 @@ from ..replay.definition import WorkflowDefinition
 from ..runs import transitions
 from ..runs.causes import Cause
 from ..runs.client import Runs
+from ..runs.delays import Delay, put_delay
 from ..runs.ending import end_run
 from ..runs.exceptions import MustPark, RunSuspended
+from ..runs.journal import TASK_STEP
+from ..runs.state import RunRecord, encode
+from ..runs.step_archives import archive_steps
 from ..runs.writer import RunWriter
 from .capacity import Capacity
 from .reporting import format_error, report_failure
@@ -50,6 +57,8 @@ class OwnedRun:
         self.trace: Carrier | None = None
         """The context of the span for this node's work on the run."""
         self._reported: list[Cause] = []
+        self._backoffs: dict[str, asyncio.Future[None]] = {}
+        """The tasks that wait out the backoffs of steps, by the key of their `Delay`."""
 
     async def pause(self, seconds: float) -> None:
         """Save the run and sleep in memory. Raises `RunSuspended` if the node is shutting down."""
@@ -61,6 +70,39 @@ class OwnedRun:
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
+
+    async def show_delay(self, position: str, delay: Delay) -> str:
+        """Store why a step makes no progress, and return the key that the caller deletes afterwards."""
+        put = put_delay(self.runs, self.writer.run, position, delay)
+        self.writer.journal.keys.add(put.key)
+        await self.writer.commit((put,))
+        return put.key
+
+    async def back_off(self, position: str, delay: Delay, seconds: float) -> None:
+        """Like `pause`, but show the delay on the run, and let `retry` cut it short."""
+        key = await self.show_delay(position, delay)
+        if self.capacity.is_leaving:
+            raise RunSuspended
+        pausing = asyncio.ensure_future(self.runs.runtime.ports.clock.sleep(seconds))
+        self._backoffs[key] = pausing
+        try:
+            await asyncio.wait([pausing])
+        finally:
+            del self._backoffs[key]
+            pausing.cancel()
+        async with self.writer.lock:
+            await self.writer.delete([key])
+
+    def end_backoffs(self) -> None:
+        """End the backoffs of all steps."""
+        for pausing in self._backoffs.values():
+            pausing.cancel()
+
+    async def check_backoffs(self) -> None:
+        """End the backoffs whose entries `retry` has deleted."""
+        for key, pausing in list(self._backoffs.items()):
+            if await self.runs.store.get(key) is None:
+                pausing.cancel()
 
     async def conclude_pending(self, record: StepRecord) -> StepRecord:
         """Return `record` once any external resource enlisted in its transaction has also committed."""
@@ -75,18 +117,46 @@ class OwnedRun:
         return record
 
     async def fail(
-        self, cause: Cause, *, journal: bytes, attempts: int, error: BaseException | None = None
+        self,
+        cause: Cause,
+        failed: Collection[str],
+        *,
+        attempts: int = 1,
+        error: BaseException | None = None,
+        retry_risk: str = "",
     ) -> None:
-        """End the run as failed or cancelled. `error` is the exception behind `cause`, if available."""
+        """End the run as failed or cancelled. A retry would continue at the positions in `failed`.
+
+        `error` is the exception behind `cause`, if available.
+        """
+        writer = self.writer
         is_reported = any(cause.is_same_error(each) for each in self._reported)
         if cause.code != Cancelled.code and not is_reported:
-            subject = f"the {self.definition.kind} {self.writer.path}"
+            subject = f"the {self.definition.kind} {writer.path}"
             await self.report(subject, cause, error or self.runs.error_of(cause), attempt=1)
+        may_be_retried = cause.code != Cancelled.code or writer.run.request.parent is not None
+        if may_be_retried:
+            await archive_steps(writer, failed)
+        journal = writer.final_journal()
+        is_whole = may_be_retried and journal == encode(writer.records)
+        only_step = writer.records.get(TASK_STEP)
+        if only_step is not None and not only_step.result and not writer.run.is_being_undone:
+            journal = b""  # The task's outcome says it all.
         now = self.runs.clock.time()
-        await end_run(
-            self.writer,
-            partial(transitions.end_undone, now=now, cause=cause, journal=journal, attempts=attempts),
-        )
+
+        def end(run: RunRecord) -> RunRecord:
+            run = transitions.end_undone(run, now=now, cause=cause, journal=journal, attempts=attempts)
+            if is_whole:
+                return transitions.with_whole_journal(run, retry_risk=retry_risk)
+            return run
+
+        await end_run(writer, end)
+
+    def as_outcome(self, cause: Cause) -> Cause:
+        """Return a step's error as the run's. Only the body of a parent needs the serialized exception."""
+        if cause.preserved and self.writer.run.request.parent is not None:
+            return replace(cause, preserved=self.runs.payload_hook.encode(cause.preserved))
+        return replace(cause, preserved=b"")
 
     async def report(self, subject: str, cause: Cause, error: BaseException, *, attempt: int) -> None:
         """Report a final error. A declared error is an expected outcome, so it is only logged at INFO."""

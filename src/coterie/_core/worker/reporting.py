@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import logging
 
+from ..effects.error_registry import cut_traceback
 from ..errors import RemoteError
 from ..kernel.runtime import Runtime
 from ..ports.context import CURRENT, Call, Isolated, Metadata
@@ -53,4 +54,5 @@ async def report_failure(
             except Exception:  # noqa: BLE001 - a broken hook must not keep the run from ending
                 _log.exception("a failure hook has failed for %s", run.path)
 
+    cut_traceback(error)
     await Isolated(report())

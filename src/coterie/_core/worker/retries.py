@@ -1,7 +1,7 @@
 """Which failed attempts are retried, how often, and where the run waits out the backoff.
 
 The `Supervisor` in `effects` counts the attempts and computes the backoff. For the `retry` that a person asks
-for after a run has failed, see `runs/control.py`.
+for after a run has failed, see `tasks/recovery.py`.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from ..effects import Again, Execution, RetryPolicy, is_outage
 from ..errors import CoterieError, Diverged, RemoteError
 from ..replay.commands import StepCall
 from ..runs import transitions
+from ..runs.delays import Delay
 from ..runs.exceptions import MustPark, RunSuspended
-from ..tasks.running_step import FinalError, StepKind
+from ..tasks.running_step import StepKind
 from ..telemetry.logs import unexpected
 from .owned_run import OwnedRun
 from .reporting import format_error
@@ -42,7 +43,7 @@ def retry_policy(call: StepCall, *, undoes: bool) -> RetryPolicy:
 
 def is_final(owned: OwnedRun, kind: StepKind, error: BaseException) -> bool:
     """Return whether a retry would fail in the same way."""
-    if isinstance(error, Lost | RunSuspended | MustPark | FinalError) or owned.is_declared(error):
+    if isinstance(error, Lost | RunSuspended | MustPark) or owned.is_declared(error):
         return True
     if kind.is_a_run:  # A child run has had its own retries.
         return True
@@ -64,7 +65,11 @@ async def back_off(owned: OwnedRun, call: StepCall, execution: Execution, verdic
         text = "%s of %s failed and will be retried: %s"
         _log.log(level, text, call.name, owned.writer.path, format_error(error), exc_info=unexpected(error))
     if owned.definition.has_body:
-        await owned.pause(verdict.pause_s)
+        reason = f"the step {call.name!r} has failed and will be retried"
+        if error is not None:
+            reason += f": {format_error(error)}"
+        delay = Delay(reason, verdict.tries.failures + 1, is_backoff=True)
+        await owned.back_off(call.position, delay, verdict.pause_s)
     elif error is not None:  # Without an error, the task's timer has fired, whatever this node's clock says.
         await _store_backoff(owned, execution, verdict, format_error(error))
         raise RunSuspended

@@ -12,6 +12,7 @@ from ..ports.context import CURRENT, Call, own_context
 from ..runs import transitions
 from ..runs.exceptions import MustPark, RunSuspended
 from ..runs.state import Status, StoredRun
+from ..runs.step_archives import restore_steps
 from ..runs.tracing import run_span
 from ..runs.writer import RunWriter
 from ..tasks.outputs import Output
@@ -105,6 +106,8 @@ class RunExecutor:
         if self._runtime.app.declared(Query):
             await writer.load_answers()
         await writer.load_journal()
+        if writer.run.progress.retries:
+            await restore_steps(writer)
         if self._runtime.app.declared(Output):
             await writer.load_output()
         if writer.run.ownership.takeovers > _MAX_TAKEOVERS:
@@ -142,6 +145,7 @@ class RunExecutor:
                 return
             if current is None or not self._may_continue(StoredRun(writer.stored, writer.version), current):
                 self.task.cancel()
+        await self.owned.check_backoffs()
 
     def _may_continue(self, known: StoredRun, current: StoredRun) -> bool:
         if current.version == known.version:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import AsyncGenerator, Awaitable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from contextvars import Context
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
@@ -13,18 +14,21 @@ from msgspec.structs import replace
 from ..cluster.claims import Lost
 from ..concurrency.background import cancel_and_wait
 from ..effects import Again, Execution, Failed, StepRecord, Tries, is_cancelled
+from ..effects.error_registry import cut_traceback
 from ..effects.outcomes import came_through_a_handle
-from ..errors import Cancelled, Diverged, InvalidArgument, NodeLost, Outcome, Parked, outcome_of
+from ..effects.raised import preserve_error
+from ..errors import Cancelled, Diverged, FinalError, InvalidArgument, NodeLost, Outcome, Parked, outcome_of
 from ..replay.commands import StepCall
 from ..replay.ordering import Order
 from ..runs import transitions
 from ..runs.causes import Cause
+from ..runs.delays import Delay
 from ..runs.exceptions import MustPark, RunSuspended
 from ..runs.journal import UNDO
 from ..runs.output_log import OutputState, OutputWriter
 from ..runs.state import RunRecord
 from ..runs.writer import NewRecord, RunWriter
-from ..tasks.running_step import FinalError, RunningStep
+from ..tasks.running_step import RunningStep
 from ..telemetry.logs import unexpected
 from .attempt import Attempt, OpenStep
 from .owned_run import OwnedRun
@@ -97,19 +101,11 @@ class StepExecutor:
         step = OpenStep(self._owned, self.order, call, undoes=undoes, may_have_started=may_have_started)
         previous: Again | None = None
         while True:
-            if self._owned.capacity.is_leaving:
-                raise RunSuspended
-            if self._owned.must_save or not step.kind.records_itself:
-                await writer.save()
-            if writer.answers:
-                await writer.store_answers()
-            execution = Execution(
-                writer.journal,
-                f"{step.key}/",
-                new=previous is None and not step.may_have_started,
-                repeatable=call.repeatable or step.kind.is_a_run or step.kind.commits_elsewhere,
-            )
-            verdict = await self._attempt(step, execution, previous)
+            async with self._thread_slot(step):
+                execution = await self._prepare_attempt(step, previous)
+                if self._would_be_undone(step):
+                    return await self._abort(step, interrupted=False)
+                verdict = await self._attempt(step, execution, previous)
             if isinstance(verdict, StepRecord):
                 if writer.branches:  # With one branch, the record can wait for the body's next commit.
                     await writer.save()
@@ -118,13 +114,59 @@ class StepExecutor:
             if record is not None:
                 return record
             if isinstance(verdict, Again):
-                await back_off(self._owned, call, execution, verdict)
+                if not self._would_be_undone(step):
+                    await back_off(self._owned, call, execution, verdict)
                 previous = verdict
                 continue
             record = await self._give_up(step, execution, verdict)
             if record is not None:
                 return record
             previous = Again(0.0, verdict.tries)
+
+    async def _prepare_attempt(self, step: OpenStep, previous: Again | None) -> Execution:
+        """Store what has to precede the step's effects, and return the execution for the attempt."""
+        writer = self.writer
+        if self._owned.capacity.is_leaving:
+            raise RunSuspended
+        if self._owned.must_save or not step.kind.records_itself:
+            await writer.save()
+        if writer.answers:
+            await writer.store_answers()
+        execution = Execution(
+            writer.journal,
+            f"{step.key}/",
+            new=previous is None and not step.may_have_started,
+            repeatable=step.call.repeatable or step.kind.is_a_run or step.kind.commits_elsewhere,
+        )
+        execution.showing_stall = partial(self._showing_stall, step)
+        return execution
+
+    def _thread_slot(self, step: OpenStep) -> AbstractAsyncContextManager[None]:
+        # A task has taken its slot with its claim.
+        if step.kind.is_plain and not step.kind.records_itself and not step.call.is_of_a_task:
+            return self._holding_thread_slot()
+        return nullcontext()
+
+    @asynccontextmanager
+    async def _holding_thread_slot(self) -> AsyncGenerator[None, None]:
+        await self.writer.save()  # The wait may be long, and a caller may be waiting for the first commit.
+        async with self._owned.capacity.step_threads.slot():
+            yield
+
+    def _would_be_undone(self, step: OpenStep) -> bool:
+        """Return whether the run is cancelled, so that it would only undo the effect of another attempt."""
+        if step.undoes or step.call.undo is None or not self.writer.run.is_being_undone:
+            return False
+        return not (step.kind.is_a_run and step.may_have_started)  # Waiting for a child is no new attempt.
+
+    @asynccontextmanager
+    async def _showing_stall(self, step: OpenStep, reason: str, attempt: int) -> AsyncGenerator[None, None]:
+        keys = []
+        with suppress(Lost):  # The attempt finds that out by itself.
+            keys.append(await self._owned.show_delay(step.position, Delay(reason, attempt, is_backoff=False)))
+        yield
+        with suppress(Lost):
+            await self.writer.delete(keys)
 
     async def _attempt(
         self, step: OpenStep, execution: Execution, previous: Again | None
@@ -154,6 +196,7 @@ class StepExecutor:
             try:
                 return await attempt.make(self)
             except BaseException as error:  # noqa: BLE001 - even `sys.exit()`, which would kill node after node
+                cut_traceback(error)
                 failure = error
             finally:
                 self._count_in_progress(step, -1)
@@ -206,22 +249,21 @@ class StepExecutor:
         """
         call = step.call
         error = verdict.error
-        if isinstance(error, FinalError):
+        if isinstance(error, FinalError) and error.error is not None:
             error = error.error
         if step.kind.parks(verdict, has_effects=execution.has_effects):
             if isinstance(error, Parked) and not verdict.tries.deaths:
-                raise MustPark(f"{error.message}. Resume that run, and then this one") from None
+                raise MustPark(f"{error.message}. Retry that run, and then this one") from None
             reason = format_error(error)
             if isinstance(error, Diverged):
-                reason += (
-                    ". If no change of the code can make it match, `coterie workflows restart` starts it over"
-                )
+                reason += ". If no change of the code can make it match, a retry with restart starts it over"
             raise MustPark(f"the step {call.name!r} cannot go on: {reason}") from error
         if step.undoes:
             raise MustPark(f"the step {call.name!r} could not be undone: {format_error(error)}") from error
         cause = self._cause_of(step, error)
-        if isinstance(verdict.error, FinalError):
-            cause = cause.preserving(verdict.error.error)
+        is_for_a_body = not call.is_of_a_task or self.writer.run.request.parent is not None
+        if is_for_a_body and not self._owned.is_declared(error):
+            cause = replace(cause, preserved=preserve_error(error))
         has_acted = await self.abandon(call, cause)
         if has_acted and step.kind.commits_elsewhere:
             return None
@@ -241,7 +283,7 @@ class StepExecutor:
         if pivot and not pivot_did_nothing and not is_declared:
             raise MustPark(
                 f"the step {step.name!r} failed, and after the pivot {pivot!r} there is no "
-                f"way back: {format_error(error)}. Fix the cause, and resume the run to retry the step"
+                f"way back: {format_error(error)}. Fix the cause, and retry the run"
             ) from error
         cause = Cause.of(self._owned.runs.errors.to_failure_with_traceback(error))
         if is_unknown:
@@ -265,17 +307,22 @@ class StepExecutor:
 
     async def interrupt(self, call: StepCall, *, may_have_started: bool) -> StepRecord:
         """Record that a step was interrupted, unless the step turns out to have a record already."""
+        step = OpenStep(self._owned, self.order, call, undoes=False, may_have_started=may_have_started)
+        return await self._abort(step, interrupted=True)
+
+    async def _abort(self, step: OpenStep, *, interrupted: bool) -> StepRecord:
+        """End a step because of a cancellation. `interrupted` says whether the body has asked for that."""
         writer = self.writer
+        call = step.call
         if call.is_transaction:
             await writer.committed(call.position)
         record = writer.records.get(call.position)
         if record is not None:
             await writer.save()
             return await self._owned.conclude_pending(record)
-        step = OpenStep(self._owned, self.order, call, undoes=False, may_have_started=may_have_started)
         await self._retract_output(step)
         cause = INTERRUPTED
-        if may_have_started:
+        if step.may_have_started:
             writer.has_stray_keys = True
             if not call.is_transaction:  # No commit of the step may be applied after its undo.
                 await writer.save()
@@ -283,7 +330,7 @@ class StepExecutor:
         else:
             cause = replace(cause, outcome=Outcome.NOT_APPLIED)
         has_acted = await self.abandon(call, cause)
-        return await self._record_failure(step, cause, 1, has_acted=has_acted, interrupted=True)
+        return await self._record_failure(step, cause, 1, has_acted=has_acted, interrupted=interrupted)
 
     async def abandon(self, call: StepCall, cause: Cause) -> bool:
         """Make sure that a step will not finish, and return whether it may have left an effect."""

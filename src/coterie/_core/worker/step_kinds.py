@@ -11,8 +11,9 @@ from typing import Any
 from ..concurrency.synchronous import in_thread, is_plain
 from ..effects import SelfRecording
 from ..replay.commands import Arguments, Coro
+from ..runs.options import RunOptions
 from ..tasks.running_step import RunningStep, StepKind
-from ..tasks.workflow import Workflow
+from ..tasks.workflow import Starter, Workflow
 from .children import ChildStep
 
 __all__ = ["kind_of"]
@@ -44,6 +45,8 @@ def kind_of(function: Any) -> StepKind:
     if isinstance(function, StepKind):
         return function
     if isinstance(function, Workflow):
+        return ChildStep(Starter(function, RunOptions(queue=function.queue)))
+    if isinstance(function, Starter):
         return ChildStep(function)
     is_transaction = isinstance(function, SelfRecording)
     if is_transaction:

@@ -42,7 +42,9 @@ class TaskExecutor:
             if detail.cause is not None:
                 operation.result = runs.errors.from_failure(detail.cause.failure)
         if detail.cause is not None:
-            await self._owned.fail(detail.cause, journal=b"", attempts=detail.attempts)
+            await self._owned.fail(
+                self._owned.as_outcome(detail.cause), [TASK_STEP], attempts=detail.attempts
+            )
             return
         success = partial(
             transitions.succeed,
@@ -55,11 +57,14 @@ class TaskExecutor:
 
     async def _end_cancelled(self, cause: Cause) -> None:
         progress = self._writer.run.progress
+        failed = []
         if progress.began:
             call = await self._only_step()
             with self._owned.runs.operations.begin("play", self._task.name):
-                await self.steps.interrupt(call, may_have_started=True)
-        await self._owned.fail(cause, journal=self._writer.final_journal(), attempts=progress.attempts)
+                record = await self.steps.interrupt(call, may_have_started=True)
+            if read_detail(record.detail).cause is not None:
+                failed.append(TASK_STEP)
+        await self._owned.fail(cause, failed, attempts=progress.attempts)
 
     async def _only_step(self) -> StepCall:
         arguments = await self._writer.read_payload(self._writer.run.request.arguments)

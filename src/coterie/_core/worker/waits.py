@@ -78,7 +78,10 @@ class Waits:
         recorded = self._writer.records.get(position)
         if recorded is not None:
             return read_detail(recorded.detail).until
-        until = await self._clock.after(seconds)
+        if isinstance(call, SleepCall) and call.until:
+            until = call.until
+        else:
+            until = await self._clock.after(seconds)
         if seconds:
             detail = StepDetail(until - seconds, until=until, delay_s=seconds)
             self._writer.add(position, StepRecord(call.name, b"", encode(detail)))

@@ -11,17 +11,27 @@ from typing import TypeVar, cast
 from msgspec.structs import replace
 
 from ..effects import StepRecord
+from ..effects.error_registry import cut_traceback
+from ..effects.raised import preserve_error
 from ..errors import Cancelled
 from ..ports.context import Metadata
 from ..replay.body import Body, Continue, Ended
 from ..replay.commands import Coro, Recorded, SleepCall, StepCall, UndoCall, WaitCall
 from ..replay.definition import Definitions
 from ..replay.replayer import Replayer
+from ..replay.retry_point import RetryPoint, find_retry_point
 from ..runs import transitions
 from ..runs.causes import Cause
 from ..runs.ending import end_run
 from ..runs.exceptions import MustPark, RunSuspended
-from ..runs.journal import CANCEL, START_SUFFIX, StepDetail, ordered_records
+from ..runs.journal import (
+    CANCEL,
+    START_SUFFIX,
+    OnRetry,
+    StepDetail,
+    ordered_records,
+    read_detail,
+)
 from ..runs.state import FOREVER_S, StoredRun, encode
 from .body_driver import BodyDriver
 from .owned_run import OwnedRun
@@ -113,9 +123,17 @@ class WorkflowExecutor:
             node=self._runs.runtime.name,
             answers=self._writer.answers,
             errors=self._runs.errors,
+            is_replay=bool(self._writer.records) or (self._owned.is_recovered and run.ownership.claims > 1),
         )
-        self._replayer = Replayer(make_body, self._runs.errors, run, ordered_records(self._writer.records))
-        return self._replayer
+        replayer = Replayer(make_body, self._runs.errors, run, ordered_records(self._writer.records))
+        self._replayer = replayer
+        try:
+            await replayer.replay()
+        except BaseException:
+            replayer.body.close()
+            raise
+        replayer.body.logs.is_off = False
+        return replayer
 
     # How a body ends.
 
@@ -124,8 +142,7 @@ class WorkflowExecutor:
         if isinstance(ended.value, Continue):
             await self._continue_as_new(ended.value)
         elif ended.error is not None:
-            cause = Cause.of(self._runs.errors.to_failure_with_traceback(ended.error))
-            await self._undo_and_fail(cause, body.to_undo(), ended.error)
+            await self._undo_and_fail(self._cause_of(body, ended.error), body.to_undo(), ended.error)
         else:
             success = partial(
                 transitions.succeed,
@@ -135,6 +152,19 @@ class WorkflowExecutor:
                 failed_inputs=self._owned.definition.failed_inputs(ended.value),
             )
             await end_run(self._writer, success)
+
+    def _cause_of(self, body: Body, error: BaseException) -> Cause:
+        """Return the stored form of the error that a body has raised."""
+        record = self._writer.records.get(body.failures.position_of(error))
+        if record is not None:
+            cause = read_detail(record.detail).cause
+            if cause is not None and cause.preserved:  # Unlike the body's copy, this has the traceback.
+                return self._owned.as_outcome(cause)
+        cut_traceback(error)
+        cause = Cause.of(self._runs.errors.to_failure_with_traceback(error))
+        if not self._owned.is_declared(error):
+            cause = replace(cause, preserved=preserve_error(error))
+        return self._owned.as_outcome(cause)
 
     async def _continue_as_new(self, call: Continue) -> None:
         base = self._owned.definition.base
@@ -171,7 +201,7 @@ class WorkflowExecutor:
             for call in replayer.body.to_undo():
                 await self.steps.undo(call)
             raise MustPark(
-                f"all is undone except for {'; '.join(replayer.stranded)}. Restore the code and resume the "
+                f"all is undone except for {'; '.join(replayer.stranded)}. Restore the code and retry the "
                 f"run, or undo the rest by hand and terminate it. The reason: {replayer.divergence}"
             )
         if problem is not None:
@@ -189,7 +219,7 @@ class WorkflowExecutor:
         if pivot:
             raise MustPark(
                 f"the run failed after its pivot {pivot!r}, so nothing is undone: {cause}. "
-                "Handle the error in the body and resume the run, or terminate it"
+                "Handle the error in the body and retry the run, or terminate it"
             )
         if self._cause is None and calls:
             await self._writer.apply(partial(transitions.begin_undo, cause=cause))
@@ -199,7 +229,10 @@ class WorkflowExecutor:
         last = self.steps.last_error
         if last is not None and last.cause.is_same_error(cause):
             error = last.error
-        await self._owned.fail(cause, journal=self._writer.final_journal(), attempts=1, error=error)
+        point = RetryPoint()
+        if self._replayer is not None:
+            point = find_retry_point(self._replayer.body, self._writer.records)
+        await self._owned.fail(cause, point.failed, error=error, retry_risk=point.risk)
 
     # Cancellation.
 
@@ -211,6 +244,7 @@ class WorkflowExecutor:
             return False  # A pivot that is not stored yet has lost to the cancellation, and must not commit.
         self._writer.adopt(cancelled.run, cancelled.version)
         self._driver.add_cancel(self._record_cancel())
+        self._owned.end_backoffs()
         return True
 
     async def _record_cancel(self) -> StepRecord:
@@ -254,11 +288,35 @@ class WorkflowExecutor:
 
     def execute_call(self, call: Recorded, *, may_have_started: bool) -> Coro[StepRecord]:
         """Execute a step or its undo, sleep, or wait for a signal. Return the record."""
-        if isinstance(call, StepCall):
-            return self.steps.execute(call, may_have_started=may_have_started)
         if isinstance(call, UndoCall):
             return self.steps.undo(call.step)
+        on_retry = self._on_retry(call)
+        if on_retry is OnRetry.REUSE:
+            return self._reuse(call)
+        if isinstance(call, StepCall):
+            return self.steps.execute(call, may_have_started=may_have_started or on_retry is not None)
         return self._wait(call)
+
+    def _on_retry(self, call: Recorded) -> OnRetry | None:
+        if not self._writer.run.progress.retries:
+            return None
+        start = self._writer.records.get(call.position + START_SUFFIX)
+        if start is None:
+            return None
+        return read_detail(start.detail).on_retry
+
+    async def _reuse(self, call: Recorded) -> StepRecord:
+        """Give the outcome that a call had before the run was retried its new place in the order."""
+        if isinstance(call, WaitCall):
+            await self._driver.wait_for_earlier_records(call)
+        kept = self._writer.records[call.position + START_SUFFIX]
+        number = self.steps.order.number(call.position)
+        detail = replace(read_detail(kept.detail), number=number, until=0, on_retry=None, interrupted=False)
+        record = replace(kept, detail=encode(detail))
+        self._writer.add(call.position, record)
+        if self._writer.branches:
+            await self._writer.save()
+        return record
 
     async def _wait(self, call: SleepCall | WaitCall) -> StepRecord:
         if self._writer.answers:
@@ -269,7 +327,10 @@ class WorkflowExecutor:
 
     def interrupt(self, call: StepCall, *, may_have_started: bool) -> Coro[StepRecord]:
         """Record that a step was interrupted, and return its record."""
-        return self.steps.interrupt(call, may_have_started=may_have_started)
+        on_retry = self._on_retry(call)
+        if on_retry is OnRetry.REUSE:
+            return self._reuse(call)
+        return self.steps.interrupt(call, may_have_started=may_have_started or on_retry is not None)
 
     def deadline(self, call: SleepCall) -> Coro[float]:
         """Record a timer's deadline, unless it is already recorded, and return the deadline."""

@@ -197,7 +197,7 @@ async def run_schedule(runtime: Runtime, name: str) -> None:
     done="The tick {tick} of {name} is about to {how}.",
     json=lambda given: {"schedule": given.name, "tick": given.tick, "how": given.how},
 )
-async def unpark_tick(runtime: Runtime, name: str, tick: float, *, how: Unparking = "resume") -> None:
+async def unpark_tick(runtime: Runtime, name: str, tick: float, *, how: Unparking = "retry") -> None:
     """Resume, restart or end a parked tick. TICK is its time in seconds since 1970: see `schedules --json`.
 
     Options:

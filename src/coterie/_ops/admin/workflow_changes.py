@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 from typing import Annotated, Any, TypeVar
 
@@ -15,12 +16,13 @@ from coterie._core.errors import Conflict, CoterieError, InvalidArgument, NotFou
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.client import Runs
-from coterie._core.runs.control import cancel, restart, resume, retry, terminate
+from coterie._core.runs.control import cancel, terminate
 from coterie._core.runs.fork import fork
 from coterie._core.runs.mailbox import send_signal
 from coterie._core.runs.search import find_runs, runs_in_pages
 from coterie._core.runs.state import PENDING, RunRecord, Status
 from coterie._core.runs.storage import Filter
+from coterie._core.tasks.recovery import retry
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.updates import Update
 
@@ -33,8 +35,6 @@ __all__ = [
     "Changed",
     "cancel_runs",
     "fork_runs",
-    "restart_runs",
-    "resume_runs",
     "retry_runs",
     "signal_runs",
     "terminate_runs",
@@ -107,24 +107,18 @@ _TERMINATE = RunChange(
     lambda run: not run.has_ended,
     _path_if_changed(terminate),
 )
-_RESUME = RunChange(
-    "resume them at the step where they stopped",
-    (Status.PARKED,),
-    lambda run: run.status is Status.PARKED,
-    _path_if_changed(resume),
-)
-_RESTART = RunChange(
-    "restart the steps where they stopped, which repeats the effects of those steps",
-    (Status.PARKED,),
-    lambda run: run.status is Status.PARKED,
-    _path_if_changed(restart),
-)
-_RETRY = RunChange(
-    "start them again, from the beginning",
-    (Status.FAILED,),
-    lambda run: run.status in {Status.FAILED, Status.CANCELLED},
-    _path_if_changed(retry),
-)
+
+
+def _retrying(*, restart: bool, accept_changes: bool) -> RunChange:
+    """Return the change that retries runs."""
+    verb = "continue them where they stopped"
+    if restart:
+        verb = "restart their unfinished steps, which repeats the effects of those steps"
+    statuses: tuple[Status, ...] = (Status.RETRYING, Status.PARKED, Status.FAILED)
+    if accept_changes:  # A run that has a removed field waits for a node that knows it.
+        statuses = (*PENDING, Status.PARKED, Status.FAILED)
+    act = partial(retry, restart=restart, accept_changes=accept_changes)
+    return RunChange(verb, statuses, lambda run: run.status is not Status.DONE, _path_if_changed(act))
 
 
 def _forking(step: str, id_: str, paths: Paths) -> RunChange:
@@ -134,10 +128,13 @@ def _forking(step: str, id_: str, paths: Paths) -> RunChange:
 
     async def act(runs: Runs, path: str) -> str:
         run = await runs.read(path)
-        return await fork(runs, path, step, id_ or f"{run.id}.{step}")
+        return await fork(runs, path, step, id_ or f"{run.id}.{step or 'fork'}")
 
+    verb = "start a new run for each, from the beginning, which repeats all effects"
+    if step:
+        verb = f"start a new run for each, which begins with what was done before {step!r}"
     return RunChange(
-        f"start a new run for each, which begins with what was done before {step!r}",
+        verb,
         (Status.PARKED, Status.FAILED),
         lambda _run: True,
         act,
@@ -296,44 +293,6 @@ cancel_runs: Callable[..., Awaitable[Changed]] = _declare(
         coterie workflows cancel shop:app --with customer=ada
     """,
 )
-resume_runs: Callable[..., Awaitable[Changed]] = _declare(
-    "resume",
-    _RESUME,
-    "Resumed",
-    "Each run continues at the step where it stopped. Fix the cause first.",
-    """Resume parked runs at the step where they stopped. Fix the cause first.
-
-    Examples:
-        coterie workflows resume shop:app checkout/order-7
-        coterie workflows resume shop:app --workflow checkout --yes
-    """,
-)
-restart_runs: Callable[..., Awaitable[Changed]] = _declare(
-    "restart",
-    _RESTART,
-    "Restarted the step of",
-    "Each unfinished step of these runs restarts, and may repeat its effects so far.",
-    """Resume parked runs, and restart each unfinished step. The step's effects so far happen again.
-
-    This is for a step that has diverged from its journal. Look at the data first. If a run is parked because
-    a step had only begun and is different now, that step runs as it is now, and keeps its key and effects.
-
-    Examples:
-        coterie workflows restart shop:app checkout/order-7
-    """,
-)
-retry_runs: Callable[..., Awaitable[Changed]] = _declare(
-    "retry",
-    _RETRY,
-    "Restarted",
-    "Each run starts from the beginning, and executes all its steps again.",
-    """Restart failed or cancelled runs from the beginning. By default, a filter selects failed runs.
-
-    Examples:
-        coterie workflows retry shop:app checkout/order-7
-        coterie workflows retry shop:app --status failed --status cancelled --workflow checkout
-    """,
-)
 terminate_runs: Callable[..., Awaitable[Changed]] = _declare(
     "terminate",
     _TERMINATE,
@@ -351,10 +310,48 @@ terminate_runs: Callable[..., Awaitable[Changed]] = _declare(
 
 
 @_action(
+    "retry",
+    lambda _, given: _retrying(restart=given.restart, accept_changes=given.accept_changes),
+    title="Retry {paths}?",
+    consequence="Each run continues where it stopped. Only a restart, repeatable code and plain Celery tasks "
+    "repeat their effects. Fix the cause first.",
+    done="Retried",
+)
+async def retry_runs(
+    runtime: Runtime,
+    paths: Paths = (),
+    *,
+    restart: bool = False,
+    accept_changes: bool = False,
+    statuses: Statuses = (),
+    workflow: WorkflowName = "",
+    attributes: Attributes = None,
+    all_: _All = False,
+) -> Changed:
+    """Continue failed, parked or retrying runs now. Fix the cause first.
+
+    No finished step, committed transaction or sent message is repeated, except by code with repeatable=True
+    and by plain Celery tasks. A run that was cancelled or has undone steps is refused: fork it instead.
+
+    Options:
+        --restart: Start the task or the unfinished steps over, which repeats their effects so far.
+        --accept-changes: Accept new arguments of recorded steps, removed fields, and cleanup steps.
+
+    Examples:
+        coterie workflows retry shop:app checkout/order-7
+        coterie workflows retry shop:app --status failed --workflow checkout --yes
+        coterie workflows retry shop:app --workflow checkout --accept-changes   # after fixing a typo
+    """
+    change = _retrying(restart=restart, accept_changes=accept_changes)
+    wanted = _selection(change, paths, statuses, workflow, attributes, all_=all_)
+    return await _change_runs(runs_of(runtime), change, paths, wanted)
+
+
+@_action(
     "fork",
     lambda _, given: _forking(given.from_step, given.id_, given.paths),
     title="Fork {paths}?",
-    consequence="A new run reuses the results before step {from_step}, and executes the rest again. "
+    consequence="A new run executes the steps again, from the chosen step or else from the beginning. "
     "The original stays as it is.",
     done="Started",
 )
@@ -362,7 +359,7 @@ async def fork_runs(
     runtime: Runtime,
     paths: Paths = (),
     *,
-    from_step: str,
+    from_step: str = "",
     id_: str = "",
     statuses: Statuses = (),
     workflow: WorkflowName = "",
@@ -374,10 +371,11 @@ async def fork_runs(
     A new run never undoes the steps that it reused. A filter selects parked and failed runs by default.
 
     Options:
-        --from-step STEP: The name or number of the step at which the new run begins.
+        --from-step STEP: The name or number of the step at which the new run begins; by default the first.
         --id: The id of the new run; by default the old id followed by the step.
 
     Examples:
+        coterie workflows fork shop:app checkout/order-7
         coterie workflows fork shop:app checkout/order-7 --from-step charge
         coterie workflows fork shop:app checkout/order-7 --from-step 3 --id order-7-again
         coterie workflows fork shop:app --workflow checkout --status done --from-step mail

@@ -42,8 +42,6 @@ __all__ = [
     "cancel",
     "fork",
     "list_workflow_runs",
-    "restart",
-    "resume",
     "retry",
     "show",
     "signal",
@@ -228,8 +226,6 @@ def _print_changed(done: str, outcome: changes.Changed, given: SimpleNamespace) 
 
 
 cancel: Generated = view(changes.cancel_runs)(partial(_print_changed, "is being undone"))
-resume: Generated = view(changes.resume_runs)(partial(_print_changed, "was resumed"))
-restart: Generated = view(changes.restart_runs)(partial(_print_changed, "begins its step anew"))
 retry: Generated = view(changes.retry_runs)(partial(_print_changed, "runs again"))
 terminate: Generated = view(changes.terminate_runs)(partial(_print_changed, "was terminated"))
 fork: Generated = view(changes.fork_runs)(partial(_print_changed, "has started"))

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from ...errors import InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
 from ..threads import ProgramThreads
-from .misuse import require_event_loop
+from .misuse import joining_node, require_event_loop
 from .plain import counts_as_async, is_async
 from .portal import Portal, check_may_block
 from .presence import Presence, own_loop
@@ -44,10 +44,17 @@ class Synchronous:
     def __init_subclass__(cls, **options: Any) -> None:
         """Make the async methods raise an error when synchronous code calls them without `.sync`."""
         super().__init_subclass__(**options)
-        for name in ("__call__", *(name for name in dir(cls) if not name.startswith("_"))):
+        for name in (
+            "__call__",
+            "__aenter__",
+            "__aiter__",
+            *(name for name in dir(cls) if not name.startswith("_")),
+        ):
             method = inspect.getattr_static(cls, name, None)
             if inspect.isfunction(method) and is_async(method):
                 setattr(cls, name, counts_as_async(require_event_loop(method)))
+            elif inspect.isfunction(method) and inspect.isasyncgenfunction(inspect.unwrap(method)):
+                setattr(cls, name, joining_node(method))
 
     @property
     def sync(self) -> Any:

@@ -7,18 +7,23 @@ import sys
 import threading
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
-from contextvars import Context
+from contextvars import Context, ContextVar
 from typing import ClassVar, TypeVar
 from weakref import WeakSet
 
+from msgspec.structs import replace
+
 from ...errors import NotRunning
-from ...ports.context import Call
-from ..threads import end_idle_threads
+from ...ports.context import CURRENT, Call
+from ..threads import ProgramThreads, end_idle_threads
 from .portal import Portal, has_loop
 
 __all__ = ["Presence", "disconnect_all", "forget_all", "own_loop"]
 
 T = TypeVar("T")
+
+_JOINED: ContextVar[Call | None] = ContextVar("coterie_joined", default=None)
+"""The call that `Presence.join` has made current. Unlike any other, it may be replaced."""
 
 
 @contextmanager
@@ -86,6 +91,18 @@ class Presence:
         if isinstance(getattr(type(handle), "presence", None), Presence):
             vars(handle)["presence"] = self
         return handle
+
+    def join(self) -> None:
+        """Let async code that belongs to no node, such as a web endpoint, use the app's node on its loop."""
+        if CURRENT.get(None) is not _JOINED.get() or not has_loop():
+            return
+        loop = asyncio.get_running_loop()
+        for call in reversed(self.tested or self.running):
+            if call.bindings[ProgramThreads].loop is loop:
+                joined = replace(call, acted=False, changing=0)
+                CURRENT.set(joined)
+                _JOINED.set(joined)
+                return
 
     @contextmanager
     def use(self) -> Generator[Call, None, None]:

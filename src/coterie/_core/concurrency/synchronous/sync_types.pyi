@@ -15,6 +15,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
+from coterie._core.codec.values import Codec
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.locks.election import Leader
 from coterie._core.locks.lease import Lease
@@ -28,6 +29,7 @@ from coterie._core.runs.state import Status
 from coterie._core.schedules.policy import SchedulePolicy, TickRecord, Unparking
 from coterie._core.tasks.batch import Progress
 from coterie._core.tasks.handle import Handle
+from coterie._core.tasks.other_runs import RunTemplate
 from coterie._core.tasks.outputs import Output, OutputItem
 from coterie._core.tasks.queries import Query
 from coterie._core.tasks.signals import Signal
@@ -83,6 +85,8 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
     def name(self) -> str: ...
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
+    @property
+    def template(self) -> RunTemplate: ...
     def options(
         self,
         *,
@@ -193,6 +197,10 @@ class BlockingStrongMap(_Form, Generic[_V]):
         """Yield each change to the keys that start with `prefix`, beginning with the existing entries."""
 
 class BlockingStarter(_Form, Generic[_P, _R]):
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
+    @property
+    def template(self) -> RunTemplate: ...
     def with_signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> BlockingStarter[_P, _R]:
         """Also send the run a signal, in the commit that starts it, or on its own if the run exists."""
     @property
@@ -237,7 +245,7 @@ class BlockingSchedule(_Form):
         """Resume the schedule with its next tick."""
     def trigger(self) -> None:
         """Start one extra run now, even if the schedule is paused. Does not wait for the run."""
-    def unpark(self, tick: float, how: Unparking = "resume") -> None:
+    def unpark(self, tick: float, how: Unparking = "retry") -> None:
         """Resolve a parked tick, identified by its time in seconds since 1970. Does not wait for the run."""
     def backfill(self, since: datetime, until: datetime) -> int:
         """Start the workflow for each tick from `since` up to, but excluding, `until` that has no run yet."""
@@ -291,6 +299,8 @@ class BlockingElection(BlockingLockable):
 class BlockingHandle(_Form, Generic[_R]):
     @property
     def id(self) -> str: ...
+    @property
+    def result_codec(self) -> Codec[_R]: ...
     def result(self) -> _R:
         """Wait for the run to end, and return its result."""
     def status(self) -> RunStatus:
@@ -299,8 +309,6 @@ class BlockingHandle(_Form, Generic[_R]):
         """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone."""
     def terminate(self) -> None:
         """End the run without undoing anything: the last resort if it can neither finish nor be cancelled."""
-    def resume(self) -> None:
-        """Continue a parked run from the step where it stopped. Does nothing if the run is not parked."""
     def signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> None:
         """Send the run a value of up to 32 KiB, which it receives with `receive`, now or later."""
     def update(self, update: Update[_A, _B], value: _A, *, id: str = "") -> _B:
@@ -311,10 +319,12 @@ class BlockingHandle(_Form, Generic[_R]):
         """Yield the run's answer to `query` and each change, until the run ends or is parked."""
     def read(self, output: Output[_A], *, after: int | str | None = None) -> Iterator[OutputItem[_A]]:
         """Yield the items of an output in order, as steps write them, until the run ends or is parked."""
-    def retry(self) -> None:
-        """Restart a failed or cancelled run from the beginning. Does nothing if it has another status."""
-    def fork(self, step: str, *, id: str = "") -> BlockingHandle[_R]:
+    def retry(self, *, restart: bool = False, accept_changes: bool = False) -> None:
+        """Continue a failed, parked or retrying run now, under its id. Does nothing if there is no need."""
+    def fork(self, step: str = "", *, id: str = "") -> BlockingHandle[_R]:
         """Start a new run that reuses this run's results before `step`, which is a name or a number."""
+
+class BlockingDebouncedHandle(BlockingHandle[_R]): ...
 
 class BlockingBatch(_Form, Generic[_R]):
     @property

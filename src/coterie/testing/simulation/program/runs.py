@@ -12,11 +12,11 @@ from coterie._core.node import App
 from coterie._core.ports.context import current
 from coterie._core.replay.compatibility import replay
 from coterie._core.runs.client import Runs
-from coterie._core.runs.control import resume
 from coterie._core.runs.history import read_history
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import PENDING, RunRecord, Status
 from coterie._core.runs.storage import Filter
+from coterie._core.tasks.recovery import retry
 from coterie._core.tasks.workflow import Workflow
 from coterie.errors import CoterieError
 
@@ -36,13 +36,13 @@ _MAX_RUNS = 10_000
 async def settle_runs(app: App, found: Counter[str]) -> ProgramFailure | None:
     """Let all runs continue, count in `found` what became of them, and return why one is stuck, if one is.
 
-    Faults may have parked some: those are resumed once, as a person would do. To see whether a run that still
+    Faults may have parked some: those are retried once, as a person would do. To see whether a run that still
     sleeps or waits could continue later, its body is played from its records.
     """
     runs = current().bindings[Runs]
     loop = asyncio.get_running_loop()
     end_s = loop.time() + SETTLE_S
-    await _answer(partial(_resume, runs), end_s)
+    await _answer(partial(_retry_parked, runs), end_s)
     while loop.time() < end_s and await _answer(partial(_are_busy, runs), end_s):  # noqa: ASYNC110 - it ends
         await asyncio.sleep(_POLL_S)
     stuck = None
@@ -66,9 +66,9 @@ async def _answer(ask: Callable[[], Awaitable[T]], end_s: float) -> T:
             await asyncio.sleep(_POLL_S)
 
 
-async def _resume(runs: Runs) -> None:
+async def _retry_parked(runs: Runs) -> None:
     for run in await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=_MAX_RUNS):
-        await resume(runs, run.path)
+        await retry(runs, run.path)
 
 
 async def _are_busy(runs: Runs) -> bool:

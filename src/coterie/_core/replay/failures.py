@@ -1,0 +1,81 @@
+"""Tracks the errors that steps raise in a body, to tell which steps have failed its run. No I/O."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+__all__ = ["StepFailures"]
+
+
+class _Failure(NamedTuple):
+    error: BaseException
+    position: str
+
+
+class StepFailures:
+    """The errors of one body's steps. They are keyed by `id()`, because an exception need not be hashable."""
+
+    def __init__(self) -> None:
+        self.cancelled: set[str] = set()
+        """The positions of the steps for which a cancellation was raised in place of their outcome."""
+        self._failures: dict[int, _Failure] = {}
+        self._raised_together: dict[int, Sequence[BaseException]] = {}
+        self._cleaned_up: dict[int, BaseException] = {}
+
+    def add(self, error: BaseException, position: str) -> None:
+        """Record that the step at `position` raises `error` in the body."""
+        self._failures[id(error)] = _Failure(error, position)
+
+    def add_together(self, errors: Sequence[BaseException]) -> None:
+        """Record that the first of `errors` is raised for all of them, as by `gather`."""
+        earlier = self._raised_together.get(id(errors[0]), errors[:1])
+        self._raised_together[id(errors[0])] = [*earlier, *errors[1:]]
+
+    def add_cleanup(self, error: BaseException) -> None:
+        """Record that the body makes a call in an `except` or `finally` block for `error`."""
+        self._cleaned_up[id(error)] = error
+
+    def position_of(self, error: BaseException) -> str:
+        """Return the position of the step that has raised `error` itself, or an empty string."""
+        failure = self._failures.get(id(error))
+        if failure is None:
+            return ""
+        return failure.position
+
+    def is_from_a_step(self, error: BaseException) -> bool:
+        """Return whether a step raised `error`, or raised the error that `error` was raised `from`."""
+        return id(error) in self._failures or id(error.__cause__) in self._failures
+
+    def positions_behind(self, error: BaseException) -> set[str]:
+        """Return the positions of the steps whose errors have led to `error`."""
+        return {self.position_of(each) for each in self._behind(error)} - {""}
+
+    def has_cleaned_up_after(self, error: BaseException) -> bool:
+        """Return whether the body has made a call while `error`, or a cancellation, was passing through."""
+        if any(isinstance(each, asyncio.CancelledError) for each in self._cleaned_up.values()):
+            return True
+        return any(id(each) in self._cleaned_up for each in self._behind(error))
+
+    def _behind(self, error: BaseException) -> Iterator[BaseException]:
+        """Yield `error` and the errors that have led to it, as far back as the steps that raised them."""
+        pending = [error]
+        seen = set()
+        while pending:
+            error = pending.pop()
+            if id(error) not in seen:
+                seen.add(id(error))
+                yield error
+                pending += self._raised_together.get(id(error), ())
+                pending += self._origins_of(error)
+
+    def _origins_of(self, error: BaseException) -> Iterable[BaseException]:
+        if id(error) in self._failures:
+            return ()
+        if isinstance(error, BaseExceptionGroup):
+            return error.exceptions
+        origin = error.__cause__ or error.__context__
+        if origin is None:
+            return ()
+        return (origin,)

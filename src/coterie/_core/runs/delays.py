@@ -1,0 +1,61 @@
+"""Says why a running run makes no progress: a step waits out a backoff, or its replay is blocked.
+
+Writing that to the run's record would change its version, and so fence off the other steps in progress. Each
+delay is therefore an entry of its own, which is deleted with the journal at the latest.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ..codec import record_decoder
+from ..effects import StepRecord, read_record
+from ..ports.store import Put
+from ..storage.commits import erase
+from ..storage.reading import read_all
+from .client import Runs
+from .state import RunRecord, Status, encode
+
+__all__ = ["Delay", "end_backoffs", "put_delay", "read_delay"]
+
+
+class Delay(NamedTuple):
+    """Why one step is not making progress."""
+
+    reason: str
+    attempt: int
+    """The number of the step's current or next attempt."""
+    is_backoff: bool
+
+
+_read = record_decoder(Delay, "the delay of a step")
+
+
+def _prefix(runs: Runs, run: RunRecord) -> str:
+    """Return the prefix of the current owner's entries. Those of earlier owners are out of date."""
+    return f"{runs.keys.journal(run.path, run.progress.generation)}delays/{run.ownership.claims}/"
+
+
+def put_delay(runs: Runs, run: RunRecord, position: str, delay: Delay) -> Put:
+    """Return the write that stores the delay of the step at `position`."""
+    return Put(_prefix(runs, run) + position, encode(StepRecord("delay", detail=encode(delay))))
+
+
+async def read_delay(runs: Runs, run: RunRecord) -> Delay | None:
+    """Return the delay of one of a run's steps, if there is any."""
+    if run.status is not Status.RUNNING:
+        return None
+    page = await runs.store.scan(_prefix(runs, run), limit=1)
+    if not page.entries:
+        return None
+    return _read(read_record(page.entries[0].value).detail)
+
+
+async def end_backoffs(runs: Runs, run: RunRecord) -> bool:
+    """Have the owner retry the steps that are waiting out a backoff. Return whether there were any."""
+    entries = await read_all(runs.store, _prefix(runs, run))
+    keys = [entry.key for entry in entries if _read(read_record(entry.value).detail).is_backoff]
+    if keys:
+        await erase(runs.store, keys, ())
+        runs.hints.notify_owner(run)
+    return bool(keys)

@@ -1,0 +1,65 @@
+"""What `step` needs to know about workflows, starters and handles, whose modules in turn import `step`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any, NamedTuple
+
+from ..errors import InvalidArgument
+from ..replay.commands import ResultCodec
+from ..replay.definition import WorkflowDefinition
+from ..runs.mailbox import SignalMessage
+from ..runs.options import RunOptions
+
+__all__ = ["RefersToRun", "RunTemplate", "StartsRuns"]
+
+
+class RunTemplate(NamedTuple):
+    """A start without its arguments. `handles` stores the handles of the runs."""
+
+    workflow: WorkflowDefinition[..., Any]
+    handles: ResultCodec
+    options: RunOptions = RunOptions()
+    message: SignalMessage | None = None
+
+    @property
+    def identity(self) -> tuple[object, ...]:
+        """The options that say which item a run is for. The others may change between replays."""
+        signal = self.message and self.message.digest
+        if self.options.id or self.options.key or signal:
+            return self.options.id, self.options.key, signal
+        return ()
+
+    def check_as_child(self, *, has_attempt_options: bool, timeout_s: float | None) -> None:
+        """Raise `InvalidArgument` for the options of a start or a step that a child run would ignore."""
+        name = self.workflow.base
+        if has_attempt_options:
+            raise InvalidArgument(
+                f"the step {name!r} is a child run, so retry= and repeatable= would have no effect",
+                hint="give them to @app.task, or to the steps of that workflow",
+            )
+        if timeout_s is not None and self.options.timeout_s is not None:
+            raise InvalidArgument(f"the child run {name!r} has timeout_s both in its options and in its step")
+        if self.options.debounce_s or self.options.unique:
+            raise InvalidArgument(
+                f"the child run {name!r} cannot have debounce_s or unique: another start could replace it",
+                hint=f"start it without waiting: step({name}.options(...).start, ...)",
+            )
+
+
+class StartsRuns(ABC):
+    """The base class of `Workflow` and `Starter`."""
+
+    @property
+    @abstractmethod
+    def template(self) -> RunTemplate:
+        """What a start consists of, apart from its arguments."""
+
+
+class RefersToRun(ABC):
+    """The base class of `Handle`."""
+
+    @property
+    @abstractmethod
+    def result_codec(self) -> ResultCodec:
+        """The codec for the run's result."""

@@ -1,0 +1,394 @@
+"""`retry`: continues a failed, parked or retrying run under its id, and repeats nothing that has finished.
+
+A parked run still has its journal, so it only needs to be queued. A failed run has to be *reopened*. Its
+records from before the failure stay as they are. The steps that failed it are executed again, with their old
+keys and journals. Calls that finished after the failure keep their results, but lose their place in the
+order, because the body may now reach them later.
+
+This needs no node, but replays the body with the caller's code. See decision 97.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ..effects import PLAIN, Step, StepRecord
+from ..errors import Conflict, InvalidArgument, Outcome
+from ..ports.store import Check, Commit, Put
+from ..replay.definition import Definitions
+from ..replay.replayer import Replayer
+from ..runs import transitions
+from ..runs.client import Runs, check_cleaned_up
+from ..runs.delays import end_backoffs
+from ..runs.history import load_journal
+from ..runs.journal import (
+    CANCEL,
+    CHILD,
+    START_SUFFIX,
+    TASK_STEP,
+    TIMER,
+    UNDO,
+    OnRetry,
+    ordered_records,
+    read_detail,
+)
+from ..runs.state import LATEST, RunRecord, Status, StoredRun, encode
+from ..runs.step_archives import child_in
+from ..storage.commits import erase, joined
+from ..storage.contention import Attempts
+
+__all__ = ["check_retry", "retry"]
+
+_FORK = "`fork` starts a new run, from the beginning or from a step"
+
+
+class _Reopening(NamedTuple):
+    """A finished run, and the arguments and records with which it will continue."""
+
+    stored: StoredRun
+    arguments: bytes
+    records: Mapping[str, StepRecord]
+
+
+async def retry(
+    runs: Runs, path: str, step: Step = PLAIN, *, restart: bool = False, accept_changes: bool = False
+) -> bool:
+    """Implement `Handle.retry`, and return whether the run has changed. The last commit records `step`."""
+    recovery = _Recovery(runs, restart=restart, accept_changes=accept_changes)
+    async for _ in Attempts(runs.entropy):
+        stored = await runs.find(path)
+        try:
+            has_changed = await recovery.retry(stored, step)
+        except Conflict:
+            current = await runs.find(path)
+            if current.version == stored.version:
+                raise
+        else:
+            if not has_changed:
+                await step.record_read(b"")
+            return has_changed
+    raise Conflict(f"the run {path} changed during each attempt to retry it")
+
+
+async def check_retry(runs: Runs, path: str) -> None:
+    """Raise the `Conflict` with which `retry` would refuse a finished run. Changes nothing."""
+    await _Recovery(runs, restart=False, accept_changes=False).plan(await runs.find(path))
+
+
+@dataclass
+class _Recovery:
+    runs: Runs
+    restart: bool
+    accept_changes: bool
+
+    async def retry(self, stored: StoredRun, step: Step) -> bool:
+        if stored.run.status is Status.RUNNING:
+            return await self._retry_running(stored.run, step)
+        if not stored.run.has_ended:
+            return await self._retry_stopped(stored, step)
+        reopenings = await self.plan(stored)
+        if not reopenings:
+            return False
+        for child in reopenings[:-1]:
+            await self._reopen(child, PLAIN)
+        await self._reopen(reopenings[-1], step)
+        return True
+
+    # Runs that have not ended.
+
+    async def _retry_running(self, run: RunRecord, step: Step) -> bool:
+        if self.restart:
+            raise Conflict(f"the run {run.path} is running, so it cannot be restarted")
+        has_changed = await end_backoffs(self.runs, run)
+        if has_changed:
+            await step.record_read(b"")
+        return has_changed
+
+    async def _retry_stopped(self, stored: StoredRun, step: Step) -> bool:
+        runs = self.runs
+        is_stuck = stored.run.status in {Status.PARKED, Status.RETRYING}
+        if is_stuck and self.restart:
+            stored = await _erase_unfinished_steps(runs, stored)
+        run = stored.run
+        also = Commit()
+        if self.accept_changes:
+            run, also = await self._accept_changes(stored)
+        if is_stuck:
+            run = transitions.retry(run, now=runs.clock.time())
+        elif run == stored.run and not also.puts:
+            return False
+        elif run.wait.is_unroutable:
+            run = transitions.set_unroutable(run, is_unroutable=False)
+        await self._commit(stored, run, also, step)
+        return True
+
+    async def _accept_changes(self, stored: StoredRun) -> tuple[RunRecord, Commit]:
+        """Return the run with its new arguments, and the commit that stores its changed records."""
+        run = stored.run
+        payloads = self.runs.payloads(run.path)
+        journal = await load_journal(self.runs, run)
+        old_arguments = await payloads.read(run.request.arguments)
+        arguments = self._checked_arguments(run, old_arguments)
+        changed = await self._match_records(run, arguments, journal.records)
+        if arguments != old_arguments:
+            run = transitions.with_arguments(run, await payloads.keep(arguments))
+        if not changed:
+            return run, Commit()
+        if not journal.page_keys:
+            merged = await payloads.keep(encode(journal.records | changed))
+            return transitions.with_journal(run, merged), Commit()
+        # This page sorts after all others, so its records replace theirs.
+        key = f"{self.runs.keys.journal(run.path, run.progress.generation)}~{len(journal.page_keys):012}"
+        return run, Commit((Put(key, await payloads.keep(encode(changed))),))
+
+    # Runs that have ended.
+
+    async def plan(self, stored: StoredRun, *, is_interrupted_child: bool = False) -> list[_Reopening]:
+        """Return how to reopen a run, after the children that failed it. Raises if any of them cannot be."""
+        run = stored.run
+        if not run.has_ended or run.status is Status.DONE:
+            return []
+        self._check_outcome(run, is_interrupted_child=is_interrupted_child)
+        journal = await load_journal(self.runs, run)
+        records = journal.records
+        if not run.outcome.has_whole_journal:
+            self._check_restart_from_top(run, records)
+            records = {}
+        failed = _failed_positions(records)
+        _check_nothing_undone(run, records, failed)
+        if run.outcome.retry_risk and not self.accept_changes:
+            raise Conflict(
+                f"the run {run.path} {run.outcome.retry_risk}",
+                hint=f"if that is harmless, retry with accept_changes. Otherwise {_FORK}",
+            )
+        arguments = await self.runs.payloads(run.path).read(run.request.arguments)
+        arguments = self._checked_arguments(run, arguments)
+        dropped = {position for position in failed if self._may_drop(records[position])}
+        records |= await self._match_records(run, arguments, records, dropped)
+        reopenings = []
+        for position in failed:
+            reopenings += await self._plan_child(run, records[position])
+        return [*reopenings, _Reopening(stored, arguments, _reopened(records, failed, dropped))]
+
+    def _check_outcome(self, run: RunRecord, *, is_interrupted_child: bool) -> None:
+        if run.request.chunk is not None:
+            raise Conflict(
+                f"the run {run.path} is a chunk of a batch, so it cannot be retried",
+                hint="map the inputs that you still need, with a new id",
+            )
+        if run.outcome.error:
+            raise Conflict(f"the run {run.path} {run.outcome.error}, so it cannot be retried", hint=_FORK)
+        if run.status is Status.CANCELLED and not is_interrupted_child:
+            raise Conflict(f"the run {run.path} was cancelled, so it cannot be retried", hint=_FORK)
+        check_cleaned_up(run)
+
+    def _check_restart_from_top(self, run: RunRecord, records: Mapping[str, StepRecord]) -> None:
+        why = f"the run {run.path} has not kept its whole journal, so a retry could repeat its effects"
+        if records.keys() - {TASK_STEP}:
+            raise Conflict(why, hint=_FORK)
+        if not self.restart:
+            raise Conflict(why, hint="if that is harmless, retry with restart")
+
+    def _may_drop(self, record: StepRecord) -> bool:
+        """Return whether the run can continue as if a failed call had never been made."""
+        cause = read_detail(record.detail).cause
+        if cause is None:  # A timer, or the run's timeout.
+            return True
+        if self.restart:
+            return not child_in(record)
+        return cause.outcome is Outcome.NOT_APPLIED and not cause.after_effect and not record.result
+
+    async def _plan_child(self, parent: RunRecord, record: StepRecord) -> list[_Reopening]:
+        path = child_in(record)
+        if not path:
+            return []
+        child = await self.runs.get(path)
+        if child is None:
+            raise Conflict(
+                f"the run {parent.path} has failed in its child {path}, which has expired", hint=_FORK
+            )
+        return await self.plan(child, is_interrupted_child=read_detail(record.detail).interrupted)
+
+    async def _reopen(self, reopening: _Reopening, step: Step) -> None:
+        """Store a finished run again without its lease, and likewise its blobs and its unread signals."""
+        runs = self.runs
+        run = reopening.stored.run
+        payloads = runs.payloads(run.path)
+        deadline: float = 0
+        if run.request.timeout_s:
+            deadline = await runs.clock.after(run.request.timeout_s)
+        reopened = transitions.reopen(
+            run,
+            now=runs.clock.time(),
+            arguments=await payloads.keep(reopening.arguments),
+            journal=await payloads.keep(encode(reopening.records)),
+            deadline=deadline,
+        )
+        also = Commit()
+        if run.outcome.unread:
+            mailbox = await runs.store.get(runs.keys.mailbox(run.path))
+            if mailbox is not None:
+                also = Commit((Put(mailbox.key, mailbox.value),))
+        await self._commit(reopening.stored, reopened, also, step)
+
+    async def _commit(self, before: StoredRun, after: RunRecord, also: Commit, step: Step) -> None:
+        change = self.runs.storage.change(before.run, before.version, after)
+        await step.commit(joined(change, also), self.runs.store.commit)
+        self.runs.hints.announce(after)
+
+    # Comparing a run with the current code.
+
+    def _checked_arguments(self, run: RunRecord, arguments: bytes) -> bytes:
+        """Return the arguments with which the current code can continue a run."""
+        definition = self.runs.runtime.bindings[Definitions].get(run.workflow)
+        if definition is None:  # A web process need not have imported every task.
+            if self.accept_changes:
+                raise _unknown_code(run)
+            return arguments
+        definition = definition.of(run)
+        try:
+            if self.accept_changes:
+                arguments = definition.without_unknown_fields(arguments)
+            definition.check(arguments, run.request.patches)
+        except InvalidArgument as error:
+            raise Conflict(
+                f"this version of the program cannot continue the run {run.path}: {error.message}",
+                hint="restore the code. If a field was only removed, retry with accept_changes",
+            ) from error
+        return arguments
+
+    async def _match_records(
+        self, run: RunRecord, arguments: bytes, records: dict[str, StepRecord], optional: Collection[str] = ()
+    ) -> dict[str, StepRecord]:
+        """Raise unless the body makes the recorded calls. Return the records that `accept_changes` changes.
+
+        An accepted record keeps its position, so that the step and its undo keep their idempotency key.
+        """
+        if records.keys() <= {TASK_STEP, TASK_STEP + START_SUFFIX}:
+            return {}
+        replayer = await self._replay(run, arguments, records)
+        changed = {}
+        if self.accept_changes and replayer.new_digests:
+            for position, record in records.items():
+                digest = replayer.new_digests.get(position.removesuffix(START_SUFFIX).removesuffix(UNDO))
+                if digest is not None:
+                    detail = replace(read_detail(record.detail), arguments=digest)
+                    changed[position] = replace(record, detail=encode(detail))
+            replayer = await self._replay(run, arguments, records | changed)
+        if replayer.unmatched.difference(optional):
+            raise Conflict(
+                f"the run {run.path} does not match the code: {replayer.divergence}",
+                hint="accept_changes covers new arguments if exactly one call can be meant, and restart "
+                f"covers a failed step that the body no longer calls. {_FORK}",
+            )
+        return changed
+
+    async def _replay(self, run: RunRecord, arguments: bytes, records: Mapping[str, StepRecord]) -> Replayer:
+        definition = self.runs.runtime.bindings[Definitions].get(run.workflow)
+        if definition is None:
+            raise _unknown_code(run)
+        errors = self.runs.errors
+        make_body = partial(
+            definition.of(run).body, run, arguments, node="replay", answers={}, errors=errors, is_replay=True
+        )
+        replayer = Replayer(make_body, errors, run, ordered_records(records))
+        with closing(replayer.body):
+            await replayer.replay()
+        return replayer
+
+
+def _unknown_code(run: RunRecord) -> Conflict:
+    return Conflict(
+        f"this program does not declare {run.title}, so it cannot compare the run {run.path} with its code",
+        hint="retry it from a version of the program that does",
+    )
+
+
+async def _erase_unfinished_steps(runs: Runs, stored: StoredRun) -> StoredRun:
+    """Empty the journals of the steps in progress, but keep the entries of child runs.
+
+    If the run was parked because of a `RunOutcome.mismatch`, only the start record of that step is erased.
+    """
+    run = stored.run
+    prefix = runs.keys.journal(run.path, run.progress.generation)
+    journal = await load_journal(runs, run)
+    mismatch = run.outcome.mismatch
+    stale = []
+    if not mismatch:
+        for key in journal.step_keys:
+            position = key.removeprefix(prefix).partition("/")[0]
+            if position not in journal.records and not key.endswith(CHILD):
+                stale.append(key)
+    elif prefix + mismatch + CHILD not in journal.step_keys:
+        # The start record may be in any page, so move all others into the run's record, and delete the pages.
+        journal.records.pop(mismatch + START_SUFFIX, None)
+        merged = transitions.with_journal(run, await runs.payloads(run.path).keep(encode(journal.records)))
+        stored = StoredRun(merged, await runs.replace(stored, merged))
+        stale = journal.page_keys
+    # Delete from the end, so that an interruption leaves no gap in a journal.
+    await erase(runs.store, sorted(stale, reverse=True), (Check(runs.keys.record(run.path), stored.version),))
+    return stored
+
+
+# Rewriting the journal of a failed run. No I/O.
+
+
+def _failed_positions(records: Mapping[str, StepRecord]) -> list[str]:
+    """Return the positions of the calls that have failed the run, in their order."""
+    failed = []
+    for position, record in ordered_records(records).items():
+        detail = read_detail(record.detail)
+        if detail.on_retry is OnRetry.EXECUTE and not detail.until:
+            failed.append(position)
+    return failed
+
+
+def _first_number(records: Mapping[str, StepRecord], failed: list[str]) -> float:
+    if not failed:
+        return math.inf
+    return read_detail(records[failed[0]].detail).number
+
+
+def _check_nothing_undone(run: RunRecord, records: Mapping[str, StepRecord], failed: list[str]) -> None:
+    """Refuse a run whose steps were undone. An earlier undo, as for a loser of `first`, is only history."""
+    failed_at = _first_number(records, failed)
+    undone = [
+        record
+        for position, record in records.items()
+        if position.endswith(UNDO) and read_detail(record.detail).number >= failed_at
+    ]
+    if undone:
+        name = undone[0].name.removeprefix("undo ")
+        raise Conflict(
+            f"the run {run.path} has undone its step {name!r}, so it cannot be retried", hint=_FORK
+        )
+
+
+def _reopened(
+    records: Mapping[str, StepRecord], failed: list[str], dropped: Collection[str]
+) -> dict[str, StepRecord]:
+    """Return the journal with which a failed run continues. Timers that were still running begin again."""
+    failed_at = _first_number(records, failed)
+    reopened = {}
+    for position, record in ordered_records(records).items():
+        detail = read_detail(record.detail)
+        if detail.until:
+            if detail.on_retry is not None:  # An earlier retry has not come this far.
+                reopened[position + START_SUFFIX] = record
+        elif detail.number < failed_at:
+            reopened[position] = record
+        elif position not in dropped and position != CANCEL and not position.startswith(TIMER):
+            if detail.on_retry is OnRetry.EXECUTE:
+                detail = replace(detail, cause=None, interrupted=False, copied=False)
+            else:
+                detail = replace(detail, on_retry=OnRetry.REUSE)
+            detail = replace(detail, number=0, until=LATEST)
+            reopened[position + START_SUFFIX] = StepRecord(record.name, record.result, encode(detail))
+    return reopened
