@@ -5,8 +5,9 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, is_dataclass
 from functools import cached_property, partial
@@ -35,7 +36,7 @@ from agents.mcp import MCPServer
 from agents.tool_context import ToolContext
 from mcp.types import CallToolResult
 from mcp.types import Tool as McpTool
-from openai.types.responses import Response, ResponseCompletedEvent
+from openai.types.responses import Response, ResponseCompletedEvent, ResponseTextDeltaEvent
 from pydantic import BaseModel, TypeAdapter
 from pydantic_core import from_json, to_json
 
@@ -43,7 +44,7 @@ from coterie import Output, Retry
 from coterie._core.replay.body import is_in_body
 from coterie.errors import InvalidConfiguration
 
-from .steps import RETRY, ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
+from .steps import ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
 
 __all__ = ["durable"]
 
@@ -53,6 +54,8 @@ T = TypeVar("T")
 _RESPONSE = TypeAdapter(ModelResponse)
 _MCP_TOOLS = TypeAdapter(list[McpTool])
 _MCP_RESULT = TypeAdapter(CallToolResult)
+_TRUNCATION_MARKS = ("response.incomplete", "finish_reason='length'")
+"""Only the message of the framework's error tells a truncated answer from a broken stream or an outage."""
 
 
 def durable(
@@ -60,7 +63,7 @@ def durable(
     *,
     output: Output[str] | None = None,
     tools: Mapping[str, ToolOptions] = {},
-    retry: Retry = RETRY,
+    retry: Retry | None = None,
     provider: ModelProvider | None = None,
 ) -> Agent[C]:
     """Return a copy of `agent` whose model and tool calls are steps when it runs in a workflow body.
@@ -164,6 +167,7 @@ class _Tool:
             options=options,
             is_final=lambda error: isinstance(error, AgentsException) or _is_final(error),
             arguments=given,
+            context=context.context,
             interruptible=tool.timeout_seconds is not None,
         )
         has_class, result = from_json(stored)
@@ -214,8 +218,11 @@ class _Model(Model):
         response = Response.model_construct(
             id=whole.response_id or "", output=whole.output, usage=whole.usage
         )
+        deltas = list(_text_deltas(whole))
+        for delta in deltas:
+            yield delta
         yield ResponseCompletedEvent.model_construct(
-            type="response.completed", response=response, sequence_number=0
+            type="response.completed", response=response, sequence_number=len(deltas)
         )
 
     async def _call(self, ask: Callable[[], Awaitable[ModelResponse]], given: Any) -> ModelResponse:
@@ -296,6 +303,25 @@ async def _recorded(ask: Callable[[], Awaitable[T]], kind: TypeAdapter[T], **how
     return kind.validate_json(await record(work, is_final=_is_final, **how)) if is_in_body() else await ask()
 
 
+def _text_deltas(response: ModelResponse) -> Iterator[ResponseTextDeltaEvent]:
+    """Yield each text of a recorded response as one delta."""
+    numbers = itertools.count()
+    for output_index, item in enumerate(response.output):
+        if item.type != "message":
+            continue
+        for content_index, part in enumerate(item.content):
+            if part.type == "output_text" and part.text:
+                yield ResponseTextDeltaEvent.model_construct(
+                    type="response.output_text.delta",
+                    delta=part.text,
+                    item_id=item.id,
+                    output_index=output_index,
+                    content_index=content_index,
+                    logprobs=[],
+                    sequence_number=next(numbers),
+                )
+
+
 def _as_the_model_sees_it(result: object) -> object:
     """Return a tool's result as a JSON value. Any other object becomes its `str`, as the model sees it."""
     parts = result if isinstance(result, list) else [result]
@@ -313,4 +339,6 @@ def _as_the_model_sees_it(result: object) -> object:
 def _is_final(error: Exception) -> bool:
     if isinstance(error, openai.APIStatusError):
         return not is_transient(error.status_code)
+    if isinstance(error, ModelBehaviorError):
+        return any(mark in error.message for mark in _TRUNCATION_MARKS)
     return isinstance(error, UserError)

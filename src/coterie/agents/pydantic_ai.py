@@ -35,7 +35,7 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from coterie import Output, Retry
 from coterie._core.replay.body import is_in_body
 
-from .steps import RETRY, ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
+from .steps import ToolOptions, is_transient, record, warn_of_unknown_tools, write_token
 
 __all__ = ["CoterieDurability"]
 
@@ -75,7 +75,7 @@ class CoterieDurability(BaseDurabilityCapability[AgentDepsT]):
         *,
         output: Output[str] | None = None,
         tools: Mapping[str, ToolOptions] = {},
-        retry: Retry = RETRY,
+        retry: Retry | None = None,
         models: Mapping[str, Model] | None = None,
         event_stream_handler: EventStreamHandler[AgentDepsT] | None = None,
         name: str | None = None,
@@ -143,12 +143,14 @@ class _Step(Generic[Params, Wire, Result]):
                     raise UserError(why) from error
 
         key: str | int = name
+        deps: object = None
         options, arguments = backend.default, {}
         if isinstance(params, ModelRequestParams):
             key = params.run_context.run_step
             warn_of_unknown_tools(backend.tools, params.model_request_parameters.tool_defs)
         elif isinstance(params, ToolsetCallToolParams | DynamicToolsetCallToolParams):
             key, options = params.ctx.tool_call_id or name, ToolOptions()
+            deps = params.ctx.deps
             # This is a real tool call, not just argument validation.
             if isinstance(operation.operation_id, ToolsetCallToolId):
                 options, arguments = backend.tools.get(params.name, options), params.tool_args
@@ -159,6 +161,7 @@ class _Step(Generic[Params, Wire, Result]):
             options=options,
             is_final=_is_final,
             arguments=arguments,
+            context=deps,
             interruptible=operation.config_role == "model",
         )
         return operation.result_codec.load(from_json(stored))

@@ -1,4 +1,4 @@
-"""The same scripted agent on both frameworks. Each turn of its script says a text, and calls some tools."""
+"""The same scripted agent on each framework. Each turn of its script says a text, and calls some tools."""
 
 from __future__ import annotations
 
@@ -9,15 +9,22 @@ from typing import Any
 import agents
 import pydantic_ai
 from agents.testing import ModelCall, ModelStep, ScriptedModel, assistant_message, function_call
+from langchain.agents import create_agent
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage
+from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, ChatResult
+from langchain_core.tools import tool
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
+from coterie.agents.langchain import CoterieMiddleware, inline_threads
 from coterie.agents.openai import durable
 from coterie.agents.pydantic_ai import CoterieDurability
 
 Turn = tuple[str, Sequence[tuple[str, dict[str, Any]]]]
 Script = Callable[[list[str]], Turn]
 """Gets the results of all tools so far. It may raise the error of a provider."""
-Ask = Callable[[], Awaitable[str]]
+Ask = Callable[..., Awaitable[str]]
+"""Runs the agent, optionally with a context for its tools."""
 
 agents.set_tracing_disabled(True)
 
@@ -53,6 +60,49 @@ def openai_model(script: Script) -> ScriptedModel:
     return ScriptedModel([ModelStep.respond(respond)] * 2000)
 
 
+class LangChainModel(BaseChatModel):
+    script: Script
+
+    @property
+    def _llm_type(self) -> str:
+        return "scripted"
+
+    def bind_tools(self, *_: Any, **__: Any) -> LangChainModel:
+        return self
+
+    def _turn(self, messages: list[BaseMessage]) -> dict[str, Any]:
+        results = [str(each.text) for each in messages if each.type == "tool"]
+        text, calls = self.script(results)
+        numbered = enumerate(calls, len(results))
+        called = [{"name": name, "args": arguments, "id": f"c{n}"} for n, (name, arguments) in numbered]
+        return {"content": text, "tool_calls": called}
+
+    def _generate(self, messages: list[BaseMessage], **_: Any) -> ChatResult:
+        return ChatResult(generations=[ChatGeneration(message=AIMessage(**self._turn(messages)))])
+
+    async def _agenerate(self, messages: list[BaseMessage], **_: Any) -> ChatResult:
+        return self._generate(messages)
+
+    async def _astream(self, messages: list[BaseMessage], **_: Any) -> AsyncIterator[ChatGenerationChunk]:
+        yield ChatGenerationChunk(message=AIMessageChunk(**self._turn(messages)))
+
+
+def on_langchain(script: Script, functions: Sequence[Any], prompt: str = "", /, **options: Any) -> Ask:
+    agent = create_agent(
+        LangChainModel(script=script),
+        [tool(each, description="A tool.") for each in functions],
+        system_prompt=prompt,
+        middleware=[CoterieMiddleware(**options)],
+    )
+
+    async def ask(context: Any = None) -> str:
+        with inline_threads():
+            state = await agent.ainvoke({"messages": ["Hello"]}, context=context)
+        return str(state["messages"][-1].text)
+
+    return ask
+
+
 def on_pydantic_ai(script: Script, functions: Sequence[Any], prompt: str = "", /, **options: Any) -> Ask:
     agent = pydantic_ai.Agent(
         pydantic_model(script),
@@ -62,8 +112,9 @@ def on_pydantic_ai(script: Script, functions: Sequence[Any], prompt: str = "", /
         capabilities=[CoterieDurability(**options)],
     )
 
-    async def ask() -> str:
-        return (await agent.run("Hello", usage_limits=pydantic_ai.UsageLimits(request_limit=None))).output
+    async def ask(context: Any = None) -> str:
+        limits = pydantic_ai.UsageLimits(request_limit=None)
+        return (await agent.run("Hello", deps=context, usage_limits=limits)).output
 
     return ask
 
@@ -74,7 +125,7 @@ def on_openai_agents(script: Script, functions: Sequence[Any], prompt: str = "",
         agents.Agent("support", model=openai_model(script), tools=tools, instructions=prompt), **options
     )
 
-    async def ask() -> str:
-        return str((await agents.Runner.run(agent, "Hello", max_turns=1000)).final_output)
+    async def ask(context: Any = None) -> str:
+        return str((await agents.Runner.run(agent, "Hello", context=context, max_turns=1000)).final_output)
 
     return ask

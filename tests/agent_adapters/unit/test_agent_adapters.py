@@ -1,4 +1,4 @@
-"""Unchanged agents of both frameworks, in workflows."""
+"""Unchanged agents of each framework, in workflows."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ import httpx
 import openai
 import pydantic_ai
 import pytest
+from langchain.tools import ToolRuntime
 from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.models.fallback import FallbackModel
-from scripted import Ask, Turn, on_openai_agents, on_pydantic_ai, openai_model, pydantic_model
+from scripted import Ask, Turn, on_langchain, on_openai_agents, on_pydantic_ai, openai_model, pydantic_model
 
 from coterie import App, Retry, receive
 from coterie._core.storage.reading import read_all
@@ -30,7 +31,7 @@ from coterie.testing import Cluster, run_workflow
 pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # The frameworks take seconds to import.
 
 Framework = Callable[..., Ask]
-on_both = pytest.mark.parametrize("framework", [on_pydantic_ai, on_openai_agents])
+on_each = pytest.mark.parametrize("framework", [on_pydantic_ai, on_openai_agents, on_langchain])
 QUICKLY = Retry(attempts=3, base_s=0.001)
 
 
@@ -55,7 +56,7 @@ def refusal(framework: Framework, status: int) -> Exception:
 
 
 @pytest.mark.parametrize("streams", [False, pytest.param(True, marks=pytest.mark.slow)])
-@on_both
+@on_each
 async def test_a_crash_at_any_write_repeats_no_finished_call(framework: Framework, streams: bool) -> None:
     app, calls = App("agent"), list[str]()
     tokens, refunds = app.output("tokens", str), app.map("refunds", int)
@@ -86,7 +87,7 @@ async def test_a_crash_at_any_write_repeats_no_finished_call(framework: Framewor
     assert await run_workflow(app, chat, check=check) == "Done: a, b"
 
 
-@on_both
+@on_each
 async def test_tools_run_in_parallel_and_are_undone_with_their_arguments(framework: Framework) -> None:
     app, both, undone = App("agent"), asyncio.Barrier(2), list[str]()
     never, answered = app.signal("never", bool), app.query("answered", str)
@@ -115,7 +116,7 @@ async def test_tools_run_in_parallel_and_are_undone_with_their_arguments(framewo
 
 
 @pytest.mark.parametrize(("status", "attempts"), [(401, 1), (429, 3)])
-@on_both
+@on_each
 async def test_an_error_of_the_provider_keeps_its_type(
     framework: Framework, status: int, attempts: int
 ) -> None:
@@ -162,7 +163,7 @@ async def test_a_request_to_retry_reaches_the_model_and_a_bad_result_says_why() 
 
 
 @pytest.mark.parametrize("change", ["prompt", "new tool", "removed tool"])
-@on_both
+@on_each
 async def test_an_open_run_continues_after_a_change_unless_it_has_used_what_is_gone(
     framework: Framework, change: str
 ) -> None:
@@ -191,14 +192,14 @@ async def test_an_open_run_continues_after_a_change_unless_it_has_used_what_is_g
         versions.append(framework(lambda _: ("It has asked again.", []), tools, "Be brief."))
         await cluster.add()
         await run.signal(go_on, True)
-        if change == "removed tool":
+        if change == "removed tool" and framework is not on_langchain:  # It looks up tools in the step.
             with pytest.raises(Parked, match="refund"):
                 await run.result()
         else:
             assert await run.result() == "Done: a, b"
 
 
-@on_both
+@on_each
 async def test_the_stored_bytes_grow_in_proportion_to_the_turns(framework: Framework) -> None:
     async def stored_after(turns: int) -> int:
         app = App("agent")
@@ -218,7 +219,7 @@ async def test_the_stored_bytes_grow_in_proportion_to_the_turns(framework: Frame
     assert 9 < await stored_after(200) / await stored_after(20) < 11
 
 
-@on_both
+@on_each
 async def test_outside_of_a_workflow_the_agent_runs_as_usual(framework: Framework) -> None:
     async def refund(order: str) -> str:
         return order
@@ -293,7 +294,7 @@ class Seat:
     row: int
 
 
-@on_both
+@on_each
 async def test_a_tool_that_keeps_failing_fails_the_run_and_undos_get_typed_arguments(
     framework: Framework,
 ) -> None:
@@ -317,6 +318,74 @@ async def test_a_tool_that_keeps_failing_fails_the_run_and_undos_get_typed_argum
         with pytest.raises(RemoteError, match="the bank is closed"):
             await chat()
     assert undone == [(Seat(7), date(2027, 1, 1))]
+
+
+@dataclass
+class Notes:
+    orders: list[str]
+    client: object = None
+
+
+def with_notes(framework: Framework, work: Callable[[Notes, str], Any]) -> Ask:
+    """Return an agent whose tool `refund` passes its context to `work`."""
+
+    async def for_pydantic_ai(ctx: pydantic_ai.RunContext[Notes], order: str) -> str:
+        return await work(ctx.deps, order)
+
+    async def for_openai(ctx: agents.RunContextWrapper[Notes], order: str) -> str:
+        return await work(ctx.context, order)
+
+    async def for_langchain(runtime: ToolRuntime[Notes], order: str) -> str:
+        return await work(runtime.context, order)
+
+    tools = {on_pydantic_ai: for_pydantic_ai, on_openai_agents: for_openai, on_langchain: for_langchain}
+    tools[framework].__name__ = "refund"
+    return framework(two_refunds, [tools[framework]])
+
+
+@on_each
+async def test_a_changed_context_parks_the_run_and_a_retry_repeats_no_tool(framework: Framework) -> None:
+    app = App("agent")
+    refunded: list[str] = []
+    both = asyncio.Barrier(2)
+    is_fixed = False
+
+    async def refund(notes: Notes, order: str) -> str:
+        refunded.append(order)
+        if not is_fixed:
+            await both.wait()
+            notes.orders.append(order)
+        if order == "b":
+            await asyncio.sleep(0.1)  # It is still in flight when the other call ends.
+        return order
+
+    ask = with_notes(framework, refund)
+    chat = in_a_workflow(app, lambda: ask(Notes([])))
+    async with Cluster(app, nodes=1, lease_s=60):
+        run = await chat.start()
+        with pytest.raises(Parked, match=r"Notes\) changed during .*refund.*return its findings"):
+            await run.result()
+        is_fixed = True
+        await run.retry()
+        assert await run.result() == "Done: a, b"
+    assert sorted(refunded) == ["a", "b"]
+
+
+@pytest.mark.parametrize("has_client", [False, True])
+@on_each
+async def test_a_context_that_is_unchanged_or_holds_a_client_does_not_park(
+    framework: Framework, has_client: bool
+) -> None:
+    async def refund(notes: Notes, order: str) -> str:
+        if has_client:
+            notes.orders.append(order)
+        return order
+
+    app = App("agent")
+    ask = with_notes(framework, refund)
+    chat = in_a_workflow(app, lambda: ask(Notes([], object() if has_client else None)))
+    async with Cluster(app, nodes=1, lease_s=60):
+        assert await chat() == "Done: a, b"
 
 
 async def test_the_run_fails_if_all_fallback_models_do() -> None:
