@@ -3,7 +3,7 @@
     coterie up examples/busy_shop.py --zones a,b,c
 
 About once in two minutes a receipt becomes a dead letter, and the delivery of an order is parked. Replay the
-one and resume the other: a second try almost always works. For more customers:
+one and retry the other: a second try almost always works. For more customers:
 
     coterie maps put examples/busy_shop.py traffic orders_per_s 20
 """

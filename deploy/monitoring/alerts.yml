@@ -84,7 +84,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has parked workflow runs: {{ $value }}."
-          description: "They wait until you resume or cancel them. Run `coterie doctor APP`."
+          description: "They wait until you retry or cancel them. Run `coterie doctor APP`."
       - alert: CoterieActorsParked
         expr: sum by (job, actor) (increase(coterie_actor_events_total{event="parked"}[15m])) > 0
         labels: {severity: warning}

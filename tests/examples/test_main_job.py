@@ -91,7 +91,7 @@ def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
         assert ask(follow)
         while not (api("run_counts")["counts"]["parked"] and api("topics")[0]["dead_letters"]):
             time.sleep(0.5)
-        assert api("resume_runs", all=True)["result"]["changed"]
+        assert api("retry_runs", statuses=["parked"])["result"]["changed"]
         assert api("replay_dead_letters", name="paid", all=True)["result"]
         os.kill(int(kill.split()[2]), signal.SIGKILL)
         assert "shop-2 died" in job.stdout.readline()

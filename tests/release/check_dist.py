@@ -36,6 +36,7 @@ MODULES = {
     "django": "coterie.django",
     "celery": "coterie.celery",
     "pydantic-ai": "coterie.agents.pydantic_ai",
+    "langchain": "coterie.agents.langchain",
     "openai-agents": "coterie.agents.openai",
     "rabbitmq": "coterie.engines.rabbitmq.queue",
     "cassandra": "coterie.engines.cassandra.session",

@@ -49,3 +49,4 @@ def believes_too_long(patch: pytest.MonkeyPatch) -> None:
 def never_ask(patch: pytest.MonkeyPatch) -> None:
     """A node that has lost a run wakes from a sleep or a pause, and starts the next attempt or step."""
     patch.setattr(RunWriter, "check_owned", await_nothing)
+    patch.setattr(RunWriter, "delete", await_nothing)  # A backoff ends with a fenced delete, which asks too.

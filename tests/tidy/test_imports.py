@@ -12,8 +12,8 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-MAX_MODULES = 382
-MAX_OWN_MODULES = 214
+MAX_MODULES = 387
+MAX_OWN_MODULES = 219
 
 APP = """
     import coterie.types

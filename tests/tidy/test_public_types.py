@@ -5,9 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import get_type_hints
 
 import griffe
 import pytest
+
+from coterie.testing.sync_types import BlockingCluster
+from coterie.types import BlockingHandle
 
 pytestmark = pytest.mark.slow
 
@@ -15,6 +19,7 @@ ROOT = Path(__file__).parents[2]
 SUBMODULES = (
     "agents.openai",
     "agents.pydantic_ai",
+    "agents.langchain",
     "django.testing",
     "engines.api",
     "services.resilience",
@@ -133,6 +138,12 @@ def test_every_type_in_a_public_signature_has_a_public_import(package: griffe.Mo
             private = set(classes_in(annotation, package)) - importable
             missing.update(f"{path} in {part.parent.name}.{part.name}" for path in private)
     assert not missing, "\n".join(sorted(missing))
+
+
+def test_the_blocking_types_work_in_annotations_at_run_time() -> None:
+    def start(cluster: BlockingCluster) -> BlockingHandle[int] | None: ...
+
+    assert get_type_hints(start) == {"cluster": BlockingCluster, "return": BlockingHandle[int] | None}
 
 
 def test_the_api_reference_names_no_class_by_a_private_path() -> None:

@@ -187,7 +187,7 @@ class NodeLost(CoterieError):
 
 
 class Parked(CoterieError):
-    """The work cannot continue by itself. An operator has to inspect it, and then resume or cancel it."""
+    """The work cannot continue by itself. An operator has to inspect it, and then retry or cancel it."""
 
     code = "parked"
 

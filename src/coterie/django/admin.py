@@ -8,7 +8,7 @@ Django imports this module in every process, so each page imports the operator's
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import Any
 
@@ -26,6 +26,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
 from coterie._core.runs import control
 from coterie._core.runs.client import Runs
+from coterie._core.runs.fork import fork
 from coterie._core.runs.state import PENDING, Status
 from coterie._core.tasks.recovery import retry
 from coterie.errors import CoterieError, NotFound
@@ -36,7 +37,16 @@ from .project import app
 __all__ = ["RunAdmin", "ScheduleAdmin"]
 
 _ROWS = 100
-_ACTIONS = {"retry": retry, "cancel": control.cancel}
+_ACTIONS: dict[str, Callable[[Runs, str], Awaitable[object]]] = {
+    "retry": retry,
+    "fork": fork,
+    "cancel": control.cancel,
+}
+_DONE = {
+    "retry": "The run is being retried.",
+    "fork": "A new run has started.",
+    "cancel": "The run is being cancelled.",
+}
 _TIMES = ("started", "due", "ended", "next", "at")
 
 
@@ -77,7 +87,7 @@ class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 @admin.register(Run)
 class RunAdmin(_EngineAdmin):
-    """Lists runs and shows their details. The change permission allows retrying, resuming and cancelling."""
+    """Lists runs and shows their details. The change permission allows retrying, forking and cancelling."""
 
     def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]] | HttpResponse:
         from coterie._ops.admin.workflows import show_run
@@ -120,7 +130,7 @@ class RunAdmin(_EngineAdmin):
         if not has_changed:
             messages.warning(request, f"The run has changed meanwhile, so there was nothing to {action}.")
             return
-        messages.success(request, "The run is being cancelled." if action == "cancel" else "The run resumes.")
+        messages.success(request, _DONE[action])
         LogEntry.objects.create(
             user_id=request.user.pk,
             content_type=get_content_type_for_model(self.model),

@@ -138,7 +138,7 @@ def make_client(
 
     plain = (name for name in spec.methods if is_plain(method_of(spec.cls, name)))
     declared = {name: _blocking_if_sync(methods[name], presence) for name in plain}
-    methods = {name: require_event_loop(method) for name, method in methods.items()} | declared
+    methods = {name: require_event_loop(method, presence) for name, method in methods.items()} | declared
 
     @functools.lru_cache(maxsize=32)
     def of_quorum(wanted: Quorum) -> Any:
@@ -164,7 +164,10 @@ def _blocking_if_sync(call: Callable[..., Any], presence: Presence) -> Callable[
 
     @functools.wraps(call)
     def plain(*args: Any, **kwargs: Any) -> Any:
-        return call(*args, **kwargs) if has_loop() else blocking(presence, call, *args, **kwargs)
+        if not has_loop():
+            return blocking(presence, call, *args, **kwargs)
+        presence.join()
+        return call(*args, **kwargs)
 
     return plain
 

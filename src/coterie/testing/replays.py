@@ -18,7 +18,7 @@ from coterie._core.replay.compatibility import replay
 from coterie._core.runs.causes import Cause
 from coterie._core.runs.client import Runs
 from coterie._core.runs.history import read_history
-from coterie._core.runs.journal import StepDetail, read_detail
+from coterie._core.runs.journal import OnRetry, StepDetail, read_detail
 from coterie._core.runs.state import RunOutcome, RunProgress, RunRecord, RunRequest, Status, encode
 from coterie._core.tasks.workflow import Workflow
 from coterie.errors import InvalidArgument, Outcome
@@ -40,6 +40,8 @@ class RecordedError(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     outcome: Outcome
     detail: bytes = b""
     after_effect: bool = False
+    preserved: bytes = b""
+    """The type and the attributes with which the body receives the error."""
 
 
 class ReplayedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -59,6 +61,8 @@ class ReplayedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """For a wait that is still pending, the time at which it times out."""
     delay_s: float = 0.0
     """For a timer, the delay that the workflow body requested."""
+    on_retry: OnRetry | None = None
+    """Whether a retry of the failed run executes the call again, or reuses its outcome."""
 
 
 class RecordedRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -105,17 +109,21 @@ async def record_run(runs: Runs, path: str) -> RecordedRun:
 
 def _step(position: str, record: StepRecord) -> ReplayedStep:
     detail = read_detail(record.detail)
+    result = msgspec.UNSET
+    if record.result and detail.on_retry is not OnRetry.EXECUTE:  # That would be the step's archived journal.
+        result = _readable(record.result)
     return ReplayedStep(
         position=position,
         name=record.name,
         at=detail.at,
         arguments=detail.arguments.hex(),
-        result=_readable(record.result) if record.result else msgspec.UNSET,
+        result=result,
         error=_error(detail.cause),
         number=detail.number,
         interrupted=detail.interrupted,
         until=detail.until,
         delay_s=detail.delay_s,
+        on_retry=detail.on_retry,
     )
 
 
@@ -186,6 +194,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
                     interrupted=step.interrupted,
                     until=step.until,
                     delay_s=step.delay_s,
+                    on_retry=step.on_retry,
                 )
             ),
         )

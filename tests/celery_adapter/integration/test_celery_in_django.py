@@ -32,6 +32,17 @@ shelve.apply_async(["later"], countdown=3600)
 every = IntervalSchedule.objects.create(every=1, period="seconds")
 PeriodicTask.objects.create(name="restock", task=shelve.name, args='["tick"]', interval=every, one_off=True)
 """
+SEND_FROM_ASYNC_CODE = """
+import asyncio
+from library.tasks import shelve
+
+async def view():
+    shelve.delay("first")
+    await asyncio.sleep(0.1)  # The sending thread becomes idle, so the next call reuses it.
+    shelve.delay("second")
+
+asyncio.run(view())
+"""
 
 
 class Site:
@@ -64,6 +75,14 @@ class Site:
 
 def test_the_tests_of_the_project_pass(tmp_path: Path) -> None:
     Site(tmp_path).manage("test", "library")
+
+
+def test_two_tasks_sent_from_async_code_both_arrive(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    site.manage("migrate")
+    site.manage("shell", "-c", SEND_FROM_ASYNC_CODE)
+    with site.started(*NODE):
+        wait_until(lambda: site.books() == ["first 1", "second 1"])
 
 
 @pytest.mark.parametrize(("broker", "is_told"), [("redis://localhost", True), ("coterie://", False)])
@@ -117,6 +136,7 @@ def test_the_admin_shows_a_failure_and_retries_it_under_djangos_permissions(tmp_
             assert viewer.request.get("/admin/coterie/schedule/").status == 403
 
             (tmp_path / "title.txt").write_text("mended")
+            expect(root.get_by_text("plain Celery task repeats its effects")).to_be_visible()
             root.get_by_role("button", name="Retry").click()
             wait_until(lambda: site.books() == ["mended 1", "tick 1"])
             root.goto("/admin/coterie/run/?status=scheduled")
@@ -124,5 +144,8 @@ def test_the_admin_shows_a_failure_and_retries_it_under_djangos_permissions(tmp_
             root.get_by_role("button", name="Cancel").click()
             expect(root.get_by_text("is being cancelled")).to_be_visible()
             wait_until(lambda: root.reload() and root.locator("#status").inner_text() == "cancelled")
+            expect(root.get_by_text("was cancelled, so it cannot be retried")).to_be_visible()
+            root.get_by_role("button", name="Fork").click()
+            expect(root.get_by_text("A new run has started")).to_be_visible()
             root.goto("/admin/coterie/schedule/")
             expect(root.get_by_role("row").filter(has_text="restock")).to_contain_text("sent")

@@ -25,6 +25,8 @@ DIFFERENT = {
     "has none; test_celery.py tests the limits",
     "test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication[redis-group-ids]": "it is for "
     "RabbitMQ, and Celery expects it to fail on Redis as well",
+    "test_task_replacement::test_replaced_task_nesting_level_0": "it resets its flag after `.delay()`, so it "
+    "races with a quick worker",
 }
 """The tests that fail on a node, each with the reason."""
 

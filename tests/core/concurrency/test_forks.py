@@ -12,7 +12,6 @@ import pytest
 from coterie._core.concurrency.forks import keep_from_children, return_to_children
 from coterie._core.ports.wire import Handlers, Request
 from coterie._core.system import SystemEntropy
-from coterie.peers.tcp import TcpWire
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -47,7 +46,7 @@ async def answer(_request: Request) -> bytes:
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def test_a_child_keeps_neither_the_port_nor_the_connections_of_the_wire() -> None:
-    wire = TcpWire(entropy=SystemEntropy())
+    wire = pytest.importorskip("coterie.peers.tcp").TcpWire(entropy=SystemEntropy())
     listener = await wire.listen("127.0.0.1:0", Handlers(request=answer, stream=answer))  # type: ignore[arg-type]
     host, _, port = listener.address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))

@@ -224,12 +224,16 @@ async def test_a_semaphore_does_not_stall_a_replay(again: str, listed: str) -> N
         assert [each.value async for each in paid.scan()] == [1, 1, 1]
 
 
+@pytest.mark.parametrize("writes", [True, False])
 @virtual
-async def test_a_different_message_parks_a_replay_that_abandoned_the_recorded_order() -> None:
+async def test_a_different_message_parks_an_unordered_replay_only_if_the_code_writes(writes: bool) -> None:
     app = App("numbered")
     mail, mails = mailer(app)
+    counts = app.map("counts", int)
 
     async def code(order: str) -> None:
+        if writes:
+            await increment(counts, "begun")
         done: list[str] = []
 
         async def send(item: str) -> None:
@@ -241,9 +245,13 @@ async def test_a_different_message_parks_a_replay_that_abandoned_the_recorded_or
 
     work = in_attempts(app, code, "abc", "cba")
     async with Cluster(app, nodes=1), asyncio.timeout(15):
-        with pytest.raises(Parked, match="with other values"):
+        if writes:
+            with pytest.raises(Parked, match="with other values"):
+                await work()
+        else:
             await work()
-    assert sorted(mails) == ["a", "abc", "b", "c"]
+        await asyncio.sleep(1)
+    assert sorted(mails) == ["a", "abc", "b", "c"] + ([] if writes else ["cba"])
 
 
 @virtual

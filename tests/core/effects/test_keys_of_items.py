@@ -17,7 +17,7 @@ import pytest
 from virtual import FaultyCluster, entries, simulate, virtual
 
 from coterie import App, Transaction, first, gather, remember, sleep, step, step_key
-from coterie._ops.admin.workflow_changes import restart_runs
+from coterie._ops.admin.workflow_changes import retry_runs
 from coterie.errors import Cancelled, Parked
 
 pytestmark = pytest.mark.exhaustive
@@ -251,7 +251,7 @@ def test_each_item_is_charged_once_or_the_work_is_parked(name: str, after_s: int
     assert {*again} <= {*charged} if is_done else again != "abc"
 
 
-@pytest.mark.parametrize("remedy", ["resume", "restart"])
+@pytest.mark.parametrize("remedy", ["retry", "restart"])
 @virtual
 async def test_a_parked_run_continues_with_the_old_order_or_after_a_restart(remedy: str) -> None:
     customers[:], bank.charged = "abc", {}
@@ -262,14 +262,14 @@ async def test_a_parked_run_continues_with_the_old_order_or_after_a_restart(reme
         await cluster.replace()
         with pytest.raises(Parked, match=r"step 1 .* other arguments .* only begun"):
             await run.result()
-        if remedy == "resume":
+        if remedy == "retry":
             customers[0] = "a"
-            await run.resume()
+            await run.retry()
         else:
-            await restart_runs(cluster.nodes[0].runtime, (run.path,))
+            await retry_runs(cluster.nodes[0].runtime, (run.path,), restart=True)
         await run.result()
         # After a restart, the step with the other argument is a new one, with a key of its own.
-        assert "".join(bank.charged.values()) == ("abc" if remedy == "resume" else "aAbc")
+        assert "".join(bank.charged.values()) == ("abc" if remedy == "retry" else "aAbc")
         assert not [each.key for each in await entries(cluster.store, app) if "/log/" in each.key]
 
 
@@ -285,7 +285,7 @@ async def test_a_restart_gives_no_child_to_another_item() -> None:
             with pytest.raises(Parked, match="only begun"):
                 await run.result()
             customers[:] = order
-            await restart_runs(cluster.nodes[0].runtime, (run.path,))
+            await retry_runs(cluster.nodes[0].runtime, (run.path,), restart=True)
         await run.result()
     assert [*bank.charged.values()] == ["a", "b", "c"]
 
@@ -306,7 +306,7 @@ async def test_a_restart_drops_only_the_step_that_was_named() -> None:
         for _ in "ab":
             with pytest.raises(Parked, match="only begun"):
                 await run.result()
-            await restart_runs(cluster.nodes[0].runtime, (run.path,))
+            await retry_runs(cluster.nodes[0].runtime, (run.path,), restart=True)
         await run.result()
     assert (sorted(bank.charged.values()), bank.dropped) == (["a", "b", "c"], [])
 
@@ -330,7 +330,7 @@ async def test_a_restart_for_another_reason_still_compares_the_item() -> None:
         with pytest.raises(Parked, match="no way back"):
             await run.result()
         customers[:] = "bac"
-        await restart_runs(cluster.nodes[0].runtime, (run.path,))
+        await retry_runs(cluster.nodes[0].runtime, (run.path,), restart=True)
         with pytest.raises(Parked, match="other arguments"):
             await run.result()
     assert not bank.dropped
@@ -365,7 +365,7 @@ async def test_a_cancel_never_refunds_the_wrong_item(at_once: int, after_s: int,
             await run.result()
         assert refunded == ["a"]
         customers[:] = "abc"
-        await run.resume()
+        await run.retry()
         with pytest.raises(Cancelled):
             await run.result()
     assert sorted(refunded) == customers[: 1 + left]

@@ -256,7 +256,7 @@ async def test_a_parent_that_is_slower_in_its_replay_does_not_diverge() -> None:
 
 
 @virtual
-async def test_a_run_that_is_retried_takes_a_signal_with_the_same_id_again() -> None:
+async def test_a_fork_takes_a_signal_with_the_same_id_again() -> None:
     app = App("again")
     go = app.signal("go", int)
 
@@ -270,7 +270,7 @@ async def test_a_run_that_is_retried_takes_a_signal_with_the_same_id_again() -> 
         await asyncio.sleep(5)
         await run.cancel()
         await asyncio.sleep(5)
-        await run.retry()
+        run = await run.fork()
         await run.signal(go, 1, id="first")
         await run.signal(go, 2)
         assert await asyncio.wait_for(run.result(), 60) == 3

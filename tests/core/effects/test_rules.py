@@ -22,7 +22,7 @@ from virtual import FaultyCluster, entries, increment, virtual
 from coterie import App, Retry, Transaction, remember, step
 from coterie._core.effects import execution
 from coterie._core.maps import Transactional
-from coterie._ops.admin.workflow_changes import restart_runs
+from coterie._ops.admin.workflow_changes import retry_runs
 from coterie.errors import DeadlineExceeded, InvalidArgument, Parked, RemoteError
 from coterie.testing import Cluster
 
@@ -389,7 +389,7 @@ async def test_a_step_controls_another_run_once() -> None:
         await asyncio.sleep(5)
 
     async def control() -> str:
-        await run.retry()
+        await run.retry(restart=True)  # So that each retry counts.
         await ended()
         return (await run.fork("fail")).id
 
@@ -427,12 +427,12 @@ async def test_an_operator_can_restart_a_step_that_has_diverged() -> None:
         for _ in range(2):
             with pytest.raises(Parked, match="wander"):
                 await run.result()
-            await run.resume()
+            await run.retry()
         with pytest.raises(Parked):
             await run.result()
-        assert (await restart_runs(runtime, (run.path,))).changed == [run.path]
+        assert (await retry_runs(runtime, (run.path,), restart=True)).changed == [run.path]
         await run.result()
-        assert (await restart_runs(runtime, (run.path,))).left == [run.path]
+        assert (await retry_runs(runtime, (run.path,), restart=True)).left == [run.path]
         assert [(each.key, each.value) async for each in done.scan()] == [
             ("attempt 0", 1),
             ("attempt 4", 1),

@@ -277,7 +277,7 @@ async def test_a_terminated_run_is_not_retried_and_a_regex_match_validates_a_sig
         with pytest.raises(InvalidArgument, match="refuses"):
             await run.signal(code, "abc")
         await run.terminate()
-        with pytest.raises(Conflict, match="would repeat its effects"):
+        with pytest.raises(Conflict, match="terminated without being undone"):
             await run.retry()
 
 

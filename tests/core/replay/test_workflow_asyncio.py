@@ -204,8 +204,8 @@ async def test_a_timeout_interrupts_a_step_that_allows_it() -> None:
 
 
 @app.workflow
-async def two_steps() -> None:
-    await step(do, "long", 30, undo=undo)
+async def two_steps(has_undo: bool = True) -> None:
+    await step(do, "long", 30, undo=undo if has_undo else None)
     await step(do, "next")
 
 
@@ -217,16 +217,19 @@ async def test_cancelling_a_run_lets_the_attempt_in_progress_finish_and_begins_n
     assert told == ["begin long", "end long", "undo long"]
 
 
+@pytest.mark.parametrize(("has_undo", "rest"), [(False, ["begin long", "end long"]), (True, ["undo long"])])
 @on_cluster(app)
-async def test_a_step_that_a_cancel_waits_for_is_finished_by_the_next_node(cluster: Cluster) -> None:
-    run = await two_steps.start()
+async def test_a_step_that_a_cancel_waits_for_is_finished_or_undone_by_the_next_node(
+    cluster: Cluster, has_undo: bool, rest: list[str]
+) -> None:
+    run = await two_steps.start(has_undo)
     await until(lambda: told)
     await run.cancel()
     await asyncio.sleep(10)
     await cluster.kill(0)
     await cluster.add()
     await cancel(two_steps.handle(run.id))
-    assert told == ["begin long", "begin long", "end long", "undo long"]
+    assert told == ["begin long", *rest]
 
 
 @app.task

@@ -29,7 +29,7 @@ async def outcome(run: Handle[list[str]]) -> list[str]:
         except Parked as parked:
             if "cannot go on" not in parked.message:
                 raise
-            await run.resume()
+            await run.retry()
 
 
 async def check(seed: int) -> None:
@@ -49,7 +49,7 @@ async def check(seed: int) -> None:
                 await run.signal(number, value)
                 if cancels and value == seed % 4:
                     await asyncio.sleep(chance.random() * 10)
-                    await run.resume()  # Cancelling a parked run would interrupt even its cleanup steps.
+                    await run.retry()  # Cancelling a parked run would interrupt even its cleanup steps.
                     await run.cancel()
                 await asyncio.sleep(chance.choice([0, 0.002, 3]))
         kept = await outcome(run)

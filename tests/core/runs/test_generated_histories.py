@@ -27,7 +27,7 @@ effects = app.map("effects", int)
 told = app.signal("told", str)
 QUEUES = [None, app.queue("free"), app.queue("keyed", per_key=1), app.queue("paced", per_s=100)]
 SIGNALS = ["continue", "finish", "fail", "park"]
-COMMANDS = [*SIGNALS, "continue", "cancel", "retry", "retry", "resume", "terminate", "start", "replace"]
+COMMANDS = [*SIGNALS, "continue", "cancel", "retry", "retry", "retry", "terminate", "start", "replace"]
 
 
 @app.task(queue=app.queue("narrow", concurrency=2), retry=Retry(attempts=2, base_s=0.001, longest_s=0.001))
@@ -46,8 +46,8 @@ async def release(id_: str) -> None:
 
 
 @app.workflow
-async def listen(id_: str) -> None:
-    await step(reserve, id_, undo=release)
+async def listen(id_: str, has_undo: bool) -> None:
+    await step(reserve, id_, undo=release if has_undo else None)  # After an undo, a retry is refused.
     word = ""
     while word != "finish":
         word = await receive(told)
@@ -62,6 +62,7 @@ class History(NamedTuple):
     priority: int
     after_s: float
     timeout_s: float | None
+    has_undo: bool
     commands: list[str]
 
 
@@ -72,6 +73,7 @@ def generate(chance: random.Random, id_: str, length: int) -> History:
         priority=chance.randint(-9, 9),
         after_s=chance.choice([0, 0, 0.01, 3600]),
         timeout_s=chance.choice([None, 3600]),
+        has_undo=chance.choice([False, True]),
         commands=["start", *chance.choices(COMMANDS, k=length)],
     )
 
@@ -90,7 +92,7 @@ async def send(history: History, command: str) -> None:
         )
         if history.queue is not None:
             options = partial(options, queue=history.queue, key=history.id, priority=history.priority)
-        await options().start(history.id)
+        await options().start(history.id, history.has_undo)
     else:
         await getattr(listen.handle(history.id), command)()
 

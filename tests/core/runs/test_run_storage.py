@@ -229,7 +229,7 @@ async def test_a_finished_run_expires_with_its_lease_unless_it_was_retried(runs:
     stopped = transitions.end_cancelled(stopped, now=300, cause=CANCELLED, journal=b"", attempts=1)
     lease = await runs.store.grant(2)
     await insert(runs, stopped, done(new("expiring", attributes={"user": "ada"})), lease=lease)
-    await update(runs, transitions.retry(stopped, now=400, arguments=b"\x80", deadline=0))
+    await update(runs, transitions.reopen(stopped, now=400, arguments=b"\x80", journal=b"", deadline=0))
 
     async def has_expired() -> bool:
         return not any("expiring" in entry.key for entry in await entries(runs.store, app))

@@ -53,8 +53,8 @@ ARGUMENTS: dict[str, dict[str, object]] = {
     "fail": {"now": NOW, "cause": ERROR, "journal": b"", "attempts": 1},
     "end_cancelled": {"now": NOW, "cause": CANCELLED, "journal": b"", "attempts": 1},
     "cancel": {"now": NOW, "cause": CANCELLED},
-    "resume": {"now": NOW},
-    "retry": {"now": NOW, "arguments": b"", "deadline": 0},
+    "retry": {"now": NOW},
+    "reopen": {"now": NOW, "arguments": b"", "journal": b"", "deadline": 0},
     "begin_termination": {"now": NOW},
     "terminate": {"now": NOW, "cause": CANCELLED, "journal": b""},
 }

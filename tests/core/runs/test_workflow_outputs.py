@@ -52,7 +52,7 @@ async def test_a_reader_follows_a_run_and_resumes_after_any_item() -> None:
 
     @app.workflow
     async def talk(turns: int) -> None:
-        await step(partial(say, f"a{turns} b{turns}", 1.0), key="")
+        await step(partial(say, f"a{turns} b{turns}", 1.0), key="only")
         await step(other.write, turns)
         if turns:
             await talk.continue_as_new(turns - 1)
@@ -141,7 +141,7 @@ async def test_output_is_batched_reaches_a_slow_reader_in_full_and_is_cleaned_up
 
     @app.workflow
     async def talk() -> None:
-        await step(lambda: say(" ".join(words), 0.005), key="")
+        await step(lambda: say(" ".join(words), 0.005), key="only")
         await receive(go_on)
 
     async with Cluster(app, nodes=1) as cluster:

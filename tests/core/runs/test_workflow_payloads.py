@@ -51,13 +51,13 @@ async def test_large_values_do_not_travel_with_each_write() -> None:
             await run.result()
         assert await lasting_bytes(cluster) > 1_800_000
         before = {(each.key, each.version) for each in await stored(cluster)}
-        await run.resume()
+        await run.retry()
         with pytest.raises(Parked):
             await run.result()
         written = [each for each in await stored(cluster) if (each.key, each.version) not in before]
         assert 0 < sum(len(each.value) for each in written) < 2000
         broken.clear()
-        await run.resume()
+        await run.retry()
         assert await run.result() == 1_800_000
         assert await (await large.options(id="1").start(text, 5)).result() == 1_800_000
         assert await lasting_bytes(cluster) == 0, "all of it ends with the run"

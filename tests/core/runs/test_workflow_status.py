@@ -62,7 +62,7 @@ async def test_a_run_times_out_wherever_it_is(delay: str) -> None:
     with pytest.raises(DeadlineExceeded, match="did not end within 2 s"):
         await run.result()
     assert done == ["first", "undo first"]
-    await run.retry()  # It gets all its time again.
+    await run.fork()  # The new run gets all its time again.
     await asyncio.sleep(1)
     assert done == ["first", "undo first", "first"]
 

@@ -149,7 +149,7 @@ async def test_after_its_pivot_a_run_only_goes_forward() -> None:
     with pytest.raises(Conflict, match="cannot be cancelled after its pivot 'pay'"):
         await run.cancel()
     broken.clear()
-    await run.resume()
+    await run.retry()
     assert await run.result() == "paid"
 
     refused = await order.start("tea", "card", "refused")

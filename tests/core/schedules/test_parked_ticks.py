@@ -55,7 +55,7 @@ class Closing(FaultyCluster):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "status", "effects"),
-    [("resume", "done", (1, 1)), ("restart", "done", (2, 1)), ("end", "failed", (1, 0))],
+    [("retry", "done", (1, 1)), ("restart", "done", (2, 1)), ("end", "failed", (1, 0))],
 )
 @virtual
 async def test_a_parked_tick_stays_until_an_operator_resolves_it(how: Any, status: str, effects: Any) -> None:

@@ -74,7 +74,7 @@ async def test_without_its_step_record_an_sql_step_does_not_commit_exactly_once(
         await commits_once(urls, monkeypatch)
 
 
-async def test_only_committed_sql_steps_are_undone_and_a_retry_starts_over(urls: Urls) -> None:
+async def test_only_committed_sql_steps_are_undone_and_a_fork_starts_over(urls: Urls) -> None:
     shop, is_broken = Shop(urls), [True]
 
     def refund(session: Session, what: str) -> str:
@@ -98,8 +98,8 @@ async def test_only_committed_sql_steps_are_undone_and_a_retry_starts_over(urls:
             await order.options(id="one").run()
         assert shop.sales == ["tea", "undo tea"]
         is_broken.clear()
-        await order.handle("one").retry()
-        await order.handle("one").result()
+        fork = await order.handle("one").fork()
+        await fork.result()
     assert shop.sales == ["tea", "tea", "undo tea", "van"]
 
 

@@ -161,7 +161,7 @@ async def test_a_cancelled_batch_stops_and_keeps_its_results() -> None:
     assert calls.total() == seen
     assert await batch.progress() == Progress(done=2, failed=100, total=102)
     assert [type(each) async for each in batch.results()] == [Cancelled] * 100 + [int] * 2
-    with pytest.raises(Conflict, match="would repeat its effects"):
+    with pytest.raises(Conflict, match="is a chunk of a batch"):
         await double.handle(f"{batch.id}~0").retry()
     with pytest.raises(Cancelled):
         await batch.reduce(operator.add, 0)

@@ -268,7 +268,9 @@ async def stubborn() -> str:
     with suppress(asyncio.CancelledError):
         await step(do, "charge", undo=undo)
         await sleep(60)
-    return await step(do, "goes on", undo=undo)
+    with suppress(Cancelled):
+        await step(do, "never begun", undo=undo)
+    return await step(do, "goes on")
 
 
 @on_cluster(app)
@@ -276,7 +278,7 @@ async def test_a_body_that_swallows_a_cancel_still_ends_as_cancelled_and_is_undo
     run = await stubborn.start()
     await asyncio.sleep(1)
     await cancelled(run)
-    assert told == ["charge", "goes on", "undo goes on", "undo charge"]
+    assert told == ["charge", "goes on", "undo charge"]
 
 
 @app.workflow

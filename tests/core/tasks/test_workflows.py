@@ -171,7 +171,7 @@ async def guardian() -> None:
 @on_cluster(app, nodes=2)
 async def test_a_child_is_parked_and_cancelled_with_its_parent() -> None:
     run = await guardian.start()
-    with pytest.raises(Parked, match=r"the run child/.* is parked: .*KeyError.* Resume that run"):
+    with pytest.raises(Parked, match=r"the run child/.* is parked: .*KeyError.* Retry that run"):
         await run.result()
     assert told == ["parent", "child"], "nothing is undone while the child can go on"
     go_on.append(True)
@@ -365,7 +365,7 @@ async def test_a_parked_run_resumes_at_the_step_where_it_stopped() -> None:
         with pytest.raises(Parked, match="KeyError"):
             await run.result()
         mended.append(True)
-        await run.resume()
+        await run.retry()
         assert await run.result() == "done"
         assert told == ["once"]
 
@@ -382,7 +382,7 @@ async def test_a_body_that_calls_other_steps_when_it_runs_again_is_parked() -> N
         run = await workflow.start()
         with pytest.raises(Parked, match="KeyError"):
             await run.result()
-        await run.resume()
+        await run.retry()
         with pytest.raises(Parked, match="step 1 is 'tell' now, but had other arguments"):
             await run.result()
 

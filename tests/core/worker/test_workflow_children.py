@@ -128,7 +128,7 @@ async def keeping_runs_for_an_hour() -> AsyncIterator[Node]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("size", "action"), [(1, "resume"), (100_000, "resume"), (100_000, "cancel")])
+@pytest.mark.parametrize(("size", "action"), [(1, "retry"), (100_000, "retry"), (100_000, "cancel")])
 def test_a_parked_parent_finds_the_result_of_a_child_that_was_deleted(size: int, action: str) -> None:
     async def scenario() -> None:
         async with keeping_runs_for_an_hour() as node:
@@ -137,12 +137,12 @@ def test_a_parked_parent_finds_the_result_of_a_child_that_was_deleted(size: int,
                 await run.result()
             mended.append(True)
             child = report.handle((await report.find())[0].id)
-            await child.resume()
+            await child.retry()
             await asyncio.sleep(4000)
             with pytest.raises(NotFound):
                 await child.result()
             await getattr(run, action)()
-            if action == "resume":
+            if action == "retry":
                 assert (await run.result(), told) == (size, ["report", "read"])
             else:
                 with pytest.raises(Cancelled):

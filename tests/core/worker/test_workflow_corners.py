@@ -114,7 +114,7 @@ async def forgetful() -> None:
         raise KeyError
 
 
-@pytest.mark.parametrize("action", ["resume", "cancel"])
+@pytest.mark.parametrize("action", ["retry", "cancel"])
 @on_cluster(app)
 async def test_a_run_does_not_end_while_its_body_skips_recorded_steps(action: str) -> None:
     run = await forgetful.start()
@@ -129,10 +129,10 @@ async def test_a_run_does_not_end_while_its_body_skips_recorded_steps(action: st
 async def reports_and_reraises() -> None:
     try:
         await step(do, "broken charge", retry=once)
-    except RemoteError:
+    except OSError:
         try:  # noqa: SIM105
             await step(do, "broken alert", retry=once)
-        except RemoteError:
+        except OSError:
             pass
         raise
 

@@ -145,7 +145,7 @@ async def test_the_last_step_is_recorded_if_the_run_cannot_end(how: str) -> None
     for _ in range(2):
         with pytest.raises(Parked):
             await run.result()
-        await run.resume()
+        await run.retry()
     assert calls == [0]
 
 

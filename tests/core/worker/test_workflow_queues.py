@@ -11,7 +11,7 @@ from virtual import FaultyCluster, deploy, entries, on_cluster, until, virtual
 
 from coterie import App, receive, sleep, step
 from coterie._ops.admin.workflows import show_run
-from coterie.errors import Cancelled, InvalidArgument, InvalidConfiguration, Parked
+from coterie.errors import Cancelled, DeadlineExceeded, InvalidArgument, InvalidConfiguration, Parked
 from coterie.testing import Cluster
 
 app = App("printing")
@@ -241,9 +241,8 @@ async def test_debouncing_ends_after_the_maximum_delay() -> None:
 async def test_a_retried_run_waits_for_a_slot_again() -> None:
     await wait_long.options(id="gate", queue=single).start("gate")
     await _began("gate")
-    run = await wait_long.options(id="next", queue=single).start("next")
-    await run.cancel()
-    with pytest.raises(Cancelled):
+    run = await wait_long.options(id="next", queue=single, timeout_s=30).start("next")
+    with pytest.raises(DeadlineExceeded):
         await run.result()
     await run.retry()
     await asyncio.sleep(10)

@@ -101,7 +101,9 @@ async def test_the_admin_api_controls_runs_singly_and_in_bulk() -> None:
         assert forked["message"].startswith("Started 1 run; 1 refused")
         await api("cancel_runs", paths=["ask/two", "ask/three", *forked["result"]["changed"]])
         await api.until("run_counts", lambda found: found["counts"]["cancelled"] == 3)
-        assert (await api("retry_runs", statuses=["cancelled"]))["message"] == "Restarted 3 runs."
+        retried = await api("retry_runs", statuses=["cancelled"])
+        assert retried["message"].startswith("Retried 0 runs; 3 refused")
+        assert (await api("fork_runs", statuses=["cancelled"]))["message"] == "Started 3 runs."
 
 
 async def test_locks() -> None:

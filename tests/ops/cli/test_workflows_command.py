@@ -88,7 +88,7 @@ def settle(*cents: int) -> None:
             buy = app.declared(Workflow)["buy"]
             for each in cents:
                 await buy.options(id=str(each)).start(each)
-            for each in (5, 13, 500, *cents):
+            for each in (5, 13, 500, "500.fork", *cents):
                 with suppress(Exception):  # The commands show it.
                     await buy.handle(str(each)).result()
 
@@ -97,7 +97,7 @@ def settle(*cents: int) -> None:
 
 
 @pytest.mark.slow
-def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
+def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13, 500)
     (parked,) = run(target, "--json")["runs"]
@@ -105,7 +105,7 @@ def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
     assert "KeyError" in parked["note"]
     listed = run("list", target)
     assert "buy/13  parked  flows-1" in listed
-    assert f"coterie workflows resume {target} buy/13" in listed
+    assert f"coterie workflows retry {target} buy/13" in listed
     ended = run(target, "--json", "--status", "done", "--status", "failed")["runs"]
     assert {each["run"]: each["status"] for each in ended} == {"buy/5": "done", "buy/500": "failed"}
     failed = run("show", target, "buy/500", "--json")
@@ -122,16 +122,21 @@ def test_runs_are_listed_shown_resumed_retried_and_cancelled(run: Run) -> None:
 
     Path("mended").touch()
     assert "cannot continue" not in run("show", target, "buy/13"), "it plays the body in this program"
-    resumed = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}}
-    assert run("resume", target, "buy/13", "buy/5", "--json") == {"resume": resumed}
-    assert run("retry", target, "buy/500") == "buy/500 runs again\n"
+    retried = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}}
+    assert run("retry", target, "buy/13", "buy/5", "--json") == {"retry": retried}
+    assert "has undone its step 'charge'" in run("retry", target, "buy/500", fails=1)
+    shown = run("show", target, "buy/500")
+    assert "A retry would be refused: the run buy/500 has undone its step 'charge'" in shown
+    assert f"coterie workflows fork {target} buy/500" in shown
+    assert run("fork", target, "buy/500") == "buy/500.fork has started\n"
     assert {each["status"] for each in run(target, "--json")["runs"]} == {"queued"}
     Path("limit-lifted").touch()
     settle()
     assert run("show", target, "buy/13", "--json")["result"] == "receipt 13"
-    assert run("show", target, "buy/500", "--json")["result"] == "receipt 500"
+    assert run("show", target, "buy/500.fork", "--json")["result"] == "receipt 500"
     assert run(target).startswith("No such run is waiting, running or parked.\n")
-    assert run(target, "--status", "failed") == "There are no such runs.\n"
+    assert [each["run"] for each in run(target, "--status", "failed", "--json")["runs"]] == ["buy/500"]
+    assert run(target, "--status", "parked") == "There are no such runs.\n"
     assert run("cancel", target, "buy/5") == "buy/5 was left as it is\n"
 
 
@@ -143,7 +148,7 @@ def test_the_run_list_mentions_failures_that_it_omits(run: Run) -> None:
     assert f"coterie workflows {target} --status failed" in told
     assert "cents=" not in run(target, "--status", "failed")
     assert "cents=500" in run(target, "--status", "failed", "--arguments")
-    run("retry", target, "buy/500")  # No node takes it.
+    run("fork", target, "buy/500")  # No node takes it.
     (waiting,) = run("queues", target, "--json")["queues"]
     assert (waiting["queue"], waiting["waiting"]) == ("(none)", 1)
     assert waiting["oldest_s"] < 86400
@@ -230,18 +235,18 @@ def test_a_bulk_change_by_filter_needs_confirmation(run: Run, monkeypatch: pytes
     target = "flows_for_commands.py"
     park(1101, attributes={"customer": "ada"})
     assert "There are more than 100" in run(target)
-    assert "which runs?" in run("resume", target, fails=2)
-    assert "not both" in run("resume", target, "buy/1", "--all", fails=2)
-    assert "add --yes" in run("resume", target, "--all", fails=2)
-    assert "'ada' has no value" in run("resume", target, "--with", "ada", fails=2)
-    assert run("resume", target, "--with", "customer=bob", "--yes") == "There are no such runs.\n"
+    assert "which runs?" in run("retry", target, fails=2)
+    assert "not both" in run("retry", target, "buy/1", "--all", fails=2)
+    assert "add --yes" in run("retry", target, "--all", fails=2)
+    assert "'ada' has no value" in run("retry", target, "--with", "ada", fails=2)
+    assert run("retry", target, "--with", "customer=bob", "--yes") == "There are no such runs.\n"
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("click.confirm", lambda text, abort: print(f"{text} asked, {abort}"))
-    told = run("resume", target, "--with", "customer=ada", "--workflow", "buy")
+    told = run("retry", target, "--with", "customer=ada", "--workflow", "buy")
     assert "This finds 1,000 runs or more: buy/0000, buy/0001, buy/0002 and others." in told
     assert "asked, True" in told
     assert "... and 1,081 more" in told
-    assert run("resume", target, "--all", "--yes", "--json")["resume"]["changed"] == []
+    assert run("retry", target, "--all", "--yes", "--json")["retry"]["changed"] == []
     cancelled = run("cancel", target, "--workflow", "buy@1", "--yes", "--json")["cancel"]
     assert cancelled["changed"] == [f"buy/{number:04}" for number in range(1101)]
 

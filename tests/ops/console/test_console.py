@@ -75,10 +75,10 @@ def act(within: Locator, label: str, **fields: str) -> None:
     expect(dialog).to_be_hidden()
 
 
-def test_a_stuck_workflow_is_found_and_resumed(page: Page, shop: Shop) -> None:
+def test_a_stuck_workflow_is_found_and_retried(page: Page, shop: Shop) -> None:
     page.goto("#overview")
     shop.buy("stuck", sku="cup")
-    finding = page.get_by_role("listitem").filter(has_text="coterie workflows resume shop.py")
+    finding = page.get_by_role("listitem").filter(has_text="coterie workflows retry shop.py")
     expect(finding).to_contain_text("Needs you")
     expect(page).to_have_title(re.compile(r"\(\d+\)"))
     finding.get_by_role("link").click()
@@ -89,7 +89,7 @@ def test_a_stuck_workflow_is_found_and_resumed(page: Page, shop: Shop) -> None:
     expect(run.locator(".waterfall .label")).to_contain_text(["reserve", "charge", "send_invoice"])
     shop.call("repair", order="stuck")
     assert not shop.call("shipped", order="stuck")
-    act(run, "Resume", Reason="the mail server is back")
+    act(run, "Retry", Reason="the mail server is back")
     expect(run.locator("header")).to_contain_text("Done")
     wait_until(lambda: shop.call("shipped", order="stuck"))
     wait_until(lambda: "the mail server is back" in shop.printed())
@@ -98,7 +98,7 @@ def test_a_stuck_workflow_is_found_and_resumed(page: Page, shop: Shop) -> None:
     expect(row(page, "checkout/stuck.")).to_be_visible()
 
 
-def test_a_run_is_cancelled_retried_and_signalled(page: Page, shop: Shop) -> None:
+def test_a_run_is_cancelled_forked_and_signalled(page: Page, shop: Shop) -> None:
     def status() -> str:
         return json.loads(shop.shell("coterie workflows show shop.py checkout/costly --json"))["status"]
 
@@ -109,7 +109,11 @@ def test_a_run_is_cancelled_retried_and_signalled(page: Page, shop: Shop) -> Non
     act(run, "Cancel run")
     expect(run.locator("header")).to_contain_text("Cancelled")
     assert (status(), shop.call("available", sku="samovar")) == ("cancelled", 999)
-    act(run, "Retry")
+    expect(run).to_contain_text("was cancelled, so it cannot be retried")
+    expect(button(run, "Retry")).to_have_count(0)
+    act(run, "Fork")
+    page.goto("#workflows?run=checkout/costly.fork")
+    run = panel(page, "checkout/costly.fork")
     wait_until(lambda: shop.call("available", sku="samovar") == 998)  # The first step has run again.
     act(run, "Signal", Value="true")
     wait_until(lambda: shop.call("shipped", order="costly"))
@@ -125,7 +129,7 @@ def test_a_bulk_action_changes_only_the_selected_runs(page: Page, shop: Shop) ->
         shop.call("repair", order=order)
     button(page, "Select 3 runs").click()
     page.get_by_label("Select checkout/bulk-2").uncheck()
-    act(panel(page, "Runs"), "Resume")
+    act(panel(page, "Runs"), "Retry")
     wait_until(lambda: [shop.call("shipped", order=order) for order in orders] == [True, False, True])
     expect(page.get_by_role("checkbox")).to_have_count(1)
 

@@ -7,7 +7,7 @@
 
 The attempt count and the backoff are stored with the execution, so a restart does not reset them. An
 execution that is given up keeps its journal. The block parks it, and it continues where it left off when it
-is resumed.
+is retried.
 """
 
 from __future__ import annotations

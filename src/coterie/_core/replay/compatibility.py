@@ -61,7 +61,8 @@ def replay(
         replayer = Replayer(make_body, errors, run, records)
     except InvalidArgument as error:
         return Replayed(f"{run.title} cannot continue it: {error}")
-    replayer.replay_nowait()
+    for _ in replayer.replay():
+        pass
     body = replayer.body
     for call in replayer.begun():
         replayer.mark_undoable(call)

@@ -15,9 +15,10 @@ import logging
 import sys
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from concurrent.futures import Executor
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
 
 from ..concurrency.patches import freeze_garbage_at_exit
 from ..runs.exceptions import MustPark
@@ -25,6 +26,7 @@ from ..runs.exceptions import MustPark
 __all__ = ["DeterministicLoop", "HeldFuture", "Timer", "Unloaded", "inline_threads"]
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -345,9 +347,11 @@ class DeterministicLoop(_WithoutIO):
         task.add_done_callback(self._on_task_done)
         return task
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    def run_in_executor(
+        self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts
+    ) -> asyncio.Future[T]:
         if not _IS_INLINE.get():
-            return super().run_in_executor(executor, func, *args)  # type: ignore[safe-super] # it refuses
+            return super().run_in_executor(executor, func, *args)
 
         async def call() -> T:
             return func(*args)

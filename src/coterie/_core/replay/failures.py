@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -54,7 +53,7 @@ class StepFailures:
 
     def has_cleaned_up_after(self, error: BaseException) -> bool:
         """Return whether the body has made a call while `error`, or a cancellation, was passing through."""
-        if any(isinstance(each, asyncio.CancelledError) for each in self._cleaned_up.values()):
+        if any(not isinstance(each, Exception) for each in self._cleaned_up.values()):
             return True
         return any(id(each) in self._cleaned_up for each in self._behind(error))
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from ..effects import StepRecord, deserialize_error
@@ -62,15 +61,10 @@ class Replayer:
         self._records = records
         self._details = details
 
-    async def replay(self) -> None:
-        """Feed the body all records. Other tasks run in between, because a long replay takes seconds."""
+    def replay(self) -> Iterator[None]:
+        """Feed the body all records. A long replay takes seconds, so this yields before each one."""
         for position, record in self._records.items():
-            await asyncio.sleep(0)
-            self._match(position, record, self._details[position])
-
-    def replay_nowait(self) -> None:
-        """Like `replay`, for code that has no event loop to share."""
-        for position, record in self._records.items():
+            yield
             self._match(position, record, self._details[position])
 
     @property

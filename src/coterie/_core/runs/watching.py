@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
-from collections.abc import AsyncGenerator, Awaitable, Coroutine
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Generator
+from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from operator import attrgetter
 from typing import TypeVar
@@ -33,6 +34,10 @@ __all__ = [
 
 T = TypeVar("T")
 
+_log = logging.getLogger("coterie.workflows")
+
+_NO_NODE_S = 5.0
+"""How long a caller waits before it is warned that no node is running."""
 _OUTBOX_TIMEOUT_S = 60.0
 _MAX_WATCHES = 20
 """How many callers may wait with a Store watch. The rest poll: thousands of watches overload any engine."""
@@ -45,6 +50,20 @@ def in_time(waiting: Coroutine[object, object, T], message: str) -> Awaitable[T]
     if deadline is None:
         return waiting
     return within(waiting, deadline, partial(DeadlineExceeded, message, hint="it is still running"))
+
+
+@contextmanager
+def _warning_if_no_node(runs: Runs, path: str) -> Generator[None, None, None]:
+    def warn() -> None:
+        if not runs.nodes and not runs.has_warned_of_no_node:
+            runs.has_warned_of_no_node = True
+            _log.warning("waiting for the run %s, but no node is running. Start one with `coterie run`", path)
+
+    timer = asyncio.get_running_loop().call_later(_NO_NODE_S, warn)
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 # Starts that are still in an outbox.
@@ -84,9 +103,9 @@ async def wait_for_outbox(runs: Runs, path: str) -> None:
 
     until = min(current().deadline or math.inf, asyncio.get_running_loop().time() + _OUTBOX_TIMEOUT_S)
     hint = "is a node running? `coterie doctor` shows rows that cannot be applied"
-    await within(
-        poll(), until, partial(DeadlineExceeded, f"the run {path} is still in the outbox", hint=hint)
-    )
+    too_late = partial(DeadlineExceeded, f"the run {path} is still in the outbox", hint=hint)
+    with _warning_if_no_node(runs, path):
+        await within(poll(), until, too_late)
 
 
 # Answers to updates.
@@ -133,7 +152,8 @@ async def wait_until_settled(runs: Runs, path: str) -> RunRecord:
 
 async def _wait_anywhere(runs: Runs, path: str) -> RunRecord:
     if runs.worker is None:
-        return await _wait_in_engine(runs, path)
+        with _warning_if_no_node(runs, path):
+            return await _wait_in_engine(runs, path)
     with runs.worker.lending(path):
         run = await runs.worker.wait_until_stopped(path)
         if run is not None and run.is_settled:

@@ -61,7 +61,7 @@ class TickTask(Task[[float], None], StepKind):
             repeatable=policy.repeatable,
             keep_s=_KEEP_S,
             crashed="again" if policy.crashed == "again" else "fail",
-            queue=None if policy.overlap == "allow" else TICKS,  # The queue also holds back a resumed tick.
+            queue=None if policy.overlap == "allow" else TICKS,  # The queue also holds back a retried tick.
         )
         # The dot avoids clashes with the app's tasks, whose names have none. An @ would start a version.
         self.name = self.base = f"schedule.{quoted(name).replace('@', '%40')}"

@@ -204,29 +204,56 @@ class WorkflowDeclarations(Declarations):
             )
         return self.declare(workflow.kind, workflow, Workflow)
 
-    def signal(self, name: str, tp: type[R], *, validate: Callable[[R], object] | None = None) -> Signal[R]:
+    @overload
+    def signal(
+        self, name: str, tp: type[R], *, validate: Callable[[R], object] | None = None
+    ) -> Signal[R]: ...
+    @overload
+    def signal(
+        self, name: str, tp: object, *, validate: Callable[[Any], object] | None = None
+    ) -> Signal[Any]: ...
+    def signal(self, name: str, tp: Any, *, validate: Callable[[Any], object] | None = None) -> Signal[Any]:
         """Declare a signal: a message of type `tp` that other code can send to a run.
 
         `validate` is called with each value before anything is stored. To reject a value, it can raise an
         error, which the sender gets, or return a falsy value. None counts as a rejection only if `validate`
         is a lambda.
+
+        Type checkers cannot infer a union or a `Literal` from `tp`, so annotate the variable, as in
+        `note: Signal[str | None] = app.signal("note", str | None)`.
         """
         return self.declare("signal", Signal(name, tp, validate))
 
+    @overload
     def update(
         self, name: str, tp: type[A], *, answer: type[R], validate: Callable[[A], object] | None = None
-    ) -> Update[A, R]:
+    ) -> Update[A, R]: ...
+    @overload
+    def update(
+        self, name: str, tp: object, *, answer: object, validate: Callable[[Any], object] | None = None
+    ) -> Update[Any, Any]: ...
+    def update(
+        self, name: str, tp: Any, *, answer: Any, validate: Callable[[Any], object] | None = None
+    ) -> Update[Any, Any]:
         """Declare an update: a signal of type `tp` whose sender waits until the run gives an `answer`.
 
         `validate` works in the same way as for `signal`.
         """
         return self.declare("signal", Update(name, tp, answer, validate), Signal)
 
-    def query(self, name: str, tp: type[R]) -> Query[R]:
+    @overload
+    def query(self, name: str, tp: type[R]) -> Query[R]: ...
+    @overload
+    def query(self, name: str, tp: object) -> Query[Any]: ...
+    def query(self, name: str, tp: Any) -> Query[Any]:
         """Declare a query: a value of type `tp`, such as progress, that a run publishes for others."""
         return self.declare("query", Query(name, tp))
 
-    def output(self, name: str, tp: type[R]) -> Output[R]:
+    @overload
+    def output(self, name: str, tp: type[R]) -> Output[R]: ...
+    @overload
+    def output(self, name: str, tp: object) -> Output[Any]: ...
+    def output(self, name: str, tp: Any) -> Output[Any]:
         """Declare an output: a stream of values of type `tp`, such as tokens, that a run's steps write."""
         return self.declare("output", Output(name, tp))
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from functools import partial
@@ -71,11 +69,8 @@ B = TypeVar("B")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
-_log = logging.getLogger("coterie.workflows")
 
 _MAX_ID_DIGITS = 12
-_NO_NODE_S = 5.0
-"""How long `result()` waits before it warns that no node is running."""
 _NOT_OUTAGES = (DeadlineExceeded,)
 """Errors that count as the outcome of a wait for a run, not as an outage. User code may catch them."""
 
@@ -147,16 +142,8 @@ class Handle(RefersToRun, Synchronous, Generic[R]):
         return self.workflow.result_of(run)
 
     async def _settled(self) -> RunRecord:
-        runs = self.workflow.runs()
-        warning = None
-        if runs.worker is None:
-            warning = asyncio.get_running_loop().call_later(_NO_NODE_S, _warn_if_no_node, runs, self.path)
-        try:
-            await self._runs()
-            return await with_result_loaded(runs, await wait_until_settled(runs, self.path))
-        finally:
-            if warning is not None:
-                warning.cancel()
+        runs = await self._runs()
+        return await with_result_loaded(runs, await wait_until_settled(runs, self.path))
 
     async def status(self) -> RunStatus:
         """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
@@ -345,12 +332,6 @@ class HandleCodec:
 
     def decode(self, encoded: bytes, /) -> Handle[object]:
         return Handle(self._workflow, msgspec.msgpack.decode(encoded, type=str))
-
-
-def _warn_if_no_node(runs: Runs, path: str) -> None:
-    if not runs.nodes and not runs.has_warned_of_no_node:
-        runs.has_warned_of_no_node = True
-        _log.warning("waiting for the run %s, but no node is running. Start one with `coterie run`", path)
 
 
 def defer_as_caller(draft: Draft, chore: DeferredWork) -> None:

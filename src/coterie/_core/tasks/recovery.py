@@ -10,6 +10,7 @@ This needs no node, but replays the body with the caller's code. See decision 97
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Collection, Mapping
 from contextlib import closing
@@ -300,7 +301,8 @@ class _Recovery:
         )
         replayer = Replayer(make_body, errors, run, ordered_records(records))
         with closing(replayer.body):
-            await replayer.replay()
+            for _ in replayer.replay():
+                await asyncio.sleep(0)
         return replayer
 
 

@@ -145,27 +145,17 @@ def step(  # type: ignore[misc] # it takes them all
     a `key`, to pass a client object.
     """
     body = body_here("step(...)")
-    if type(fn) is CoroutineType:
-        fn.close()
-        raise InvalidArgument(
-            f"step got the call {fn.__name__}(...), and not the function",
-            hint=f"write step({fn.__name__}, ...), with the arguments after it",
-        )
     fn, given = _unwrapped(fn, args, kwargs)
     undo, for_undo = (None, given) if undo is None else _unwrapped(undo, args, kwargs)
     described = _describe(fn, len(given.positional), tuple(given.keywords))
-    for option in described.clashes:
-        value = (key, undo, retry, timeout_s, interruptible, pivot, repeatable, name)[_OPTIONS.index(option)]
-        if value or (option == "key" and value is not None):
-            why = f"{option!r} is both an option of step and a parameter of {described.name}"
-            raise InvalidArgument(why, hint=_OPTION_CLASH_HINT)
+    if described.clashes:
+        _check_clashes(described, (key, undo, retry, timeout_s, interruptible, pivot, repeatable, name))
     if undo is not None:
         _check_signature(undo, len(for_undo.positional), tuple(for_undo.keywords))
     name = name or described.name
     if not name:
         raise _nameless(fn)
-    if timeout_s is not None and not 0 < timeout_s < FOREVER_S:
-        raise InvalidArgument(f"the timeout of the step {name!r} must be above 0 s, not {timeout_s!r}")
+    _check_options(name, key, timeout_s)
     if pivot and (undo is not None or interruptible):
         raise InvalidArgument(
             f"the step {name!r} cannot be a pivot: it has an undo, or is interruptible",
@@ -173,8 +163,6 @@ def step(  # type: ignore[misc] # it takes them all
         )
     if isinstance(fn, StartsRuns):
         fn.template.check_as_child(has_attempt_options=retry is not None or repeatable, timeout_s=timeout_s)
-    if key is not None:
-        digest_of_key(key, f"the step {name!r}")
     if key is None and (hidden := "holds a client" if given.clients else described.hidden_state):
         return body.refuse(
             f"the step {name!r} {hidden}, so a replay cannot tell which item it is for. Give it a key that "
@@ -331,6 +319,22 @@ def _with_lists(value: Any) -> Any:
     return {key: _with_lists(each) for key, each in value.items()} if type(value) is dict else value
 
 
+def _check_clashes(described: _Description, values: tuple[object, ...]) -> None:
+    """Refuse an option that may have been meant for the function. `values` are in the order of `_OPTIONS`."""
+    for option in described.clashes:
+        value = values[_OPTIONS.index(option)]
+        if value or (option == "key" and value is not None):
+            why = f"{option!r} is both an option of step and a parameter of {described.name}"
+            raise InvalidArgument(why, hint=_OPTION_CLASH_HINT)
+
+
+def _check_options(name: str, key: Key | None, timeout_s: float | None) -> None:
+    if timeout_s is not None and not 0 < timeout_s < FOREVER_S:
+        raise InvalidArgument(f"the timeout of the step {name!r} must be above 0 s, not {timeout_s!r}")
+    if key is not None:
+        digest_of_key(key, f"the step {name!r}")
+
+
 def _nameless(fn: object) -> InvalidArgument:
     if not callable(fn):
         return InvalidArgument(
@@ -345,6 +349,12 @@ def _name_of(function: Any) -> str:
 
 def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:
     """Unwrap a `functools.partial`. Return the function and all its arguments, bound and given."""
+    if type(function) is CoroutineType:
+        function.close()
+        raise InvalidArgument(
+            f"step got the call {function.__name__}(...), and not the function",
+            hint=f"write step({function.__name__}, ...), with the arguments after it",
+        )
     if type(function) is not functools.partial:
         return _as_method(function), Arguments(args, kwargs)
     clients = tuple(each for each in (*function.args, *function.keywords.values()) if not _is_value(each))

@@ -24,6 +24,8 @@ class Router:
         self._runs = runs
         self._capacity = capacity
         self._definitions = runs.runtime.bindings[Definitions]
+        self._last_warnings: dict[str, str] = {}
+        """By workflow, the reason that was last logged. Each poll finds the same runs again."""
 
     async def move_out_of_the_way(self, ready: ReadyQueue, stored: StoredRun) -> bool:
         """Keep a run whose code this node lacks from holding up other runs. Return whether it was moved."""
@@ -56,7 +58,8 @@ class Router:
         try:
             self._definitions[run.workflow].of(run).check(arguments, run.request.patches)
         except Exception as error:  # noqa: BLE001 - a validator that fails must not hold up other runs
-            if not run.wait.is_unroutable:
+            if not run.wait.is_unroutable and self._last_warnings.get(run.workflow) != str(error):
+                self._last_warnings[run.workflow] = str(error)
                 _log.warning("the run %s is left to another version of the program: %s", run.path, error)
             return False
         return True

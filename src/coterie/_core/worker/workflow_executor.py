@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable
 from contextlib import closing
@@ -128,7 +129,8 @@ class WorkflowExecutor:
         replayer = Replayer(make_body, self._runs.errors, run, ordered_records(self._writer.records))
         self._replayer = replayer
         try:
-            await replayer.replay()
+            for _ in replayer.replay():
+                await asyncio.sleep(0)
         except BaseException:
             replayer.body.close()
             raise

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from contextlib import aclosing
+from typing import Literal
 
 import msgspec
 
-from coterie._core.errors import NotFound, most_similar
+from coterie._core.errors import InvalidArgument, NotFound, most_similar
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.schedules import Schedule, Schedules, StoredSchedule, TickRecord, TickStatus
 from coterie._core.schedules.cron import Cron, Every
 from coterie._core.schedules.description import in_words
 from coterie._core.schedules.inspection import ScheduleState, schedule_states
-from coterie._core.schedules.policy import SchedulePolicy, Unparking
+from coterie._core.schedules.policy import SchedulePolicy
 
 from .registry import action, query
 
@@ -192,19 +193,25 @@ async def run_schedule(runtime: Runtime, name: str) -> None:
 @action(
     "schedules unpark",
     title="Let this tick of {name} {how}?",
-    consequence="It has had some of its effects. If it resumes, it has the rest; if it restarts, it has all "
-    "of them again; if it ends, it stays half done.",
+    consequence="It has had some of its effects. A retry has only the rest, unless it is a restart or the "
+    "code is repeatable. If it ends, it stays half done.",
     done="The tick {tick} of {name} is about to {how}.",
     json=lambda given: {"schedule": given.name, "tick": given.tick, "how": given.how},
 )
-async def unpark_tick(runtime: Runtime, name: str, tick: float, *, how: Unparking = "retry") -> None:
-    """Resume, restart or end a parked tick. TICK is its time in seconds since 1970: see `schedules --json`.
+async def unpark_tick(
+    runtime: Runtime, name: str, tick: float, *, how: Literal["retry", "end"] = "retry", restart: bool = False
+) -> None:
+    """Retry or end a parked tick. TICK is its time in seconds since 1970: see `schedules --json`.
 
     Options:
-        --how: Continue where it has stopped, run from the top with an empty journal, or stay half done.
+        --how: Continue where it has stopped, or stay half done.
+        --restart: Retry it from the top with an empty journal, which repeats its effects.
 
     Examples:
         coterie schedules unpark shop:app close_the_day 1795140000
         coterie schedules unpark shop:app close_the_day 1795140000 --how end
     """
-    await (await find_schedule(runtime, name)).unpark(tick, how)
+    if restart and how == "end":
+        raise InvalidArgument("--restart is an option of a retry, so it excludes --how end")
+    schedule = await find_schedule(runtime, name)
+    await schedule.unpark(tick, "restart" if restart else how)

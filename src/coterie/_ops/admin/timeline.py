@@ -8,7 +8,7 @@ import msgspec
 
 from coterie._core.effects import StepRecord
 from coterie._core.replay.compatibility import Replayed
-from coterie._core.runs.journal import CANCEL, UNDO, read_detail, step_numbers
+from coterie._core.runs.journal import CANCEL, UNDO, OnRetry, read_detail, step_numbers
 from coterie._core.runs.state import RunRecord, Status
 from coterie._core.telemetry.logs import redact
 
@@ -39,9 +39,13 @@ def steps_of(
     # The replay failed, so only the journal shows what the run is waiting for.
     if replayed.problem and not run.has_ended:
         waiting |= {at: records[at].name for at, each in details.items() if each.until and not each.is_start}
+    # These calls finished before a retry. They get their numbers when the body reaches them again.
+    reused = [at for at in records if details[at].on_retry is OnRetry.REUSE]
+    for position in reused:
+        waiting.pop(position, None)
     numbers = step_numbers([*ended, *(at for at in waiting if at not in ended)])
     steps, last = [], run.progress.began
-    for position in ended:
+    for position in (*ended, *reused):
         if position != CANCEL:
             steps.append(_recorded(position, records[position], last))
             steps[-1].number = str(numbers.get(position.removesuffix(UNDO), ""))

@@ -111,7 +111,7 @@ _TERMINATE = RunChange(
 
 def _retrying(*, restart: bool, accept_changes: bool) -> RunChange:
     """Return the change that retries runs."""
-    verb = "continue them where they stopped"
+    verb = "continue them where they stopped. Repeatable code and plain Celery tasks repeat their effects"
     if restart:
         verb = "restart their unfinished steps, which repeats the effects of those steps"
     statuses: tuple[Status, ...] = (Status.RETRYING, Status.PARKED, Status.FAILED)
@@ -209,7 +209,7 @@ async def _in_pages(
     runs: Runs, change: RunChange, wanted: Filter, paths: Sequence[str]
 ) -> AsyncGenerator[Sequence[str], None]:
     if paths:
-        yield paths
+        yield list(dict.fromkeys(paths))
         return
     async with aclosing(runs_in_pages(runs, wanted)) as pages:
         async for page in pages:

@@ -9,11 +9,12 @@ from typing import Annotated, Any
 import msgspec
 
 from coterie._core.effects import TRIES, read_tries
-from coterie._core.errors import CoterieError, NotFound
+from coterie._core.errors import Conflict, CoterieError, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.replay.compatibility import Replayed, replay
 from coterie._core.runs.answers import read_answers
-from coterie._core.runs.client import Runs
+from coterie._core.runs.client import Runs, StillEnding
+from coterie._core.runs.delays import Delay, read_delay
 from coterie._core.runs.history import last_step_at, read_history
 from coterie._core.runs.journal import read_detail, read_journal
 from coterie._core.runs.output_log import last_items
@@ -24,7 +25,9 @@ from coterie._core.runs.state import FOREVER_S, RunRecord, Status
 from coterie._core.runs.storage import Filter
 from coterie._core.tasks.batch import progress_of, read_batch
 from coterie._core.tasks.block import definitions_of
+from coterie._core.tasks.recovery import check_retry
 from coterie._core.tasks.signals import Signal
+from coterie._core.tasks.task import Task
 from coterie._core.telemetry.logs import redact
 
 from .registry import Cli, Columns, query
@@ -152,7 +155,7 @@ class BatchSummary(msgspec.Struct, frozen=True):
 
 
 class RunAction(msgspec.Struct, frozen=True):
-    """An action that an operator can take on a run: `resume`, `cancel`, `terminate`, `retry` or `signal`."""
+    """An action that an operator can take on a run: `retry`, `fork`, `cancel`, `terminate` or `signal`."""
 
     action: str
     effect: str
@@ -165,6 +168,8 @@ class RunDetail(RunSummary, frozen=True, kw_only=True):
     story: str
     """The run's state, as a sentence whose subject is the run's name, such as "waits for a node." """
     choices: list[RunAction]
+    retry_refusal: str | None
+    """Why `retry` would refuse the run, and what to do instead."""
     problem: str | None
     """Why this version of the application cannot continue the run."""
     traceback: str | None
@@ -301,12 +306,14 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     replayed = replay(definitions_of(app), app.errors, record, records)
     note = (await notes_of(runs, [record]))[record.path]
     steps = steps_of(record, records, replayed, now)
-    story, choices = _story(record, note, replayed, steps, now)
+    delay = await read_delay(runs, record)
+    refusal = await _retry_refusal(runs, record)
     causes = [record.outcome.cause, *(read_detail(each.detail).cause for each in reversed(records.values()))]
     return RunDetail(
         **msgspec.structs.asdict(await _summary(runs, record, note)),
-        story=story,
-        choices=choices,
+        story=_story(record, note, replayed, steps, delay=delay, now=now),
+        choices=_choices(runs, record, replayed, delay, can_retry=refusal is None),
+        retry_refusal=refusal,
         problem=redact(replayed.problem) or None,
         traceback=next((redact(each.traceback) for each in causes if each and each.traceback), None),
         would_undo=list(replayed.undo),
@@ -458,38 +465,99 @@ def _note(runs: Runs, run: RunRecord) -> str:
 
 
 def _story(
-    run: RunRecord, note: str, replayed: Replayed, steps: list[TimelineStep], now: float
-) -> tuple[str, list[RunAction]]:
-    """Return a sentence about a run's state, and the actions that an operator can take."""
-    following = ", ".join(name for _, name in replayed.open)
-    undoes = f"undo {', '.join(replayed.undo)}" if replayed.undo else "end it; there is nothing to undo"
+    run: RunRecord,
+    note: str,
+    replayed: Replayed,
+    steps: list[TimelineStep],
+    *,
+    delay: Delay | None,
+    now: float,
+) -> str:
+    """Return a sentence about a run's state."""
     if run.status is Status.PARKED:
-        forward = f"undo {replayed.undo[0]}" if run.outcome.cause and replayed.undo else following
-        resume = RunAction("resume", f"fix the cause, then resume it{forward and f' with {forward}'}")
-        give_up = RunAction("terminate", "give up, and undo nothing more")
-        other = give_up if run.outcome.cause or run.progress.pivot else RunAction("cancel", undoes)
-        return f"is parked, and waits for you: {note}", [resume, other]
+        return f"is parked, and waits for you: {note}"
     if run.status is Status.DONE:
-        return f"succeeded after {span(run.outcome.ended - run.request.created)}.", []
+        return f"succeeded after {span(run.outcome.ended - run.request.created)}."
     if run.status is Status.RETRYING:
-        return f"is retrying, with attempt {run.progress.attempts} at {moment(run.wait.wake_at)}: {note}", []
-    if run.status is Status.SCHEDULED and not note:
-        return f"is scheduled for {moment(run.wait.wake_at)}, in {span(run.wait.wake_at - now)}.", []
-    if run.outcome.error:
-        return note, []
-    if run.has_ended:
+        return f"is retrying, with attempt {run.progress.attempts} at {moment(run.wait.wake_at)}: {note}"
+    if run.has_ended and not run.outcome.error:
         ended = "has failed" if run.status is Status.FAILED else "was cancelled"
         undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
-        return f"{ended}{undone}: {note}", [RunAction("retry", "start it again")]
-    if run.outcome.cause is not None:
-        return note, []
-    signals = [name.removeprefix("signal ") for _, name in replayed.open if name.startswith("signal ")]
-    answers = [RunAction("signal", f"send it the signal {name!r}, in JSON", name) for name in signals]
+        return f"{ended}{undone}: {note}"
+    if delay is not None:
+        state = note or f"is running on {run.ownership.node}"
+        return f"{state}. It waits at attempt {delay.attempt}, because {redact(delay.reason)}"
+    if note:
+        return note
+    if run.status is Status.SCHEDULED:
+        return f"is scheduled for {moment(run.wait.wake_at)}, in {span(run.wait.wake_at - now)}."
     if run.status is Status.RUNNING:
-        return note or f"is running on {run.ownership.node}: {following}", answers
-    if run.wait.signals or run.status is Status.QUEUED:
-        return note or "waits for a node.", answers
-    return note or f"sleeps until {moment(run.wait.wake_at)}, for another {span(run.wait.wake_at - now)}.", []
+        return f"is running on {run.ownership.node}: {_open_calls(replayed)}"
+    if run.status is Status.QUEUED:
+        return "waits for a node."
+    return f"sleeps until {moment(run.wait.wake_at)}, for another {span(run.wait.wake_at - now)}."
+
+
+def _open_calls(replayed: Replayed) -> str:
+    return ", ".join(name for _, name in replayed.open)
+
+
+async def _retry_refusal(runs: Runs, run: RunRecord) -> str | None:
+    """Return why `retry` would refuse a run that has ended, or None if it would not."""
+    if run.status not in {Status.FAILED, Status.CANCELLED}:
+        return None
+    try:
+        await check_retry(runs, run.path)
+    except StillEnding:  # This passes in a moment, so it is no reason to fork.
+        return None
+    except Conflict as error:
+        return redact(f"{error.message}; {error.hint}")
+    return None
+
+
+def _choices(
+    runs: Runs, run: RunRecord, replayed: Replayed, delay: Delay | None, *, can_retry: bool
+) -> list[RunAction]:
+    """Return the actions that an operator can take, the recommended one first."""
+    if not can_retry:
+        if run.request.chunk is not None:  # A chunk of a batch cannot be forked either.
+            return []
+        return [RunAction("fork", "start a new run from the beginning, which repeats all effects")]
+    if run.status is Status.FAILED:
+        return [_retry_action(runs, run, "fix the cause, then retry it")]
+    if run.status is Status.PARKED:
+        return _choices_if_parked(runs, run, replayed)
+    choices = []
+    if run.status is Status.RETRYING or (delay is not None and delay.is_backoff):
+        choices.append(_retry_action(runs, run, "make the next attempt now"))
+    is_listening = run.wait.signals or run.status in {Status.RUNNING, Status.QUEUED}
+    if is_listening and run.outcome.cause is None and not run.outcome.error:
+        signals = [name.removeprefix("signal ") for _, name in replayed.open if name.startswith("signal ")]
+        choices += [RunAction("signal", f"send it the signal {name!r}, in JSON", name) for name in signals]
+    return choices
+
+
+def _choices_if_parked(runs: Runs, run: RunRecord, replayed: Replayed) -> list[RunAction]:
+    effect = "fix the cause, then retry it"
+    if run.outcome.cause and replayed.undo:
+        effect += f" at undo {replayed.undo[0]}"
+    elif replayed.open:
+        effect += f" at {_open_calls(replayed)}"
+    retry = _retry_action(runs, run, effect)
+    if run.outcome.cause or run.progress.pivot:
+        return [retry, RunAction("terminate", "give up, and undo nothing more")]
+    if replayed.undo:
+        return [retry, RunAction("cancel", f"undo {', '.join(replayed.undo)}")]
+    return [retry, RunAction("cancel", "end it; there is nothing to undo")]
+
+
+def _retry_action(runs: Runs, run: RunRecord, effect: str) -> RunAction:
+    """Return the action `retry`, with a warning if the run may be a task without a journal."""
+    definition = definitions_of(runs.runtime.app).get(run.workflow)
+    # A web process need not have imported every task.
+    if definition is None or (isinstance(definition, Task) and definition.repeatable):
+        effect += "; a repeatable or plain Celery task repeats its effects"
+    return RunAction("retry", effect)
 
 
 def _json(value: object) -> str:

@@ -34,7 +34,7 @@ _GROUPS = {
     "security": "Manage keys and logins.",
     "security api-keys": "Create, list and revoke the keys that programs use to call over HTTP.\n\n"
     "Nodes accept them if coterie.toml has api_keys = true in [gateway].",
-    "workflows": "Show the runs of tasks and workflows, and cancel, resume or retry them.\n\n"
+    "workflows": "Show the runs of tasks and workflows, and cancel, retry or fork them.\n\n"
     "The commands that change runs take names of runs, or a filter.",
 }
 

@@ -128,9 +128,9 @@ def _what_to_do(target: str, runs: list[RunSummary], *, has_nodes: bool) -> Iter
     parked = [each.run for each in runs if each.status is Status.PARKED]
     if parked:
         are = "is" if len(parked) == 1 else "are"
-        yield f"{len(parked)} of them {are} parked, and waiting for you. See why, fix the cause, and resume:"
+        yield f"{len(parked)} of them {are} parked, and waiting for you. See why, fix the cause, and retry:"
         yield click.style(f"  coterie workflows show {target} {parked[0]}", fg="cyan")
-        yield click.style(f"  coterie workflows resume {target} {parked[0]}", fg="cyan")
+        yield click.style(f"  coterie workflows retry {target} {parked[0]}", fg="cyan")
     if not has_nodes and any(not each.ended for each in runs):
         yield "No node is running, so no run makes progress:"
         yield click.style(f"  coterie run {target}", fg="cyan")
@@ -188,6 +188,8 @@ def _summary_lines(target: str, run: RunDetail) -> Iterator[str]:
     if run.problem and not run.ended:
         told = "it has not changed" if run.problem == run.note else visible(run.problem)
         yield click.style(f"The program here cannot continue it: {told}", fg="yellow")
+    if run.retry_refusal:
+        yield click.style(f"A retry would be refused: {visible(run.retry_refusal)}", fg="yellow")
     for each in run.choices:
         signal = each.signal and f"{each.signal} VALUE "
         shown = click.style(f"coterie workflows {each.action} {target} {signal}{visible(run.run)}", fg="cyan")
@@ -226,7 +228,7 @@ def _print_changed(done: str, outcome: changes.Changed, given: SimpleNamespace) 
 
 
 cancel: Generated = view(changes.cancel_runs)(partial(_print_changed, "is being undone"))
-retry: Generated = view(changes.retry_runs)(partial(_print_changed, "runs again"))
+retry: Generated = view(changes.retry_runs)(partial(_print_changed, "is being retried"))
 terminate: Generated = view(changes.terminate_runs)(partial(_print_changed, "was terminated"))
 fork: Generated = view(changes.fork_runs)(partial(_print_changed, "has started"))
 signal: Generated = view(changes.signal_runs)(partial(_print_changed, "has the signal {name!r}"))

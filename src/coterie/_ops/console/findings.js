@@ -80,8 +80,8 @@ function item(finding) {
     row(
       parked &&
         actionButton(
-          subjects.length > 1 ? `Resume ${subjects.length}` : "Resume",
-          "resume_runs",
+          subjects.length > 1 ? `Retry ${subjects.length}` : "Retry",
+          "retry_runs",
           { paths: subjects },
           { primary: true },
         ),

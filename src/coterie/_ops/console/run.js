@@ -54,6 +54,7 @@ const LEGEND = {
   parked: "waiting for you",
 };
 const MAX_STEPS = 200;
+export const FORK_FIELDS = { from_step: "From step: its number or name, or empty for the beginning" };
 
 /** The kinds of declarations that have runs. */
 export const RUNNABLES = ["task", "workflow"];
@@ -78,7 +79,11 @@ export function runPanel(path) {
       note: row(answer.data && runBadge(answer.data.status), link(here({ run: "" }), "Close")),
     },
     loaded(answer, (run) => [
-      padded(h("p", {}, prose(sentence(run.story))), run.problem && remark(prose(run.problem))),
+      padded(
+        h("p", {}, prose(sentence(run.story))),
+        run.problem && remark(prose(run.problem)),
+        run.retry_refusal && remark("A retry would be refused: ", prose(run.retry_refusal), "."),
+      ),
       run.steps.length > 0 && timeline(run),
       padded(
         choices(run),
@@ -139,7 +144,10 @@ function linksIn(json) {
 function choices({ run, status, steps, choices: advised }) {
   const paths = [run];
   const offers = advised.map(({ action, effect, signal }) => {
-    const options = { effect: `${capitalize(effect)}.`, primary: action === "resume" };
+    const options = { effect: `${capitalize(effect)}.`, primary: action === "retry" };
+    if (action === "fork") {
+      return offer("Fork", "fork_runs", { paths, from_step: "" }, { ...options, fields: FORK_FIELDS });
+    }
     if (action === "signal") {
       return offer(
         "Signal",
@@ -148,27 +156,19 @@ function choices({ run, status, steps, choices: advised }) {
         { ...options, fields: { value: "Value, as JSON" } },
       );
     }
-    const verb = /** @type {"resume" | "retry" | "cancel" | "terminate"} */ (action);
+    const verb = /** @type {"retry" | "cancel" | "terminate"} */ (action);
     return offer(verb === "cancel" ? "Cancel run" : capitalize(verb), `${verb}_runs`, { paths }, options);
   });
   if (status === "running" || ICONS[status] === "wait")
     return [offers, offer("Cancel run", "cancel_runs", { paths })];
+  if (advised.some(({ action }) => action === "fork")) return offers;
   // A fork starts at a recorded step outside of any `gather`. The last one repeats the least.
   const last = steps.findLast(
     ({ number, state }) => /^\d+$/.test(number) && ["done", "failed", "waited"].includes(state),
   );
-  const sameAsRetry = steps.length === 1 && advised.some(({ action }) => action === "retry");
-  if (!last || sameAsRetry) return offers;
+  if (!last) return offers;
   const from_step = steps.some((each) => each !== last && each.step === last.step) ? last.number : last.step;
-  return [
-    offers,
-    offer(
-      "Fork",
-      "fork_runs",
-      { paths, from_step },
-      { fields: { from_step: "From step: its number or name" } },
-    ),
-  ];
+  return [offers, offer("Fork", "fork_runs", { paths, from_step }, { fields: FORK_FIELDS })];
 }
 
 /** @param {RunDetail} run */

@@ -6,8 +6,8 @@ import { capitalize, count, duration, moment, number } from "./format.js";
 import { live } from "./live.js";
 import { runCounts, total } from "./queues.js";
 import { param, setParams } from "./route.js";
-import { runBadge, runnables, runPanel, STATUSES } from "./run.js";
-import { askForValues, declares, showsValues } from "./session.js";
+import { runBadge, runnables, runPanel, STATUSES, FORK_FIELDS } from "./run.js";
+import { askForValues, showsValues } from "./session.js";
 import {
   button,
   clamped,
@@ -167,8 +167,8 @@ function runTable({ runs }) {
 function nextAction({ run, status }) {
   if (listing.all || listing.paths.size) return null; // It could be taken for the button of the selection.
   const args = { paths: [run] };
-  if (status === "parked") return actionButton("Resume", "resume_runs", args);
-  if (status === "failed" || status === "cancelled") return actionButton("Retry", "retry_runs", args);
+  if (status === "parked" || status === "failed") return actionButton("Retry", "retry_runs", args);
+  if (status === "cancelled") return actionButton("Fork", "fork_runs", args);
   return status !== "done" && actionButton("Cancel", "cancel_runs", args);
 }
 
@@ -178,7 +178,7 @@ function bulkActions({ runs, more }, statuses) {
   const named = `${statuses[0]} runs${param("workflow") && ` of ${param("workflow")}`}`;
   const selected = all || paths.size > 0;
   const args = all ? { statuses, workflow: param("workflow") } : { paths: [...paths] };
-  /** @param {Api["resume_runs"]["result"]["result"]} result */
+  /** @param {Api["retry_runs"]["result"]["result"]} result */
   function done({ refused }) {
     const reasons = Object.entries(refused)
       .slice(0, PAGE)
@@ -207,15 +207,8 @@ function bulkActions({ runs, more }, statuses) {
     selected &&
       footer(
         h("b", {}, all ? `All ${named}:` : `${number(paths.size)} selected:`),
-        actionButton("Resume", "resume_runs", args, { done }),
         actionButton("Retry", "retry_runs", args, { done }),
-        declares("workflow") &&
-          actionButton(
-            "Fork",
-            "fork_runs",
-            { ...args, from_step: "1" },
-            { done, fields: { from_step: "From step: its number or name" } },
-          ),
+        actionButton("Fork", "fork_runs", { ...args, from_step: "" }, { done, fields: FORK_FIELDS }),
         actionButton("Cancel runs", "cancel_runs", args, { done }),
       ),
   ];

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import suppress
 from operator import attrgetter
 from typing import NamedTuple
 
-from coterie._core.errors import CorruptData, NotFound
+from coterie._core.errors import CorruptData, InvalidArgument, NotFound
+from coterie._core.replay.definition import Definitions
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import Queue
 from coterie._core.runs.ready_queues import ASYNC, THREADS, WORKERS, Need, ReadyQueue
@@ -34,6 +36,8 @@ class Backlog(NamedTuple):
     """How many runs of the queue the nodes have recently started per second."""
     arrived_per_s: float = 0.0
     """A lower bound on recent arrivals per second that are still waiting. Known only for named queues."""
+    unknown_field: str = ""
+    """A message that names a field in the arguments of `first` which this program does not have."""
 
 
 async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
@@ -76,7 +80,25 @@ async def _summarize(
         arrivals = 0
         if declared is not None and waited_s > _RECENT_S:
             arrivals = await runs.storage.count_arrivals(run, now - _RECENT_S, _MAX_ARRIVALS)
+        arrived_per_s = arrivals / _RECENT_S
+        unknown = await _unknown_field(runs, run)
         found.append(
-            Backlog(queue, run, len(of_workflow), waited_s, still_s, begun_per_s, arrivals / _RECENT_S)
+            Backlog(queue, run, len(of_workflow), waited_s, still_s, begun_per_s, arrived_per_s, unknown)
         )
     return found
+
+
+async def _unknown_field(runs: Runs, run: RunRecord) -> str:
+    """Return why this program rejects a run's arguments, if dropping unknown fields would cure that."""
+    definition = runs.runtime.bindings[Definitions].get(run.workflow)
+    if definition is None:
+        return ""
+    with suppress(Exception):  # A missing key or a validator that fails must not hide the backlog.
+        definition = definition.of(run)
+        arguments = await runs.payloads(run.path).read(run.request.arguments)
+        try:
+            definition.check(arguments)
+        except InvalidArgument as error:
+            definition.check(definition.without_unknown_fields(arguments), run.request.patches)
+            return error.message
+    return ""

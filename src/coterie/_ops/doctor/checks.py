@@ -187,8 +187,8 @@ CHECKS = DoctorChecks({
         "certificate directory, and check whatever should renew it.",
     ),
     "parked_workflows": DoctorCheck(
-        "warning", "workflows", "coterie workflows resume TARGET {0}",
-        "A parked run neither continues nor undoes its steps until you resume it.",
+        "warning", "workflows", "coterie workflows retry TARGET {0}",
+        "A parked run neither continues nor undoes its steps until you retry it.",
     ),
     "queue_unserved": DoctorCheck(
         "warning", "workflows", "coterie run TARGET --queues={queue}",
@@ -199,6 +199,12 @@ CHECKS = DoctorChecks({
         "They wait until a node has this version of the task or workflow, accepts their arguments and has "
         "room. Start one that does, or cancel them.",
         causes=_WAITING,
+    ),
+    "removed_field": DoctorCheck(
+        "warning", "workflows",
+        "coterie workflows retry TARGET --workflow={name} --status queued --accept-changes",
+        "They wait for a node that knows this field. If you have removed it, the command drops it from their "
+        "arguments. If a newer release has added it, deploy that release instead.",
     ),
     "queue_stalled": DoctorCheck(
         "warning", "workflows", "coterie workflows queues TARGET",
@@ -230,7 +236,7 @@ CHECKS = DoctorChecks({
     ),
     "parked_ticks": DoctorCheck(
         "warning", "schedules", "coterie schedules unpark TARGET {0} {tick}",
-        "A parked tick has had some of its effects, and stays half done until you resume, restart or end it.",
+        "A parked tick has had some of its effects, and stays half done until you retry or end it.",
     ),
     "schedule_failed": DoctorCheck(
         "warning", "schedules", "coterie schedules TARGET {0}",

@@ -428,7 +428,7 @@ def _workflows(facts: Facts) -> Iterator[Finding]:
 
 def _backlogs(facts: Facts) -> Iterator[Finding]:
     stalled = set[str]()
-    for queue, run, count, waited_s, still_s, begun, arrived in sorted(
+    for queue, run, count, waited_s, still_s, begun, arrived, unknown_field in sorted(
         facts.backlogs, key=lambda each: -each.waited_s
     ):
         serving = [m for m in facts.members if not m.queues or served_as(run.routing.queue) in m.queues]
@@ -437,6 +437,9 @@ def _backlogs(facts: Facts) -> Iterator[Finding]:
             continue  # The check `queue_unserved` reports this case.
         if serving and all(run.workflow not in each.workflows for each in serving):
             yield finding("runs_not_taken", f"No node has the code of {run.title}: {waiting}", run.path)
+        elif waited_s >= LAG_S and unknown_field:
+            summary = f"The runs of {run.title} do not fit the code: {waiting}; {unknown_field}"
+            yield finding("removed_field", summary, run.path, name=f"{run.name}@{run.version}")
         elif waited_s >= LAG_S and not (queue and serving):
             yield finding("runs_not_taken", f"No node takes the runs of {run.title}: {waiting}", run.path)
         elif min(waited_s, still_s) >= _STALLED_S and queue not in stalled:

@@ -226,7 +226,7 @@ class Sender:
                 raise Conflict(
                     f"another transaction of {order.account} seems to have used the nonce {order.nonce}",
                     hint=f"if the chain has none of {', '.join(each.hash for each in signed)}, terminate "
-                    "this run and send again; otherwise resume it. Let no other program use this account",
+                    "this run and send again; otherwise retry it. Let no other program use this account",
                 )
             if not look.is_in_a_block:
                 looks += 1

@@ -18,7 +18,7 @@ from coterie._core.tasks.workflow import Workflow
 
 from .changes import Compatibility, DeclarationChange, changes_of_type, outline
 from .program import supports_for
-from .type_changes import unreadable
+from .type_changes import removed_fields, unreadable
 
 __all__ = ["Compatibility", "DeclarationChange", "compare"]
 
@@ -125,8 +125,17 @@ def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> It
     for patch in sorted(set(old.patches) - set(new.patches)):
         reason = f"the patch {patch!r} is gone: remove it when the last run has ended that began with it"
         yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
-    if problem := next(unreadable(new.arguments.info, old.arguments.info), ""):
-        beside = f"declare the new one beside it: @app.{new.kind}(name={old.base!r}, version=...)"
+    beside = f"declare the new one beside it: @app.{new.kind}(name={old.base!r}, version=...)"
+    removed = next(removed_fields(new.arguments.info, old.arguments.info), "")
+    problem = next(unreadable(new.arguments.info, old.arguments.info), "")
+    if removed:
+        reason = (
+            f"the new version cannot go on with runs of the old one: the field `{removed}` is gone from its "
+            f"arguments; {beside}. If nothing else has changed, you can instead drop the field after the "
+            f"upgrade: `coterie workflows retry TARGET --workflow {old.base} --accept-changes`"
+        )
+        yield DeclarationChange(Compatibility.BREAKS, what, reason)
+    elif problem:
         reason = f"the new version cannot go on with runs of the old one: {problem}; {beside}"
         yield DeclarationChange(Compatibility.BREAKS, what, reason)
     elif outline(old.arguments.info) != outline(new.arguments.info) or set(new.patches) - set(old.patches):

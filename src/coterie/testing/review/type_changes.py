@@ -7,9 +7,9 @@ from typing import Any
 
 from msgspec import inspect
 
-from coterie._core.codec import fields_of, type_name
+from coterie._core.codec import field_finder, fields_of, type_name
 
-__all__ = ["unreadable"]
+__all__ = ["removed_fields", "unreadable"]
 
 _TEXT = (inspect.StrType, inspect.DateTimeType, inspect.DateType, inspect.TimeType, inspect.UUIDType)
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
@@ -39,6 +39,40 @@ def unreadable(reader: Any, writer: Any, above: frozenset[tuple[int, int]] = fro
         limit = getattr(reader, name, None)
         if limit is not None and limit != getattr(writer, name, None):
             yield f"{_shown(reader)} has the limit {name}={limit!r}"
+
+
+def removed_fields(
+    reader: Any, writer: Any, above: frozenset[tuple[int, int]] = frozenset()
+) -> Iterator[str]:
+    """Yield the names of the fields, at any depth, that `writer` has and that `reader` does not accept."""
+    pair = (id(reader), id(writer))
+    if pair in above:
+        return
+    above |= {pair}
+    if isinstance(writer, inspect.UnionType):
+        for part in writer.types:
+            yield from removed_fields(reader, part, above)
+    elif isinstance(reader, inspect.UnionType):
+        fitting = [choice for choice in reader.types if not any(unreadable(choice, writer))]
+        removed = [list(removed_fields(choice, writer, above)) for choice in fitting]
+        yield from min(removed, key=len, default=[])
+    else:
+        known = {field.encode_name: field.type for field in fields_of(reader)}
+        for field in fields_of(writer):
+            if field.encode_name in known:
+                yield from removed_fields(known[field.encode_name], field.type, above)
+            elif _rejects_field(reader, field.encode_name):
+                yield field.encode_name
+        for inner, written in _inside(reader, writer) or ():
+            yield from removed_fields(inner, written, above)
+
+
+def _rejects_field(info: Any, name: str) -> bool:
+    """Return whether a node leaves a run to another version if an argument has this undeclared field."""
+    if _forbids_fields(info) or _by_position(info):
+        return True
+    find = field_finder(info)
+    return find is not None and find({name: None}) is not None
 
 
 def _unreadable_choices(reader: Any, writer: Any, above: frozenset[tuple[int, int]]) -> Iterator[str]:

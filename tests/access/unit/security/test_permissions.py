@@ -174,7 +174,7 @@ async def test_a_run_belongs_to_who_started_it(cluster: Cluster) -> None:
             assert (await report.options(id="d", debounce_s=600).start()).id != debounced.id
             with pytest.raises(KeyReused):
                 await report.options(id="r").start()
-            for use in (handle.result, handle.cancel, handle.terminate, handle.retry, handle.resume):
+            for use in (handle.result, handle.cancel, handle.terminate, handle.retry):
                 with pytest.raises(NotFound):
                     await use()
     with acting_as(Principal("user", "chief", ("board",))):

@@ -269,7 +269,7 @@ async def test_a_run_keeps_its_account_when_the_key_changes(anvil: Anvil) -> Non
         await deploy(cluster, app)
         run = chain.send.handle("first")
         await anvil.ask("anvil_dropAllTransactions")
-        await run.resume()
+        await run.retry()
         await anvil.mining(asyncio.gather(run.result(), chain.send(ChainCall(BOB, 10))))
     assert (await anvil.balance(), await anvil.count(), await anvil.count(NEW_ACCOUNT)) == (11, 1, 1)
 

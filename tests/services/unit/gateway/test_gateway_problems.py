@@ -39,6 +39,7 @@ def test_every_error_has_a_problem_or_is_internal(cls: type[CoterieError]) -> No
         "protocol_error",
         "corrupt_data",
         "diverged",
+        "final_error",
         "remote_error",
     }
     found = problem_of(cls("what was wrong", hint="what to do"), NONE_DECLARED)

@@ -189,13 +189,13 @@ async def test_a_manually_resolved_prepared_transaction_parks_the_run(
             run = await saving.options(id="by hand").start(100, False)
             with pytest.raises(Parked, match="'bank' has rolled it back"):
                 await run.result()
-        await run.resume()
+        await run.retry()
         with pytest.raises(Parked, match="'bank' has rolled it back"):
             await run.result()
         coordinator = cluster.nodes[0].runtime.block(TwoPhaseBlock).coordinator
         for id_ in await coordinator.records():
             await coordinator.forget(id_)
-        await run.resume()
+        await run.retry()
         assert await run.result() == ALL - 110
         assert await outside.cents() == [0, 55]  # As nobody has mended the bank.
 

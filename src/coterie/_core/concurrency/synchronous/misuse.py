@@ -38,8 +38,11 @@ def joining_node(method: F) -> F:
     return cast("F", joining)
 
 
-def require_event_loop(method: F) -> F:
-    """Wrap a method that returns an awaitable, so that it raises if its caller cannot await the result."""
+def require_event_loop(method: F, presence: Presence | None = None) -> F:
+    """Wrap a method that returns an awaitable, so that it raises if its caller cannot await the result.
+
+    `presence` is needed for a method of an object that is not a `Synchronous`.
+    """
     if method.__globals__ is globals():  # The method is inherited, and already wrapped.
         return method
 
@@ -52,7 +55,7 @@ def require_event_loop(method: F) -> F:
                 f"{name}{call}(...) is for async code, and would do nothing here",
                 hint=f"go through .sync: write {name}.sync{call}(...)",
             )
-        self.presence.join()
+        (presence or self.presence).join()
         return method(self, *args, **kwargs)
 
     return cast("F", checked)
