@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 
+from msgspec.structs import replace
+
 from coterie._core.effects import TRIES
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.ports.store import ChangeBatch
 from coterie._core.runs.encoding import decode_run
-from coterie._core.runs.journal import START_SUFFIX, read_journal
+from coterie._core.runs.journal import START_SUFFIX, StepDetail, read_detail, read_journal
 from coterie._core.runs.keys import RunKeys
 from coterie._core.runs.payloads import is_verbatim
 from coterie._core.schedules import TickStatus
@@ -37,7 +39,7 @@ class Journal(MemoryWatch):
         for change in batch.changes:
             if change.value is None:
                 self._committed.discard(change.key)
-            elif change.key.rpartition("/")[2].startswith((TRIES, PARKED, BATCH)):
+            elif change.key.rpartition("/")[2].startswith((TRIES, PARKED, BATCH)) or "/delays/" in change.key:
                 continue  # These are no steps, and are rewritten.
             elif change.key in self._committed:
                 execution, _, step = change.key[len(self.prefix) :].rpartition("/")
@@ -54,7 +56,7 @@ class RunRecords(MemoryWatch):
     def __init__(self, store: MemoryStore, app: str, notebook: Notebook) -> None:
         self._keys, self._notebook = RunKeys(app), notebook
         super().__init__(store, self._keys.all)
-        self._turns: dict[str, tuple[str, dict[str, bytes]]] = {}
+        self._turns: dict[str, tuple[str, dict[str, StepDetail]]] = {}
         """By the prefix of the journal of an open turn: its run, and the details of its records."""
 
     def offer(self, batch: ChangeBatch) -> None:
@@ -74,10 +76,9 @@ class RunRecords(MemoryWatch):
     def _note(self, prefix: str, journal: bytes) -> None:
         path, details = self._turns[prefix]
         for position, record in read_journal(journal).items() if journal and is_verbatim(journal) else ():
-            if (
-                not position.endswith(START_SUFFIX)
-                and details.setdefault(position, record.detail) != record.detail
-            ):
+            # The end of a failed run marks some records for a retry, which is no second commit of the step.
+            detail = replace(read_detail(record.detail), on_retry=None)
+            if not position.endswith(START_SUFFIX) and details.setdefault(position, detail) != detail:
                 self._notebook.repeated_steps.append(f"step {record.name} of {path}")
 
 

@@ -11,13 +11,15 @@ from contextvars import Context
 from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
+from email.message import Message
 from typing import Any
+from urllib.error import HTTPError
 
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, virtual
 
 from coterie import App, Retry, current_run, gather, now, receive, sleep, step
-from coterie.errors import Cancelled, FinalError, Parked, RateLimited, RemoteError
+from coterie.errors import Cancelled, FinalError, KeyReused, Parked, RateLimited, RemoteError
 from coterie.testing import Cluster
 
 app = App("office")
@@ -43,6 +45,10 @@ class Shortfall(Exception):
     amount: Decimal
 
 
+class Underlying(Exception):
+    pass
+
+
 class Peculiar(Exception):
     def __new__(cls, *, code: int) -> Peculiar:
         return super().__new__(cls)
@@ -51,12 +57,28 @@ class Peculiar(Exception):
         super().__init__()
 
 
+class Invalid(Exception):
+    """An error with the structure of Django's `ValidationError`."""
+
+    def __init__(self, what: str | dict[str, list[Invalid]]) -> None:
+        super().__init__()
+        self.what = what
+        self.error_list = [self]
+
+    def __str__(self) -> str:
+        if isinstance(self.what, dict):
+            return str(self.what["name"][0])
+        return str(self.error_list[0].what)
+
+
 ERRORS: dict[str, Callable[[], Exception]] = {
     "os": lambda: FileNotFoundError(2, "not found", "a.txt"),
     "json": lambda: json.JSONDecodeError("bad", "{", 1),
     "unicode": lambda: UnicodeDecodeError("utf-8", b"\xff", 0, 1, "bad"),
     "key": lambda: KeyError(("a", 1)),
     "dataclass": lambda: Shortfall(Decimal("1.50")),
+    "http": lambda: HTTPError("http://bank", 402, "no funds", Message(), None),
+    "nested": lambda: Invalid({"name": [Invalid("too long")]}),
     "peculiar": lambda: Peculiar(code=1),
     "secret": lambda: OSError("no answer from redis://ada:hunter2@cache"),
     "final": lambda: FinalError(ValueError("no such card")),
@@ -67,7 +89,7 @@ ERRORS: dict[str, Callable[[], Exception]] = {
 def fail(kind: str) -> None:
     seen.append("attempt")
     error = ERRORS[kind]()
-    raise error
+    raise error from Underlying()
 
 
 failing_task = app.task(retry=TWICE)(fail)
@@ -96,7 +118,7 @@ async def catch(kind: str, through: str = "step") -> str:
 
 
 @pytest.mark.parametrize("through", ["step", "task", "workflow"])
-@pytest.mark.parametrize("kind", ["os", "json", "unicode", "key", "dataclass"])
+@pytest.mark.parametrize("kind", ["os", "json", "unicode", "key", "dataclass", "http", "nested"])
 @on_cluster(app)
 async def test_an_error_keeps_its_type_and_fields_also_in_a_replay(kind: str, through: str) -> None:
     error = ERRORS[kind]()
@@ -137,6 +159,7 @@ async def test_a_replay_without_the_recorded_class_parks_the_run(monkeypatch: py
         patch.setattr(Shortfall, "__module__", "elsewhere")
         with pytest.raises(Parked, match=r"Shortfall.*Import its class"):
             await run.result()
+    monkeypatch.setattr(Underlying, "__module__", "not imported")  # The class of the cause is not needed.
     await run.retry()
     assert (await run.result()).startswith("Shortfall(")
 
@@ -145,7 +168,9 @@ async def test_a_replay_without_the_recorded_class_parks_the_run(monkeypatch: py
 async def test_a_traceback_begins_at_the_users_code(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(RemoteError) as raised:
         await failing_workflow("os")
-    assert raised.value.remote_traceback.splitlines()[1].endswith("in fail")
+    await catch("os", "task")
+    first_frame = raised.value.remote_traceback.partition("File ")[2].splitlines()[0]
+    assert first_frame.endswith("in fail")
     assert "in fail" in caplog.text
     assert "_core" not in caplog.text
 
@@ -233,6 +258,14 @@ async def test_a_cancellation_reaches_only_a_runs_own_child(how: str, exists: bo
     await run.cancel()
     await asyncio.sleep(40)
     assert (await export.handle("export").status()).status == status
+
+
+@on_cluster(app)
+async def test_a_fork_does_not_adopt_the_child_of_the_original() -> None:
+    run = await close_account.start("child")
+    await run.result()
+    with pytest.raises(KeyReused, match="cannot be a child"):
+        await (await run.fork()).result()
 
 
 MISTAKES: dict[str, Callable[[], Any]] = {

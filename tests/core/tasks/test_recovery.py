@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -304,6 +305,89 @@ async def test_a_retry_that_would_change_the_time_in_finished_steps_is_refused()
     run = await failed(await stamp_all.start())
     with pytest.raises(Conflict, match="has called now"):
         await run.retry()
+
+
+@app.error()
+class Incomplete(Exception):
+    pass
+
+
+@app.task
+def slow_on_a_thread() -> None:
+    time.sleep(5)
+
+
+@app.workflow
+async def doubtful(how: str) -> None:
+    if how == "thread":
+        await asyncio.gather(step(slow_on_a_thread), step(do, "ship", retry=Retry(attempts=2)))
+    [error] = await asyncio.gather(step(do, "ship", retry=ONCE), return_exceptions=True)
+    if how == "refund" and isinstance(error, Exception):
+        await step(do, "refund")
+        raise error
+    raise Incomplete
+
+
+@pytest.mark.parametrize(
+    ("how", "why"),
+    [
+        ("thread", "may have finished its work"),
+        ("refund", "may have undone"),
+        ("summary", "would do so again"),
+    ],
+)
+@on_cluster(app)
+async def test_a_retry_that_may_do_harm_or_cannot_help_is_refused(how: str, why: str) -> None:
+    broken.add("ship")
+    run = await doubtful.start(how)
+    await asyncio.sleep(30)
+    with pytest.raises(Conflict, match=why):
+        await run.retry()
+
+
+@app.task(retry=ONCE)
+async def awaits_a_task() -> str:
+    return await job.options(id="inner").run("inner")
+
+
+@on_cluster(app)
+async def test_a_retried_task_sees_that_the_run_it_awaited_has_succeeded_meanwhile() -> None:
+    broken.add("inner")
+    run = await failed(await awaits_a_task.start())
+    await job.handle("inner").retry()
+    await run.retry()
+    assert await run.result() == "inner"
+
+
+@app.workflow
+async def nested(depth: int) -> None:
+    if depth:
+        await step(nested, depth - 1)
+    fail_if_broken("body")
+
+
+@on_cluster(app)
+async def test_a_retry_continues_the_parked_children() -> None:
+    broken.add("body")
+    run = await nested.start(2)
+    with pytest.raises(Parked):
+        await run.result()
+    broken.clear()
+    await run.retry()
+    await run.result()
+
+
+@app.workflow
+async def with_a_typo() -> None:
+    await step(job, "helo" if broken else "hello")  # This stands for a new release.
+
+
+@on_cluster(app)
+async def test_new_arguments_for_a_failed_child_are_refused() -> None:
+    broken.add("helo")
+    run = await failed(await with_a_typo.start())
+    with pytest.raises(Conflict, match="keep its old arguments"):
+        await run.retry(accept_changes=True)
 
 
 async def say(what: str) -> None:

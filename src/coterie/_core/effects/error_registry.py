@@ -231,6 +231,8 @@ def cut_traceback(error: BaseException) -> None:
             error.with_traceback(trace)
             return
         trace = trace.tb_next
+    if isinstance(error, RemoteError):  # The frames that matter are in its note.
+        error.with_traceback(None)
 
 
 def _traceback(error: BaseException) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Any, NoReturn
 from uuid import UUID
 
@@ -98,13 +99,12 @@ def serialize_error(
                 inner = serialize_error(value, depth - 1, mask)
                 deserialize_error(inner)
                 return "error", inner
-        if (
-            depth
-            and isinstance(error, ExceptionGroup)
-            and isinstance(value, list | tuple)
-            and tuple(value) == error.exceptions
-        ):
-            return "errors", [serialize_error(each, depth - 1, mask) for each in error.exceptions]
+        if isinstance(value, list | tuple) and len(value) == 1 and value[0] is error:
+            return "itself", None  # As in Django's `ValidationError`.
+        if depth and isinstance(value, list | tuple) and _are_errors(value):
+            return "errors", [serialize_error(each, depth - 1, mask) for each in value]
+        if depth and isinstance(value, dict) and value and all(map(_are_errors, value.values())):
+            return "errors by name", {str(name): part(each) for name, each in value.items()}
         return _plain_part(value, mask)
 
     fields = {name: each for name in _FIELDS if (each := getattr(error, name, None)) is not None}
@@ -112,6 +112,12 @@ def serialize_error(
     cause = part(error.__cause__ if depth and isinstance(error.__cause__, Exception) else None)
     names = [_name_of(type(error)), *map(_name_of, type(error).__bases__)]
     return msgspec.msgpack.encode((names, [*map(part, error.args)], attributes, cause))
+
+
+def _are_errors(value: object) -> bool:
+    return (
+        isinstance(value, list | tuple) and bool(value) and all(isinstance(each, Exception) for each in value)
+    )
 
 
 def _plain_part(value: object, mask: Callable[[str], str]) -> tuple[str, object]:
@@ -135,35 +141,42 @@ def deserialize_error(preserved: bytes, execution: Execution | None = None) -> E
     Otherwise such an attribute is None, and such an argument, from which the message is made, is its text.
     """
 
-    def value(part: tuple[str, Any]) -> Any:
-        how, kept = part
-        if how in _CONVERTED:
-            return msgspec.convert(kept, _CONVERTED[how])
-        if how == "error":
-            return deserialize_error(kept, execution)
-        if how == "errors":
-            return [deserialize_error(each, execution) for each in kept]
-        if how == "whole":
-            return kept
-        return None if execution is None else _Unstored(kept, execution)
-
+    value = partial(_value_of, execution=execution)
     (name, *bases), parts, attributes, cause = msgspec.msgpack.decode(preserved)
     arguments = tuple(
         kept if how == "text" and execution is None else value((how, kept)) for how, kept in parts
     )
     error = _instantiate(name, bases, arguments, execution)
-    if cause[0] == "error":
+    # A body gets no cause, because its class is often one that a library imports only when it is used.
+    if cause[0] == "error" and execution is not None:
         object.__setattr__(error, "__cause__", value(cause))
     for key, each in attributes.items():
-        if key in _FIELDS and isinstance(error, OSError):
+        if each[0] == "itself":
+            vars(error)[key] = [error]
+        elif key in _FIELDS and isinstance(error, OSError):
             setattr(error, key, value(each))
         elif (
-            execution is not None or each[0] != "text" or not hasattr(error, key)
+            execution is not None or each[0] != "text" or not hasattr(type(error), key)
         ):  # Otherwise use the class's default.
             vars(error)[key] = value(each)
     if isinstance(error, CoterieError):
         error.outcome = Outcome(str(error.outcome))
     return error
+
+
+def _value_of(part: tuple[str, Any], execution: Execution | None) -> Any:
+    how, kept = part
+    if how in _CONVERTED:
+        return msgspec.convert(kept, _CONVERTED[how])
+    if how == "error":
+        return deserialize_error(kept, execution)
+    if how == "errors":
+        return [deserialize_error(each, execution) for each in kept]
+    if how == "errors by name":
+        return {name: _value_of(each, execution) for name, each in kept.items()}
+    if how == "whole":
+        return kept
+    return None if execution is None else _Unstored(kept, execution)
 
 
 def _instantiate(

@@ -11,6 +11,7 @@ __all__ = ["StepFailures"]
 class _Failure(NamedTuple):
     error: BaseException
     position: str
+    serial: int
 
 
 class StepFailures:
@@ -22,10 +23,11 @@ class StepFailures:
         self._failures: dict[int, _Failure] = {}
         self._raised_together: dict[int, Sequence[BaseException]] = {}
         self._cleaned_up: dict[int, BaseException] = {}
+        self._before_main_step = 0
 
     def add(self, error: BaseException, position: str) -> None:
         """Record that the step at `position` raises `error` in the body."""
-        self._failures[id(error)] = _Failure(error, position)
+        self._failures[id(error)] = _Failure(error, position, len(self._failures))
 
     def add_together(self, errors: Sequence[BaseException]) -> None:
         """Record that the first of `errors` is raised for all of them, as by `gather`."""
@@ -35,6 +37,10 @@ class StepFailures:
     def add_cleanup(self, error: BaseException) -> None:
         """Record that the body makes a call in an `except` or `finally` block for `error`."""
         self._cleaned_up[id(error)] = error
+
+    def add_main_step(self) -> None:
+        """Record that the body's main task begins a step, which may be its reaction to any error so far."""
+        self._before_main_step = len(self._failures)
 
     def position_of(self, error: BaseException) -> str:
         """Return the position of the step that has raised `error` itself, or an empty string."""
@@ -52,10 +58,14 @@ class StepFailures:
         return {self.position_of(each) for each in self._behind(error)} - {""}
 
     def has_cleaned_up_after(self, error: BaseException) -> bool:
-        """Return whether the body has made a call while `error`, or a cancellation, was passing through."""
+        """Return whether the body may have made a call because of `error`, or because of a cancellation."""
         if any(not isinstance(each, Exception) for each in self._cleaned_up.values()):
             return True
-        return any(id(each) in self._cleaned_up for each in self._behind(error))
+        for each in self._behind(error):
+            failure = self._failures.get(id(each))
+            if id(each) in self._cleaned_up or (failure and failure.serial < self._before_main_step):
+                return True
+        return False
 
     def _behind(self, error: BaseException) -> Iterator[BaseException]:
         """Yield `error` and the errors that have led to it, as far back as the steps that raised them."""

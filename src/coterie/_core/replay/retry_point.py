@@ -11,9 +11,7 @@ from .body import Body
 
 __all__ = ["RetryPoint", "find_retry_point"]
 
-_CLEANED_UP = (
-    "has run steps in an `except` or `finally` block after its failure, and they may have undone others"
-)
+_CLEANED_UP = "has run steps after its failure, as in an `except` block, and they may have undone others"
 _READ_THE_CLOCK = "has called now() after a step failed, so a retry may repeat later steps with another time"
 
 

@@ -132,6 +132,7 @@ async def _draft_deduplicated(runs: Runs, draft: Draft, start: Start, *, may_cla
         replaces_it = start.options.unique and (existing.has_ended or existing.is_being_undone)
         if not replaces_it:
             _check_same_arguments(existing, start)
+            _check_same_parent(existing, start)
             return existing
         _draft_removal(runs, draft, existing)
     run = await _new_run(runs, start)
@@ -151,6 +152,15 @@ def _check_same_arguments(existing: RunRecord, start: Start) -> None:
         raise KeyReused(
             f"the run {existing.path} was started with other arguments",
             hint="use a new id for each piece of work",
+        )
+
+
+def _check_same_parent(existing: RunRecord, start: Start) -> None:
+    """Refuse to make an existing run a child. Its parent may have undone its work, as before a fork."""
+    if start.parent is not None and existing.request.parent != start.parent:
+        raise KeyReused(
+            f"the run {existing.path} already exists, so it cannot be a child of {start.parent.path}",
+            hint="leave out the child's id, or put current_run().id into it",
         )
 
 

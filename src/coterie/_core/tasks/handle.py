@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from functools import partial
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
 import msgspec
@@ -38,7 +37,7 @@ from ..runs.fork import fork
 from ..runs.history import with_result_loaded
 from ..runs.mailbox import SignalMessage, draft_signal, send_signal
 from ..runs.output_log import follow_output
-from ..runs.state import Routing, RunRecord, RunRequest, path_of
+from ..runs.state import Routing, RunRecord, RunRequest, Status, path_of
 from ..runs.watching import (
     fetch_from_outbox,
     is_in_outbox,
@@ -136,7 +135,7 @@ class Handle(RefersToRun, Synchronous, Generic[R]):
     async def result_for(self, digest: bytes) -> R:
         """Like `result`, but given a `digest`, raise `NotFound` if a run with other arguments has the id."""
         name, settled = f"result of {self.path}", self._settled
-        run = await recorded(name, settled, RunRecord, answers=_NOT_OUTAGES, is_final=attrgetter("has_ended"))
+        run = await recorded(name, settled, RunRecord, answers=_NOT_OUTAGES, is_final=_is_final)
         if digest and run.request.digest != digest:
             raise NotFound(f"the run {self.path} has ended, and a later one has replaced its result")
         return self.workflow.result_of(run)
@@ -272,7 +271,7 @@ class Handle(RefersToRun, Synchronous, Generic[R]):
 
         With `accept_changes`, a recorded step counts for a call that now has other arguments, if only one
         call can be meant, and fields that the run's arguments no longer have are dropped. It is also needed
-        if the body has run steps in an `except` or `finally` block after the failure.
+        if the body has run steps after the failure, as in an `except` block.
 
         Raises `Conflict` if the run was cancelled or steps were undone: use `fork` then. Also raises it if
         the run has failed and does not match the code in this process.
@@ -332,6 +331,11 @@ class HandleCodec:
 
     def decode(self, encoded: bytes, /) -> Handle[object]:
         return Handle(self._workflow, msgspec.msgpack.decode(encoded, type=str))
+
+
+def _is_final(run: RunRecord) -> bool:
+    """Return whether a run's outcome can no longer change. A failed run may be retried."""
+    return run.status in {Status.DONE, Status.CANCELLED}
 
 
 def defer_as_caller(draft: Draft, chore: DeferredWork) -> None:

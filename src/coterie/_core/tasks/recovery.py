@@ -13,20 +13,20 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ..effects import PLAIN, Step, StepRecord
+from ..effects import PLAIN, Step, StepRecord, read_record
 from ..errors import Conflict, InvalidArgument, Outcome
 from ..ports.store import Check, Commit, Put
 from ..replay.definition import Definitions
 from ..replay.replayer import Replayer
 from ..runs import transitions
-from ..runs.client import Runs, check_cleaned_up
+from ..runs.client import Runs, StillEnding, check_cleaned_up
 from ..runs.delays import end_backoffs
 from ..runs.history import load_journal
 from ..runs.journal import (
@@ -44,6 +44,7 @@ from ..runs.state import LATEST, RunRecord, Status, StoredRun, encode
 from ..runs.step_archives import child_in
 from ..storage.commits import erase, joined
 from ..storage.contention import Attempts
+from ..storage.reading import pages
 
 __all__ = ["check_retry", "retry"]
 
@@ -67,6 +68,8 @@ async def retry(
         stored = await runs.find(path)
         try:
             has_changed = await recovery.retry(stored, step)
+        except StillEnding:
+            continue
         except Conflict:
             current = await runs.find(path)
             if current.version == stored.version:
@@ -98,7 +101,8 @@ class _Recovery:
         if not reopenings:
             return False
         for child in reopenings[:-1]:
-            await self._reopen(child, PLAIN)
+            with suppress(Conflict):  # Another caller has just retried it.
+                await self._reopen(child, PLAIN)
         await self._reopen(reopenings[-1], step)
         return True
 
@@ -121,6 +125,8 @@ class _Recovery:
         also = Commit()
         if self.accept_changes:
             run, also = await self._accept_changes(stored)
+        if run.status is Status.PARKED:
+            await _retry_parked_children(runs, run)
         if is_stuck:
             run = transitions.retry(run, now=runs.clock.time())
         elif run == stored.run and not also.puts:
@@ -172,10 +178,13 @@ class _Recovery:
         arguments = await self.runs.payloads(run.path).read(run.request.arguments)
         arguments = self._checked_arguments(run, arguments)
         dropped = {position for position in failed if self._may_drop(records[position])}
-        records |= await self._match_records(run, arguments, records, dropped)
+        changed = await self._match_records(run, arguments, records, dropped)
+        records |= changed
+        if not failed:
+            await self._check_can_get_further(run, arguments, records)
         reopenings = []
         for position in failed:
-            reopenings += await self._plan_child(run, records[position])
+            reopenings += await self._plan_child(run, records[position], has_changed=position in changed)
         return [*reopenings, _Reopening(stored, arguments, _reopened(records, failed, dropped))]
 
     def _check_outcome(self, run: RunRecord, *, is_interrupted_child: bool) -> None:
@@ -192,10 +201,24 @@ class _Recovery:
 
     def _check_restart_from_top(self, run: RunRecord, records: Mapping[str, StepRecord]) -> None:
         why = f"the run {run.path} has not kept its whole journal, so a retry could repeat its effects"
-        if records.keys() - {TASK_STEP}:
+        if _has_calls_of_a_body(records):
             raise Conflict(why, hint=_FORK)
         if not self.restart:
             raise Conflict(why, hint="if that is harmless, retry with restart")
+
+    async def _check_can_get_further(
+        self, run: RunRecord, arguments: bytes, records: Mapping[str, StepRecord]
+    ) -> None:
+        """Refuse a run that no step has failed, unless its body has changed since."""
+        if not _has_calls_of_a_body(records):
+            return
+        replayer = await self._replay(run, arguments, records)
+        ended = replayer.body.ended
+        if ended is not None and ended.error is not None:
+            raise Conflict(
+                f"the body of the run {run.path} has raised the error itself, and would do so again",
+                hint=f"a retry repeats only the steps whose errors the body raises, or raises from. {_FORK}",
+            )
 
     def _may_drop(self, record: StepRecord) -> bool:
         """Return whether the run can continue as if a failed call had never been made."""
@@ -206,10 +229,14 @@ class _Recovery:
             return not child_in(record)
         return cause.outcome is Outcome.NOT_APPLIED and not cause.after_effect and not record.result
 
-    async def _plan_child(self, parent: RunRecord, record: StepRecord) -> list[_Reopening]:
+    async def _plan_child(
+        self, parent: RunRecord, record: StepRecord, *, has_changed: bool
+    ) -> list[_Reopening]:
         path = child_in(record)
         if not path:
             return []
+        if has_changed:
+            raise Conflict(f"the child {path} of {parent.path} would keep its old arguments", hint=_FORK)
         child = await self.runs.get(path)
         if child is None:
             raise Conflict(
@@ -272,7 +299,7 @@ class _Recovery:
 
         An accepted record keeps its position, so that the step and its undo keep their idempotency key.
         """
-        if records.keys() <= {TASK_STEP, TASK_STEP + START_SUFFIX}:
+        if not _has_calls_of_a_body(records):
             return {}
         replayer = await self._replay(run, arguments, records)
         changed = {}
@@ -304,6 +331,21 @@ class _Recovery:
             for _ in replayer.replay():
                 await asyncio.sleep(0)
         return replayer
+
+
+def _has_calls_of_a_body(records: Mapping[str, StepRecord]) -> bool:
+    return not records.keys() <= {TASK_STEP, TASK_STEP + START_SUFFIX}
+
+
+async def _retry_parked_children(runs: Runs, run: RunRecord) -> None:
+    """Continue the parked children that a run waits for, which would otherwise park it again."""
+    prefix = runs.keys.journal(run.path, run.progress.generation)
+    async for entries in pages(runs.store, prefix):
+        paths = [read_record(entry.value).name for entry in entries if entry.key.endswith(CHILD)]
+        for path in filter(None, paths):
+            child = await runs.get(path)
+            if child is not None and child.run.status is Status.PARKED:
+                await retry(runs, path)
 
 
 def _unknown_code(run: RunRecord) -> Conflict:

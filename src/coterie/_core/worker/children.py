@@ -81,15 +81,11 @@ class ChildStep(StepKind):
         path = entry.name
         if not path:
             return False
-        if self._starter.chosen.id:
-            found = await parent.retry_outages(partial(parent.runs.get, path))
-            if found is not None and found.run.request.parent != Parent(parent.path, key):
-                return True  # The step has only joined a run that someone else had started with this id.
         with suppress(Conflict, NotFound):  # The child is past its pivot and will finish, or has expired.
             await parent.retry_outages(partial(cancel, parent.runs, path))
         child = await _wait_for_child(step, path)
         if child.status is Status.PARKED:
-            raise MustPark(f"the child run {path} is parked. Retry it, and then this one")
+            raise MustPark(f"the child run {path} is parked. Fix the cause, and retry this run")
         was_terminated = bool(child.outcome.error)
         # Earlier generations are not undone.
         return child.status is Status.DONE or was_terminated or child.progress.generation > 0

@@ -253,7 +253,7 @@ class StepExecutor:
             error = error.error
         if step.kind.parks(verdict, has_effects=execution.has_effects):
             if isinstance(error, Parked) and not verdict.tries.deaths:
-                raise MustPark(f"{error.message}. Retry that run, and then this one") from None
+                raise MustPark(f"{error.message}. Fix the cause, and retry this run") from None
             reason = format_error(error)
             if isinstance(error, Diverged):
                 reason += ". If no change of the code can make it match, a retry with restart starts it over"

@@ -10,6 +10,7 @@ from ..runs import transitions
 from ..runs.causes import Cause
 from ..runs.ending import end_run
 from ..runs.journal import TASK_STEP, read_detail
+from ..runs.ready_queues import THREADS
 from ..tasks.task import Task
 from .owned_run import OwnedRun
 from .step_executor import StepExecutor
@@ -64,7 +65,10 @@ class TaskExecutor:
                 record = await self.steps.interrupt(call, may_have_started=True)
             if read_detail(record.detail).cause is not None:
                 failed.append(TASK_STEP)
-        await self._owned.fail(cause, failed, attempts=progress.attempts)
+        risk = ""
+        if failed and self._task.pool == THREADS:
+            risk = "was cancelled on a thread, which cannot be stopped, so it may have finished its work"
+        await self._owned.fail(cause, failed, attempts=progress.attempts, retry_risk=risk)
 
     async def _only_step(self) -> StepCall:
         arguments = await self._writer.read_payload(self._writer.run.request.arguments)

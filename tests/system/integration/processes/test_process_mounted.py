@@ -100,7 +100,7 @@ async def test_handles_work_in_the_frameworks_own_endpoints(lazily: bool) -> Non
     assert program.lives[-1] == "out"
 
 
-async def test_without_the_middleware_an_endpoint_gets_not_running() -> None:
+async def test_without_the_middleware_an_endpoint_finds_the_node_while_it_runs() -> None:
     program = Program()
     api = FastAPI()
 
@@ -108,7 +108,9 @@ async def test_without_the_middleware_an_endpoint_gets_not_running() -> None:
     async def own() -> int:
         return int(await program.counts.get("k", 0))
 
-    async with program.app.asgi().lifespan(), client(api) as http:
+    async with client(api) as http:
+        async with program.app.asgi().lifespan():
+            assert (await in_a_fresh_context(lambda: http.get("/own"))).json() == 0
         with pytest.raises(NotRunning, match="outside of a running node"):
             await in_a_fresh_context(lambda: http.get("/own"))
 
