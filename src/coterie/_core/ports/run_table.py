@@ -18,13 +18,14 @@ from typing import NamedTuple, Protocol, runtime_checkable
 import msgspec
 
 from ..errors import Conflict
-from .store import Entry
+from .store import Entry, Put
 
 __all__ = [
     "BeingInserted",
     "Claim",
     "ClaimResult",
     "HasRunTable",
+    "JournalPut",
     "OldTransaction",
     "OwnedRow",
     "QueueClaim",
@@ -50,6 +51,10 @@ def is_run_key(key: str) -> bool:
 
 class BeingInserted(Conflict):
     """A run cannot be created, because an open transaction of the application has inserted its id."""
+
+
+class JournalPut(Put, frozen=True):
+    """A fenced write that changes only the journal in an existing record, so the columns stay as they are."""
 
 
 class RunColumns(msgspec.Struct, kw_only=True, omit_defaults=True):

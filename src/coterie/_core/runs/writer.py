@@ -26,6 +26,7 @@ from typing import NamedTuple, TypeVar
 from ..cluster.claims import Lost
 from ..effects import OUTAGES, Journal, StepRecord, is_cancelled, retry_during_outage
 from ..errors import Conflict, CoterieError, InvalidArgument, LeaseLost, Unavailable
+from ..ports.run_table import JournalPut
 from ..ports.store import ABSENT, Check, Commit, Entry, Fence, Put, version_of
 from ..storage.commits import erase, joined
 from ..storage.reading import read_all
@@ -253,7 +254,7 @@ class RunWriter:
     def _prepare_inline(self, run: RunRecord, records: Mapping[str, StepRecord], journal: bytes) -> _Write:
         with_journal = transitions.with_journal(run, self.payloads.encode(journal))
         if run is self.stored:  # The index entries stay as they are.
-            commit = Commit((Put(self.key, encode(with_journal)),), checks=self.checks)
+            commit = Commit((JournalPut(self.key, encode(with_journal)),), checks=self.checks)
         else:
             commit = self._replacement_by(with_journal)
         return _Write(commit, with_journal, records)

@@ -155,13 +155,14 @@ def step(  # type: ignore[misc] # it takes them all
     name = name or described.name
     if not name:
         raise _nameless(fn)
-    _check_options(name, key, timeout_s)
+    if key is not None or timeout_s is not None:
+        _check_options(name, key, timeout_s)
     if pivot and (undo is not None or interruptible):
         raise InvalidArgument(
             f"the step {name!r} cannot be a pivot: it has an undo, or is interruptible",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
-    if isinstance(fn, StartsRuns):
+    if described.is_run and isinstance(fn, StartsRuns):
         fn.template.check_as_child(has_attempt_options=retry is not None or repeatable, timeout_s=timeout_s)
     if key is None and (hidden := "holds a client" if given.clients else described.hidden_state):
         return body.refuse(
@@ -171,9 +172,10 @@ def step(  # type: ignore[misc] # it takes them all
     identity = _identity(name, key, described.target, given)
     digests: tuple[bytes, ...] = (digest(name, identity),)
     arguments = given
-    if not body.positions.has_outcome(digests[0]) or undo is not None:  # Otherwise nothing will be called.
+    # Scalars need neither a copy nor a second digest, and nor does a finished step that has no undo.
+    if not _are_scalars(key, given) and (not body.positions.has_outcome(digests[0]) or undo is not None):
         arguments = given.isolated()  # The body may mutate them before the step or its undo runs.
-        digests += _digest_with_defaults(identity, key, given)
+        digests += (_digest_with_defaults(identity),)
     call = StepCall(
         name=name,
         function=fn,
@@ -480,8 +482,10 @@ def _identity(name: str, key: object, target: tuple[object, ...], given: Argumen
     return name, key, target or None, keywords or None, *positional  # A flat tuple is quicker to digest.
 
 
-def _digest_with_defaults(identity: tuple[object, ...], key: object, given: Arguments) -> tuple[bytes, ...]:
-    """Return a second digest, which still matches after a default has changed. Scalars need none."""
-    if _SCALARS.issuperset(map(type, (key, *given.positional, *given.keywords.values()))):
-        return ()
-    return (canonical_digest(ENCODER.encode(with_explicit_defaults(identity))),)
+def _are_scalars(key: object, given: Arguments) -> bool:
+    return _SCALARS.issuperset(map(type, (key, *given.positional, *given.keywords.values())))
+
+
+def _digest_with_defaults(identity: tuple[object, ...]) -> bytes:
+    """Return a second digest, which still matches after a default has changed."""
+    return canonical_digest(ENCODER.encode(with_explicit_defaults(identity)))

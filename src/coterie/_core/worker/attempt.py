@@ -61,6 +61,8 @@ class OpenStep:
             self.function = call.function
             self.arguments = call.arguments
         self.kind = kind_of(self.function)
+        self.needs_thread = self.kind.is_plain and not self.kind.records_itself and not call.is_of_a_task
+        """Whether each attempt needs a slot in the pool of threads. A task has taken one with its claim."""
         self.key = owned.writer.journal.prefix + self.position
 
     def is_final(self, error: BaseException) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, suppress
 from contextvars import Context
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
@@ -99,13 +99,20 @@ class StepExecutor:
         """
         writer = self.writer
         step = OpenStep(self._owned, self.order, call, undoes=undoes, may_have_started=may_have_started)
+        threads = self._owned.capacity.step_threads
         previous: Again | None = None
         while True:
-            async with self._thread_slot(step):
+            if step.needs_thread:
+                await writer.save()  # The wait may be long, and a caller may be waiting for the first commit.
+                await threads.acquire()
+            try:
                 execution = await self._prepare_attempt(step, previous)
                 if self._would_be_undone(step):
                     return await self._abort(step, interrupted=False)
                 verdict = await self._attempt(step, execution, previous)
+            finally:
+                if step.needs_thread:
+                    threads.release()
             if isinstance(verdict, StepRecord):
                 if writer.branches:  # With one branch, the record can wait for the body's next commit.
                     await writer.save()
@@ -138,20 +145,9 @@ class StepExecutor:
             new=previous is None and not step.may_have_started,
             repeatable=step.call.repeatable or step.kind.is_a_run or step.kind.commits_elsewhere,
         )
-        execution.showing_stall = partial(self._showing_stall, step)
+        if not execution.is_loaded:  # Only a replay can stall.
+            execution.showing_stall = partial(self._showing_stall, step)
         return execution
-
-    def _thread_slot(self, step: OpenStep) -> AbstractAsyncContextManager[None]:
-        # A task has taken its slot with its claim.
-        if step.kind.is_plain and not step.kind.records_itself and not step.call.is_of_a_task:
-            return self._holding_thread_slot()
-        return nullcontext()
-
-    @asynccontextmanager
-    async def _holding_thread_slot(self) -> AsyncGenerator[None, None]:
-        await self.writer.save()  # The wait may be long, and a caller may be waiting for the first commit.
-        async with self._owned.capacity.step_threads.slot():
-            yield
 
     def _would_be_undone(self, step: OpenStep) -> bool:
         """Return whether the run is cancelled, so that it would only undo the effect of another attempt."""

@@ -7,8 +7,6 @@ step gets a free slot sooner than a task, which has yet to be claimed. So steps 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
 from typing import Protocol
 
 from ..runs.ready_queues import THREADS
@@ -44,17 +42,16 @@ class StepThreads:
     def _has_room(self) -> bool:
         return self._pools.free(THREADS) > 0 and self._used < self._pools.limit(THREADS) - self._left_to_tasks
 
-    @asynccontextmanager
-    async def slot(self) -> AsyncGenerator[None, None]:
-        """Wait for a slot, and hold it for the `async with` block."""
+    async def acquire(self) -> None:
+        """Wait for a slot, and take it."""
         async with self._first_in_line:
             while not self._has_room():
                 self._room_freed.clear()
                 await self._room_freed.wait()
         self._used += 1
         self._pools.acquire([THREADS])
-        try:
-            yield
-        finally:
-            self._used -= 1
-            self._pools.release([THREADS])
+
+    def release(self) -> None:
+        """Free a slot."""
+        self._used -= 1
+        self._pools.release([THREADS])

@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ...errors import Conflict, Fenced
-from ...ports.run_table import BeingInserted, RunColumns, is_run_key
+from ...ports.run_table import BeingInserted, JournalPut, RunColumns, is_run_key
 from ...ports.store import ABSENT, Commit, KeyRange
 from ..common.commits import lease_lost
 from ..common.prefixes import prefix_upper_bound
@@ -110,7 +110,9 @@ def _writes(number: int, commit: Commit, describe: DescribeRun | None) -> list[_
     writes: list[_Write] = []
     for put in commit.puts:
         columns = None
-        if describe is not None and is_run_key(put.key):
+        if isinstance(put, JournalPut):
+            columns = ""
+        elif describe is not None and is_run_key(put.key):
             columns = msgspec.json.encode(describe(put.key, put.value)).decode()
         writes.append((number, put.key, put.value, put.lease, columns))
     for key in commit.deletes:

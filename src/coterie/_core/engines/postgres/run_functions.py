@@ -64,7 +64,8 @@ _SET_BY_SERVER = {"sort_at": "coalesce(r.wake_at, date_part('epoch', clock_times
 _INSERTED_VALUES = ", ".join(_SET_BY_SERVER.get(name, f"r.{name}") for name in _NAMES)
 _UPDATES = ", ".join(f"{name} = excluded.{name}" for name in _NAMES)
 
-# A part of `apply`. `w_row` holds the columns as JSON for the writes that go to this table.
+# A part of `apply`. `w_row` holds the columns as JSON for the writes that go to this table. It is empty for
+# a `JournalPut`, which is what each step of a workflow writes.
 WRITE_RUNS = f"""
   WITH writes AS (SELECT w_key[at] AS key, w_value[at] AS value, o_numbers[w_op[at]] AS version,
         w_lease[at] AS lease, w_row[at] AS columns
@@ -72,9 +73,12 @@ WRITE_RUNS = f"""
       WHERE o_codes[w_op[at]] = 0 AND w_row[at] IS NOT NULL),
     deleted AS (DELETE FROM @.run_rows WHERE key = ANY (ARRAY(SELECT key FROM writes WHERE value IS NULL))
       RETURNING key),
+    journaled AS (UPDATE @.run_rows r SET note = '', record = w.value, version = w.version FROM writes w
+      WHERE r.key = w.key AND r.key = ANY (ARRAY(SELECT key FROM writes WHERE columns = ''))),
     put AS (INSERT INTO @.run_rows (key, record, version, lease, {_COLUMNS})
       SELECT w.key, w.value, w.version, w.lease, {_VALUES}
-      FROM writes w, jsonb_populate_record(NULL::@.run_rows, w.columns::jsonb) r WHERE w.value IS NOT NULL
+      FROM writes w, jsonb_populate_record(NULL::@.run_rows, nullif(w.columns, '')::jsonb) r
+      WHERE w.value IS NOT NULL AND w.columns <> ''
       ON CONFLICT (key) DO UPDATE SET note = '', record = excluded.record, version = excluded.version,
         lease = excluded.lease, {_UPDATES}),
     logged AS (INSERT INTO @.changes (version, key, value) SELECT version, key, value FROM writes
