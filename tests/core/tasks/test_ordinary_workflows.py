@@ -79,6 +79,7 @@ ERRORS: dict[str, Callable[[], Exception]] = {
     "dataclass": lambda: Shortfall(Decimal("1.50")),
     "http": lambda: HTTPError("http://bank", 402, "no funds", Message(), None),
     "nested": lambda: Invalid({"name": [Invalid("too long")]}),
+    "generated": type("NoSuchKey", (LookupError,), {}),
     "peculiar": lambda: Peculiar(code=1),
     "secret": lambda: OSError("no answer from redis://ada:hunter2@cache"),
     "final": lambda: FinalError(ValueError("no such card")),
@@ -136,7 +137,12 @@ async def test_an_error_keeps_its_type_from_a_worker_process() -> None:
 
 @pytest.mark.parametrize(
     ("kind", "type_name", "attempts"),
-    [("peculiar", "RemoteError", 2), ("final", "ValueError", 1), ("final text", "FinalError", 1)],
+    [
+        ("peculiar", "RemoteError", 2),
+        ("generated", "LookupError", 2),
+        ("final", "ValueError", 1),
+        ("final text", "FinalError", 1),
+    ],
 )
 @on_cluster(app)
 async def test_errors_that_are_final_or_cannot_be_rebuilt(kind: str, type_name: str, attempts: int) -> None:
@@ -162,6 +168,18 @@ async def test_a_replay_without_the_recorded_class_parks_the_run(monkeypatch: py
     monkeypatch.setattr(Underlying, "__module__", "not imported")  # The class of the cause is not needed.
     await run.retry()
     assert (await run.result()).startswith("Shortfall(")
+
+
+@on_cluster(app)
+async def test_a_retry_does_not_need_the_class_of_the_error_that_failed_the_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    run = await failing_workflow.start("dataclass")
+    await asyncio.sleep(30)
+    monkeypatch.setattr(Shortfall, "__module__", "not imported")
+    await run.retry()
+    await asyncio.sleep(30)
+    assert seen == ["attempt"] * 4
 
 
 @on_cluster(app)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
+from operator import attrgetter
 from typing import Any, NoReturn
 from uuid import UUID
 
@@ -78,20 +80,36 @@ def preserve_error(error: BaseException) -> bytes:
             return preserved
         if not isinstance(error, Exception) or type(error).__module__.startswith(MODULE_PREFIX):
             return b""
-        preserved = serialize_error(error, mask=redact)
+        kind = next(each for each in type(error).__mro__ if not _is_generated(each))
+        preserved = serialize_error(error, mask=redact, kind=kind)
         copy = deserialize_error(preserved)
         str(copy)
     except Exception:  # noqa: BLE001 - the class of the error may do anything
         return b""
-    if type(copy) is not type(error) or len(preserved) > _MAX_PRESERVED_BYTES:
+    if type(copy) is not kind or len(preserved) > _MAX_PRESERVED_BYTES:
         return b""
     return preserved
 
 
+def _is_generated(kind: type) -> bool:
+    """Return whether a class is missing from its own module, so that no import could provide it."""
+    module = sys.modules.get(kind.__module__)
+    if module is None or "<locals>" in kind.__qualname__:
+        return False
+    try:
+        attrgetter(kind.__qualname__)(module)
+    except AttributeError:
+        return True
+    return False
+
+
 def serialize_error(
-    error: BaseException, depth: int = _MAX_CAUSES, mask: Callable[[str], str] = str
+    error: BaseException, depth: int = _MAX_CAUSES, mask: Callable[[str], str] = str, kind: type | None = None
 ) -> bytes:
-    """Serialize an error's class, arguments and attributes. Each part is tagged with how it is stored."""
+    """Serialize an error's class, arguments and attributes. Each part is tagged with how it is stored.
+
+    `mask` is applied to all text, and `kind` replaces the class.
+    """
 
     def part(value: object) -> tuple[str, object]:
         if depth and isinstance(value, Exception):
@@ -110,7 +128,8 @@ def serialize_error(
     fields = {name: each for name in _FIELDS if (each := getattr(error, name, None)) is not None}
     attributes = {name: part(each) for name, each in (fields | vars(error)).items()}
     cause = part(error.__cause__ if depth and isinstance(error.__cause__, Exception) else None)
-    names = [_name_of(type(error)), *map(_name_of, type(error).__bases__)]
+    kind = kind or type(error)
+    names = [_name_of(kind), *map(_name_of, kind.__bases__)]
     return msgspec.msgpack.encode((names, [*map(part, error.args)], attributes, cause))
 
 
@@ -140,7 +159,6 @@ def deserialize_error(preserved: bytes, execution: Execution | None = None) -> E
     If `execution` is given, it diverges when its code uses a part of the error that could not be stored.
     Otherwise such an attribute is None, and such an argument, from which the message is made, is its text.
     """
-
     value = partial(_value_of, execution=execution)
     (name, *bases), parts, attributes, cause = msgspec.msgpack.decode(preserved)
     arguments = tuple(

@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ..effects import PLAIN, Step, StepRecord, read_record
-from ..errors import Conflict, InvalidArgument, Outcome
+from ..effects import PLAIN, Step, StepRecord, deserialize_error, read_record
+from ..errors import Conflict, Diverged, InvalidArgument, Outcome
 from ..ports.store import Check, Commit, Put
 from ..replay.definition import Definitions
 from ..replay.replayer import Replayer
@@ -177,6 +177,7 @@ class _Recovery:
             )
         arguments = await self.runs.payloads(run.path).read(run.request.arguments)
         arguments = self._checked_arguments(run, arguments)
+        records |= {position: _without_unknown_class(records[position]) for position in failed}
         dropped = {position for position in failed if self._may_drop(records[position])}
         changed = await self._match_records(run, arguments, records, dropped)
         records |= changed
@@ -392,6 +393,18 @@ def _failed_positions(records: Mapping[str, StepRecord]) -> list[str]:
         if detail.on_retry is OnRetry.EXECUTE and not detail.until:
             failed.append(position)
     return failed
+
+
+def _without_unknown_class(record: StepRecord) -> StepRecord:
+    """Let a step that will run again replay as `RemoteError` if this process lacks its error's class."""
+    detail = read_detail(record.detail)
+    if detail.cause is None or not detail.cause.preserved:
+        return record
+    with suppress(Diverged):
+        deserialize_error(detail.cause.preserved)
+        return record
+    cause = replace(detail.cause, preserved=b"")
+    return replace(record, detail=encode(replace(detail, cause=cause)))
 
 
 def _first_number(records: Mapping[str, StepRecord], failed: list[str]) -> float:

@@ -180,8 +180,8 @@ BEGIN
     FOR v IN SELECT * FROM (SELECT at, number, CASE kind
           WHEN {CHECK} THEN coalesce((SELECT version FROM @.kv WHERE key = c.name),
             (SELECT version FROM @.run_rows WHERE key = c.name AND right(c.name, 1) = '/'),
-            CASE WHEN v_has_open_inserts AND c.name LIKE '%/run/%/' AND @.is_key_taken(c.name)
-              THEN -1 ELSE 0 END)
+            CASE WHEN v_has_open_inserts AND w_row[array_position(w_key, c.name)] IS NOT NULL
+              AND @.is_key_taken(c.name) THEN -1 ELSE 0 END)
           WHEN {FENCE} THEN greatest((SELECT token FROM @.fences f WHERE f.name = c.name), number)
           WHEN {RANGE} THEN (SELECT count(*) FROM @.kv WHERE key >= c.name
             AND key < coalesce(c_end[at], {beyond_all}))
