@@ -147,7 +147,9 @@ async def behaves_as_always(shop: Shop, start: str, caplog: pytest.LogCaptureFix
 
         # Another process reads the files: closing one in this process would drop the locks of SQLite.
         names = [str(each) for each in shop.folder.iterdir() if each.is_file()]
-        files = await asyncio.to_thread(subprocess.check_output, ["cat", *names])
+        # A rollback journal may have been deleted by now.
+        cat = await asyncio.to_thread(subprocess.run, ["cat", *names], capture_output=True, check=False)
+        files = cat.stdout
         # A chunk keeps the errors of its inputs in its result, which is encrypted.
         readable = f"/run/{shop.task.name}/".encode() if start == "map" else b"look_up_the_rate"
         assert (b"first secret" in files, readable in files) == (False, True)

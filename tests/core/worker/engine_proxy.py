@@ -23,7 +23,8 @@ class Exchange(NamedTuple):
 
     @property
     def writes_run(self) -> bool:
-        return b'"task_version"' in self.request
+        # A step sends no columns, but only the record, whose status is a MessagePack string.
+        return b'"task_version"' in self.request or b"\xa7running" in self.request
 
     @property
     def ended_runs(self) -> int:

@@ -62,6 +62,7 @@ async def test_three_members_count_each_update_once_and_refuse_without_a_quorum(
                     failed += 1
 
     async with lab.start("cassandra", members=3) as ring, caller(tmp_path, ring.engine_url):
+        await read_soon("gone", fresh=True)  # The members accept clients before they have found each other.
         await sets.put("a\0'; --é", ["x", ""], durable=True)
         await sets.put("gone", ["x"], durable=True)
         await asyncio.gather(*map(edit, "abc"))
