@@ -317,3 +317,22 @@ async def test_reusing_the_id_of_an_uncommitted_run_holds_up_no_other_run(shop: 
         await still_open("commit")
         assert await results(await again.start("first")) == ["first"]
     assert await stored_ids(shop) == {uncommitted.id, "other", direct.id}
+
+
+@on_one_driver
+async def test_the_relay_does_not_scan_a_backlog_for_each_batch_after_a_quiet_time(shop: Sender) -> None:
+    rows = 3000
+    shop.sql("ALTER TABLE coterie_outbox SET (autovacuum_enabled = off)")
+    with shop.outside.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        connection.execute(sa.text("VACUUM ANALYZE coterie_outbox"))  # The planner now takes it for empty.
+    async with shop.session() as call:
+        await call("start_many", shop.echo.options(timeout_s=9, after_s=3600), [("tea",)] * rows)
+        await call("commit")
+    rows_read = f"""
+        SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables
+        WHERE relid = 'coterie_outbox'::regclass AND n_tup_del = {rows}
+    """
+    async with running(shop.app, shop.engine_url), asyncio.timeout(PATIENCE_S):
+        while not await asyncio.to_thread(shop.sql, rows_read):
+            await asyncio.sleep(0.2)
+    assert shop.sql(rows_read)[0] < 10 * rows
