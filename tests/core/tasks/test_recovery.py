@@ -284,13 +284,12 @@ async def test_an_undo_from_before_the_failure_is_only_history() -> None:
 
 
 @on_cluster(app)
-async def test_steps_in_an_except_block_have_to_be_accepted() -> None:
+async def test_after_steps_in_an_except_block_only_a_fork_continues() -> None:
     broken.add("ship")
     run = await failed(await order.start("except"))
     with pytest.raises(Conflict, match="may have undone others"):
-        await run.retry()
-    await run.retry(accept_changes=True)
-    await run.result()
+        await run.retry(accept_changes=True)
+    await (await run.fork("3")).result()
     assert done == ["charge", "apologize", "ship"]
 
 
@@ -304,7 +303,7 @@ async def test_a_retry_that_would_change_the_time_in_finished_steps_is_refused()
     broken.add("first")
     run = await failed(await stamp_all.start())
     with pytest.raises(Conflict, match="has called now"):
-        await run.retry()
+        await run.retry(accept_changes=True)
 
 
 @app.error()
@@ -342,7 +341,7 @@ async def test_a_retry_that_may_do_harm_or_cannot_help_is_refused(how: str, why:
     run = await doubtful.start(how)
     await asyncio.sleep(30)
     with pytest.raises(Conflict, match=why):
-        await run.retry()
+        await run.retry(accept_changes=True)
 
 
 @app.task(retry=ONCE)

@@ -207,7 +207,7 @@ class Body:
         call.position = self.positions.of_step(call.digests)
         for scope in UNDO_SCOPES.get():
             scope.add(call.position)
-        if self.failures.has_any and asyncio.current_task() is self._main:
+        if asyncio.current_task() is self._main:
             self.failures.add_main_step()
         future = self._wait_for(call)
         try:

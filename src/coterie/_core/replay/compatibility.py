@@ -18,7 +18,7 @@ from .body import Continue
 from .definition import WorkflowDefinition
 from .replayer import Replayer
 
-__all__ = ["Replayed", "replay"]
+__all__ = ["Replayed", "dry_replayer", "replay"]
 
 
 class Replayed(msgspec.Struct):
@@ -30,6 +30,20 @@ class Replayed(msgspec.Struct):
     """The positions and names of the calls that the run is waiting for."""
     undo: list[str] = []
     """The names of the steps that would be undone, in order, if the run failed or were cancelled now."""
+
+
+def dry_replayer(
+    workflow: WorkflowDefinition[..., Any],
+    errors: ErrorRegistry,
+    run: RunRecord,
+    arguments: bytes,
+    records: Mapping[str, StepRecord],
+) -> Replayer:
+    """Return a replayer for a run that this process does not own, and will not continue."""
+    make_body = partial(
+        workflow.body, run, arguments, node="replay", answers={}, errors=errors, is_replay=True
+    )
+    return Replayer(make_body, errors, run, records)
 
 
 def replay(
@@ -49,16 +63,7 @@ def replay(
         workflow.check(run.request.arguments, run.request.patches)
         if not workflow.has_body:
             return Replayed(open=[] if TASK_STEP in records else [(TASK_STEP, workflow.base)])
-        make_body = partial(
-            workflow.body,
-            run,
-            run.request.arguments,
-            node="replay",
-            answers={},
-            errors=errors,
-            is_replay=True,
-        )
-        replayer = Replayer(make_body, errors, run, records)
+        replayer = dry_replayer(workflow, errors, run, run.request.arguments, records)
     except InvalidArgument as error:
         return Replayed(f"{run.title} cannot continue it: {error}")
     for _ in replayer.replay():

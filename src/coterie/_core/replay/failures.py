@@ -18,7 +18,6 @@ class StepFailures:
     """The errors of one body's steps. They are keyed by `id()`, because an exception need not be hashable."""
 
     def __init__(self) -> None:
-        self.has_any: bool = False
         self.cancelled: set[str] = set()
         """The positions of the steps for which a cancellation was raised in place of their outcome."""
         self._failures: dict[int, _Failure] = {}
@@ -28,7 +27,6 @@ class StepFailures:
 
     def add(self, error: BaseException, position: str) -> None:
         """Record that the step at `position` raises `error` in the body."""
-        self.has_any = True
         self._failures[id(error)] = _Failure(error, position, len(self._failures))
 
     def add_together(self, errors: Sequence[BaseException]) -> None:

@@ -68,7 +68,7 @@ async def _terminate(runs: Runs, path: str) -> bool:
             await writer.load_journal()
             await writer.load_answers()
             await writer.load_output()
-            journal = writer.final_journal()
+            journal = writer.final_journal().encoded
             await end_run(
                 writer, partial(transitions.terminate, now=runs.clock.time(), cause=cause, journal=journal)
             )

@@ -16,7 +16,7 @@ from ..storage.reading import read_all
 from .client import Runs
 from .state import RunRecord, Status, encode
 
-__all__ = ["Delay", "end_backoffs", "put_delay", "read_delay"]
+__all__ = ["Delay", "backoff_keys", "end_backoffs", "put_delay", "read_delay"]
 
 
 class Delay(NamedTuple):
@@ -51,10 +51,15 @@ async def read_delay(runs: Runs, run: RunRecord) -> Delay | None:
     return _read(read_record(page.entries[0].value).detail)
 
 
+async def backoff_keys(runs: Runs, run: RunRecord) -> list[str]:
+    """Return the keys of the delays that are backoffs."""
+    entries = await read_all(runs.store, _prefix(runs, run))
+    return [entry.key for entry in entries if _read(read_record(entry.value).detail).is_backoff]
+
+
 async def end_backoffs(runs: Runs, run: RunRecord) -> bool:
     """Have the owner retry the steps that are waiting out a backoff. Return whether there were any."""
-    entries = await read_all(runs.store, _prefix(runs, run))
-    keys = [entry.key for entry in entries if _read(read_record(entry.value).detail).is_backoff]
+    keys = await backoff_keys(runs, run)
     if keys:
         await erase(runs.store, keys, ())
         runs.hints.notify_owner(run)

@@ -219,7 +219,7 @@ class RunOutcome(_Part, frozen=True, kw_only=True):
     has_whole_journal: bool = False
     """Whether a run that did not succeed has kept all that a retry needs in order to repeat nothing."""
     retry_risk: str = ""
-    """Why a person has to approve a retry, in words that follow the run's name."""
+    """Why a retry is refused as unsafe, in words that follow the run's name."""
 
     def describe_unread(self) -> str:
         """Describe `unread` in words that follow the run's name, or return an empty string."""

@@ -74,6 +74,13 @@ class _Write(NamedTuple):
     records: Mapping[str, StepRecord]
 
 
+class FinalJournal(NamedTuple):
+    """The journal that a finished run keeps."""
+
+    encoded: bytes
+    is_whole: bool
+
+
 class RunWriter:
     """The owner's copy of a run's stored state. If `version` is `ABSENT`, the first commit creates the run.
 
@@ -485,15 +492,15 @@ class RunWriter:
         self.journal = self._open_journal()
         await self.delete(garbage)
 
-    def final_journal(self) -> bytes:
-        """Return the encoded journal for a finished run's record, truncated if it is huge."""
+    def final_journal(self) -> FinalJournal:
+        """Return the journal for a finished run's record, truncated if it is huge."""
         journal = encode(self.records)
         count = len(self.records)
         while len(journal) > MAX_BYTES // 2:
             count //= 2
             first_records = islice(ordered_records(self.records).items(), count)
             journal = encode(dict(first_records))
-        return journal
+        return FinalJournal(journal, is_whole=count == len(self.records))
 
     async def garbage(self, *needed: bytes) -> list[str]:
         """Return the keys of this generation's pages, and of the blobs that are not among `needed`."""

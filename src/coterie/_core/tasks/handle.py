@@ -270,11 +270,11 @@ class Handle(RefersToRun, Synchronous, Generic[R]):
         forget their journals and repeat their effects as well.
 
         With `accept_changes`, a recorded step counts for a call that now has other arguments, if only one
-        call can be meant, and fields that the run's arguments no longer have are dropped. It is also needed
-        if the body has run steps after the failure, as in an `except` block.
+        call can be meant, and fields that the run's arguments no longer have are dropped.
 
-        Raises `Conflict` if the run was cancelled or steps were undone: use `fork` then. Also raises it if
-        the run has failed and does not match the code in this process.
+        Raises `Conflict` if the run was cancelled, or if steps were undone or may have been, as by a step in
+        an `except` block: use `fork` then. Also raises it if the run has failed and does not match the code
+        in this process.
         """
         await self._change("retry", partial(retry, restart=restart, accept_changes=accept_changes))
 

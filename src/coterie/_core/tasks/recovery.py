@@ -15,7 +15,6 @@ import math
 from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -23,6 +22,7 @@ from msgspec.structs import replace
 from ..effects import PLAIN, Step, StepRecord, deserialize_error, read_record
 from ..errors import Conflict, Diverged, InvalidArgument, Outcome
 from ..ports.store import Check, Commit, Put
+from ..replay.compatibility import dry_replayer
 from ..replay.definition import Definitions
 from ..replay.replayer import Replayer
 from ..runs import transitions
@@ -57,6 +57,14 @@ class _Reopening(NamedTuple):
     stored: StoredRun
     arguments: bytes
     records: Mapping[str, StepRecord]
+
+
+class _Match(NamedTuple):
+    """The result of replaying a run with the current code."""
+
+    changed: dict[str, StepRecord]
+    """The records that `accept_changes` changes."""
+    body_fails: bool
 
 
 async def retry(
@@ -143,7 +151,7 @@ class _Recovery:
         journal = await load_journal(self.runs, run)
         old_arguments = await payloads.read(run.request.arguments)
         arguments = self._checked_arguments(run, old_arguments)
-        changed = await self._match_records(run, arguments, journal.records)
+        changed, _ = await self._match_records(run, arguments, journal.records)
         if arguments != old_arguments:
             run = transitions.with_arguments(run, await payloads.keep(arguments))
         if not changed:
@@ -170,19 +178,22 @@ class _Recovery:
             records = {}
         failed = _failed_positions(records)
         _check_nothing_undone(run, records, failed)
-        if run.outcome.retry_risk and not self.accept_changes:
+        if run.outcome.retry_risk:
             raise Conflict(
                 f"the run {run.path} {run.outcome.retry_risk}",
-                hint=f"if that is harmless, retry with accept_changes. Otherwise {_FORK}",
+                hint="check its steps. `fork` from the failed step then reuses the results before that step",
             )
         arguments = await self.runs.payloads(run.path).read(run.request.arguments)
         arguments = self._checked_arguments(run, arguments)
         records |= {position: _without_unknown_class(records[position]) for position in failed}
         dropped = {position for position in failed if self._may_drop(records[position])}
-        changed = await self._match_records(run, arguments, records, dropped)
+        changed, body_fails = await self._match_records(run, arguments, records, dropped)
         records |= changed
-        if not failed:
-            await self._check_can_get_further(run, arguments, records)
+        if body_fails and not failed:
+            raise Conflict(
+                f"the body of the run {run.path} has raised the error itself, and would do so again",
+                hint=f"a retry repeats only the steps whose errors the body raises, or raises from. {_FORK}",
+            )
         reopenings = []
         for position in failed:
             reopenings += await self._plan_child(run, records[position], has_changed=position in changed)
@@ -206,20 +217,6 @@ class _Recovery:
             raise Conflict(why, hint=_FORK)
         if not self.restart:
             raise Conflict(why, hint="if that is harmless, retry with restart")
-
-    async def _check_can_get_further(
-        self, run: RunRecord, arguments: bytes, records: Mapping[str, StepRecord]
-    ) -> None:
-        """Refuse a run that no step has failed, unless its body has changed since."""
-        if not _has_calls_of_a_body(records):
-            return
-        replayer = await self._replay(run, arguments, records)
-        ended = replayer.body.ended
-        if ended is not None and ended.error is not None:
-            raise Conflict(
-                f"the body of the run {run.path} has raised the error itself, and would do so again",
-                hint=f"a retry repeats only the steps whose errors the body raises, or raises from. {_FORK}",
-            )
 
     def _may_drop(self, record: StepRecord) -> bool:
         """Return whether the run can continue as if a failed call had never been made."""
@@ -295,13 +292,13 @@ class _Recovery:
 
     async def _match_records(
         self, run: RunRecord, arguments: bytes, records: dict[str, StepRecord], optional: Collection[str] = ()
-    ) -> dict[str, StepRecord]:
-        """Raise unless the body makes the recorded calls. Return the records that `accept_changes` changes.
+    ) -> _Match:
+        """Raise unless the body makes the recorded calls.
 
         An accepted record keeps its position, so that the step and its undo keep their idempotency key.
         """
         if not _has_calls_of_a_body(records):
-            return {}
+            return _Match({}, body_fails=False)
         replayer = await self._replay(run, arguments, records)
         changed = {}
         if self.accept_changes and replayer.new_digests:
@@ -317,17 +314,16 @@ class _Recovery:
                 hint="accept_changes covers new arguments if exactly one call can be meant, and restart "
                 f"covers a failed step that the body no longer calls. {_FORK}",
             )
-        return changed
+        ended = replayer.body.ended
+        return _Match(changed, body_fails=ended is not None and ended.error is not None)
 
     async def _replay(self, run: RunRecord, arguments: bytes, records: Mapping[str, StepRecord]) -> Replayer:
         definition = self.runs.runtime.bindings[Definitions].get(run.workflow)
         if definition is None:
             raise _unknown_code(run)
-        errors = self.runs.errors
-        make_body = partial(
-            definition.of(run).body, run, arguments, node="replay", answers={}, errors=errors, is_replay=True
+        replayer = dry_replayer(
+            definition.of(run), self.runs.errors, run, arguments, ordered_records(records)
         )
-        replayer = Replayer(make_body, errors, run, ordered_records(records))
         with closing(replayer.body):
             for _ in replayer.replay():
                 await asyncio.sleep(0)

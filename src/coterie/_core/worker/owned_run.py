@@ -18,11 +18,11 @@ from ..replay.definition import WorkflowDefinition
 from ..runs import transitions
 from ..runs.causes import Cause
 from ..runs.client import Runs
-from ..runs.delays import Delay, put_delay
+from ..runs.delays import Delay, backoff_keys, put_delay
 from ..runs.ending import end_run
 from ..runs.exceptions import MustPark, RunSuspended
 from ..runs.journal import TASK_STEP
-from ..runs.state import RunRecord, encode
+from ..runs.state import RunRecord
 from ..runs.step_archives import archive_steps
 from ..runs.writer import RunWriter
 from .capacity import Capacity
@@ -100,8 +100,12 @@ class OwnedRun:
 
     async def check_backoffs(self) -> None:
         """End the backoffs whose entries `retry` has deleted."""
-        for key, pausing in list(self._backoffs.items()):
-            if await self.runs.store.get(key) is None:
+        if not self._backoffs:
+            return
+        waiting = dict(self._backoffs)  # The entry of a later backoff may be written after the read.
+        stored = set(await backoff_keys(self.runs, self.writer.run))
+        for key, pausing in waiting.items():
+            if key not in stored:
                 pausing.cancel()
 
     async def conclude_pending(self, record: StepRecord) -> StepRecord:
@@ -137,8 +141,7 @@ class OwnedRun:
         may_be_retried = cause.code != Cancelled.code or writer.run.request.parent is not None
         if may_be_retried:
             await archive_steps(writer, failed)
-        journal = writer.final_journal()
-        is_whole = may_be_retried and journal == encode(writer.records)
+        journal, is_whole = writer.final_journal()
         only_step = writer.records.get(TASK_STEP)
         if only_step is not None and not only_step.result and not writer.run.is_being_undone:
             journal = b""  # The task's outcome says it all.
@@ -146,7 +149,7 @@ class OwnedRun:
 
         def end(run: RunRecord) -> RunRecord:
             run = transitions.end_undone(run, now=now, cause=cause, journal=journal, attempts=attempts)
-            if is_whole:
+            if is_whole and may_be_retried:
                 return transitions.with_whole_journal(run, retry_risk=retry_risk)
             return run
 

@@ -150,7 +150,7 @@ class WorkflowExecutor:
                 transitions.succeed,
                 now=self._runs.clock.time(),
                 result=self._owned.definition.encode_result(ended.value),
-                journal=self._writer.final_journal(),
+                journal=self._writer.final_journal().encoded,
                 failed_inputs=self._owned.definition.failed_inputs(ended.value),
             )
             await end_run(self._writer, success)

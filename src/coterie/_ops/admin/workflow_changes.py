@@ -335,7 +335,7 @@ async def retry_runs(
 
     Options:
         --restart: Start the task or the unfinished steps over, which repeats their effects so far.
-        --accept-changes: Accept new arguments of recorded steps, removed fields, and cleanup steps.
+        --accept-changes: Accept new arguments of recorded steps, and removed fields.
 
     Examples:
         coterie workflows retry shop:app checkout/order-7
