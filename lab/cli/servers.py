@@ -9,10 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
+from coterie._core.concurrency.loops import run_async
 from coterie._ops.admin.registry import Cli
 from coterie._ops.cli import generator
 from coterie._ops.cli.generator import Terminal
-from coterie._ops.cli.options import as_json, run_async
+from coterie._ops.cli.options import as_json
 from coterie._ops.cli.output import echo, print_json, print_table
 from coterie.errors import InvalidArgument
 

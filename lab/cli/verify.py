@@ -16,10 +16,11 @@ from typing import Annotated, Literal
 import click
 from msgspec import Meta
 
+from coterie._core.concurrency.loops import run_async
 from coterie._ops.admin.registry import Cli
 from coterie._ops.cli import generator
 from coterie._ops.cli.generator import File, Length, Terminal, comma_separated
-from coterie._ops.cli.options import as_json, run_async
+from coterie._ops.cli.options import as_json
 from coterie._ops.cli.output import note
 from coterie.errors import InvalidArgument
 

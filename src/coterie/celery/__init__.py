@@ -1,20 +1,21 @@
-"""Runs an existing Celery project on Coterie, which replaces Celery's broker, worker and beat.
+"""Makes Coterie the broker of a Celery project, under Celery's own worker and beat. See decision 98.
 
-Celery stays installed, and the project continues to use it as a client library. A kombu transport turns each
-message into a run of a Coterie task with the same name (`transport`, `messages`). A node passes the message
-to Celery's own tracer, which calls hooks and signals, follows the canvas, and stores the result (`consumer`,
-`execution`). Celery's behaviour is therefore preserved by running Celery's code rather than by imitating it.
+    sender       `transport` turns each message into a run (`broker`, `messages`, `arguments`, `task`)
+    worker       a `bootstep` starts a node as a child process, and passes that node's messages to Celery
+    node         claims one run for each slot of the pool (`node`, `consumer`), and sends it over the `link`
+    pool         tells the node when a task begins and ends (`tracing`), so that it can end the run
+
+`receipts` let the next node know what became of a task if this one dies. Remote `control` and `events` travel
+through the engine. Test clusters and the simulator have no worker, and run tasks on threads (`execution`).
 
 Start reading at `worker`, which defines `CeleryWorker`.
 """
 
 try:
-    from .consumer import CeleryTaskError
-    from .messages import CeleryMessage
     from .worker import CeleryWorker
 except ModuleNotFoundError as _error:
     if _error.name not in {"billiard", "celery", "kombu"}:
         raise
     raise ModuleNotFoundError(f"{_error}: pip install 'coterie[celery]'", name=_error.name) from _error
 
-__all__ = ["CeleryMessage", "CeleryTaskError", "CeleryWorker"]
+__all__ = ["CeleryWorker"]

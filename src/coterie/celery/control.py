@@ -1,98 +1,168 @@
-"""Celery's remote control: `ping`, `inspect` and `revoke`.
+"""Carries Celery's remote control commands to the workers, and implements revocations and purging.
 
-A revocation is stored in the engine, so it also applies to nodes that start later. Every other command is a
-request to the nodes that are currently running.
+A command is a request to each worker's node, so it travels through the engine. A revocation is also stored,
+so that it applies to workers that start later.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
-from types import SimpleNamespace
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
-from billiard.exceptions import Terminated
+import msgspec
 from celery.utils.functional import maybe_list
-from celery.worker.control import Panel
 from kombu.matcher import match
 from kombu.utils import json
 
-from coterie._core.concurrency.synchronous.plain import in_thread
-from coterie.errors import Unsupported
+from coterie import App
+from coterie._core.cluster.members import members_of
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.ports.context import bound, current
+from coterie._core.ranges import DAY_S
+from coterie._core.runs.client import Runs
+from coterie._core.runs.control import cancel
+from coterie._core.runs.ready_queues import EXTERNAL, Need, ReadyQueue
+from coterie._core.runs.search import runs_in_pages
+from coterie._core.runs.state import Status
+from coterie._core.runs.storage import Filter
+from coterie._core.sql.binding import TablesBinding
+from coterie._core.sql.connector import Connectors
+from coterie._core.sql.relay import Relay
+from coterie.errors import CoterieError
 
-from .consumer import CeleryConsumer
-from .messages import revocations_of, revoked_by
+from .messages import CeleryMessage, digest
 
-__all__ = ["check_supported", "reply_to"]
+__all__ = [
+    "BUILT_IN_TASK",
+    "COMMAND",
+    "AddressedCommand",
+    "Revocations",
+    "broadcast",
+    "count_queued",
+    "purge",
+]
 
-_REVOKING = {"revoke", "revoke_by_stamped_headers"}
-_HANDLED_BY_CELERY = {"ping", "registered", "conf", "report", "clock", "revoked"}
-"""The commands that Celery's own handlers can answer without a Celery worker."""
+BUILT_IN_TASK = "celery.backend_cleanup"
+"""A task that every Celery app has. The nodes that run it are those of Celery's workers."""
+
+_BATCH = 100
+_RETENTION_S = 400 * DAY_S
+"""How long a revocation is stored. It must outlast the `eta` of the revoked task."""
+_LATER_MESSAGES_S = 3 * 3600
+"""For how long a revocation also applies to new messages. Celery's workers remember it for this long."""
+_MOVE_OUTBOX_S = 10.0
 
 
-def _requests(consumer: CeleryConsumer, *, safe: bool = False) -> list[dict[str, Any]]:
-    return [
-        each.delivery.request(consumer.app).info(safe=safe) | {"time_start": each.began}
-        for each in tuple(consumer.active)
+class AddressedCommand(msgspec.Struct, frozen=True):
+    """A command, with the fields that a node needs to know whether its worker will reply."""
+
+    content: bytes
+    """The kombu message as JSON, encoded by the app's payload codec. So is the reply."""
+    timeout_s: float
+    id: str | None
+    """None if the sender wants no reply."""
+    destination: list[str]
+    pattern: str | None
+    matcher: str | None
+
+    def is_for(self, hostname: str) -> bool:
+        """Return whether the worker with this name is addressed."""
+        if self.destination:
+            return hostname in self.destination
+        if self.pattern and self.matcher:
+            return bool(match(hostname, self.pattern, self.matcher))
+        return True
+
+
+COMMAND = NodeRequest[AddressedCommand, bytes | None]("celery.control")
+
+
+async def broadcast(command: AddressedCommand) -> list[bytes]:
+    """Send a command to all workers, and return the replies that arrive in time."""
+    runtime = current().bindings[Runs].runtime
+    requests = [
+        asyncio.create_task(COMMAND.ask_member(runtime, member, command, timeout_s=command.timeout_s))
+        for member in members_of(runtime)
+        if BUILT_IN_TASK in member.workflows
     ]
-
-
-def _query_task(consumer: CeleryConsumer, ids: list[str]) -> dict[str, object]:
-    return {each["id"]: ["active", each] for each in _requests(consumer) if each["id"] in maybe_list(ids)}
-
-
-def _stats(consumer: CeleryConsumer) -> dict[str, object]:
-    return {
-        "pid": os.getpid(),
-        "uptime": round(consumer.runtime.ports.clock.time() - consumer.began),
-        "total": dict(consumer.total),
-        "pool": {"max-concurrency": consumer.runtime.config.worker_count},
-    }
-
-
-def _active_queues(consumer: CeleryConsumer) -> list[dict[str, str]]:
-    return [{"name": name} for name in consumer.runtime.config.queue_names or consumer.broker.queues]
-
-
-_INSPECTING: dict[str, Callable[..., object]] = {
-    "active": _requests,
-    "query_task": _query_task,
-    "stats": _stats,
-    "active_queues": _active_queues,
-    "reserved": lambda *_, **__: [],  # A node claims a task only when it can start it.
-    "scheduled": lambda *_, **__: [],
-}
-
-
-def check_supported(method: str) -> None:
-    """Raise `Unsupported` for a command that only a Celery worker understands."""
-    is_built_in = getattr(Panel.data.get(method), "__module__", "").startswith("celery.")
-    if is_built_in and method not in {*_REVOKING, *_HANDLED_BY_CELERY, *_INSPECTING}:
-        raise Unsupported(f"nodes do not take Celery's command {method!r}", hint="see `coterie --help`")
-
-
-async def reply_to(consumer: CeleryConsumer, text: str) -> str:
-    """Handle a `COMMAND` request on a node, and return the reply as JSON."""
-    command, hostname = json.loads(text), consumer.hostname
-    method, arguments = command["method"], command["arguments"]
-    if hostname not in (command.get("destination") or [hostname]):
-        return ""
-    if command.get("pattern") and not match(hostname, command["pattern"], command.get("matcher")):
-        return ""
-    reply: object = {"ok": "revoked"}
-    if method in _REVOKING:
-        for each in consumer.active if arguments.get("terminate") else ():
-            if set(revocations_of(each.delivery.message)).intersection(revoked_by(command)):
-                each.kill(Terminated(arguments.get("signal")))
-    else:
-        reply = await in_thread(_inspect, consumer, method, arguments)
-    return str(json.dumps({hostname: reply}))
-
-
-def _inspect(consumer: CeleryConsumer, method: str, arguments: dict[str, Any]) -> object:
+    replies = []
     try:
-        if method in _INSPECTING:
-            return _INSPECTING[method](consumer, **arguments)
-        return Panel.data[method](SimpleNamespace(app=consumer.app, hostname=consumer.hostname), **arguments)
-    except Exception as error:  # noqa: BLE001 - Celery replies with it as well
-        return {"error": repr(error)}
+        for request in asyncio.as_completed(requests):
+            with suppress(CoterieError):
+                reply = await request
+                if reply is not None:
+                    replies.append(reply)
+            if replies and len(replies) == len(command.destination):
+                break  # A health probe must not wait for another worker that hangs.
+    finally:
+        await cancel_and_wait(requests)
+    return replies
+
+
+class Revocations:
+    """The times at which task ids and stamps were revoked."""
+
+    def __init__(self, app: App) -> None:
+        self._times = app.map("celery-revocations", float)
+
+    async def add(self, command: Mapping[str, Any]) -> None:
+        """Store what a command revokes, if anything."""
+        arguments = command["arguments"]
+        if command["method"] in {"revoke", "terminate"}:
+            keys = [digest(str(task_id)) for task_id in maybe_list(arguments["task_id"]) or ()]
+        elif command["method"] == "revoke_by_stamped_headers":
+            keys = _stamp_keys(arguments["headers"])
+        else:
+            return
+        now = await current().bindings[Runs].clock.now()
+        for first in range(0, len(keys), _BATCH):
+            batch = keys[first : first + _BATCH]
+            await asyncio.gather(*(self._times.put(key, now, ttl_s=_RETENTION_S) for key in batch))
+
+    async def apply_to(self, message: CeleryMessage, *, sent_at: float) -> bool:
+        """Return whether a message is revoked, by its id or by one of its stamps."""
+        keys = [digest(message.task_id)]
+        if '"stamps": {}' not in message.content:  # Most messages have no stamps, so skip decoding them.
+            keys += _stamp_keys(json.loads(message.content)["headers"].get("stamps") or {})
+        for key in keys:
+            revoked_at = await self._times.get(key)
+            if revoked_at is not None and sent_at < revoked_at + _LATER_MESSAGES_S:
+                return True
+        return False
+
+
+def _stamp_keys(stamps: Mapping[str, object] | list[str]) -> list[str]:
+    if isinstance(stamps, list):  # The command line sends `name=value`.
+        return [digest(*stamp.split("=", 1)) for stamp in stamps]
+    return [digest(name, value) for name, values in stamps.items() for value in maybe_list(values) or ()]
+
+
+async def count_queued(queue: str) -> int:
+    """Return how many runs wait in a queue."""
+    runs = current().bindings[Runs]
+    await _move_outboxes(runs)
+    return len(await runs.storage.queued(ReadyQueue(Need.SLOT, queue), 100_000))
+
+
+async def purge(queue: str) -> int:
+    """Cancel the Celery tasks that wait in a queue, and return their number."""
+    runs = current().bindings[Runs]
+    await _move_outboxes(runs)
+    cancelled = 0
+    async for page in runs_in_pages(runs, Filter(statuses=(Status.QUEUED,), queue=queue)):
+        paths = [run.path for run in page if run.routing.pool == EXTERNAL]
+        cancelled += sum(await asyncio.gather(*(cancel(runs, path) for path in paths)))
+    return cancelled
+
+
+async def _move_outboxes(runs: Runs) -> None:
+    """Turn the messages in the outboxes into runs, in case no node is running."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_MOVE_OUTBOX_S):
+            for connector in runs.runtime.app.state(Connectors).values():
+                tables = bound(TablesBinding, connector)
+                await tables.claim_outbox()
+                await Relay(tables, set()).move_all()

@@ -1,24 +1,25 @@
 """Converts a Celery message into the argument of a run, and derives the id of that run.
 
-Some work that sends messages may be repeated after a crash: a tick of beat, or the callbacks that follow a
-transaction. The repeated messages get the same run ids as before, so each message starts only one run.
+Some messages are sent again after a crash: a task's retry, and the callbacks that follow a transaction. They
+get the same run ids as before, so each starts only one run.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
 import msgspec
-from celery.utils.functional import maybe_list
 from kombu.utils import json
 
 from coterie._core.codec import text_digest
+from coterie._core.sql.steps import Once
+from coterie._core.storage.names import quoted
 from coterie._core.system.entropy import SystemEntropy
 
 __all__ = [
@@ -28,8 +29,7 @@ __all__ = [
     "digest",
     "message_of",
     "queue_name",
-    "revocations_of",
-    "revoked_by",
+    "run_name",
 ]
 
 _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_-]")
@@ -51,7 +51,8 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     retries: int = 0
     priority: int = 0
     eta: datetime | None = None
-    has_time_limit: bool = False
+    arguments: dict[str, Any] = {}
+    """The arguments by name, as people see them. The task gets those in `content`."""
 
     @property
     def run_id(self) -> str:
@@ -66,36 +67,38 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 @dataclass
 class Origin:
-    """The work that is currently sending messages: a tick of beat, or the Celery task in `request`."""
+    """The running Celery task that sends messages. `key` is that of its own message."""
 
     key: str
-    is_repeatable: Callable[[], bool]
-    """Returns whether another attempt at this work would send the same messages from this point on."""
-    request: Any = None
-    is_transaction: bool = False
+    headers: Mapping[str, Any]
+    transaction: Once | None = None
+    """Set if the task is a `@db.transaction`."""
     successors: list[CeleryMessage] = field(default_factory=list)
     """The task's retry or replacement messages.
 
     They are held until the task finishes, so that a rollback of the task's transaction cannot discard them.
     """
-    failure: Exception | None = None
-    """The error that prevented a message from being sent. Celery's scheduler would only log it."""
     _sent: Counter[str] = field(default_factory=Counter)
 
-    def is_replaced_by(self, headers: dict[str, Any]) -> bool:
-        """Return whether the message with these headers is a retry or replacement of the running task."""
-        return self.request is not None and (
-            headers["id"] == self.request.id
-            or headers.get("replaced_task_nesting", 0) > self.request.replaced_task_nesting
+    @property
+    def is_in_transaction(self) -> bool:
+        """Whether the task is a transaction that may still be rolled back."""
+        return self.transaction is not None and not self.transaction.has_committed
+
+    def is_replaced_by(self, headers: Mapping[str, Any]) -> bool:
+        """Return whether the message with these headers is a retry or replacement of the task."""
+        nesting = "replaced_task_nesting"
+        return bool(
+            headers["id"] == self.headers["id"] or headers.get(nesting, 0) > self.headers.get(nesting, 0)
         )
 
-    def key_for(self, headers: dict[str, Any]) -> str | None:
+    def key_for(self, headers: Mapping[str, Any]) -> str | None:
         """Return a deterministic key for a message, or None if the message should get a random key."""
-        if self.request is not None:
-            retry = self.request.id, self.request.type, self.request.request_dict.get("retries", 0) + 1
-            if (headers["id"], headers["task"], headers.get("retries")) == retry:
-                return self.key
-        if not self.is_repeatable():
+        own = self.headers
+        is_same_task = headers["id"] == own["id"] and headers["task"] == own["task"]
+        if is_same_task and headers.get("retries") == own.get("retries", 0) + 1:
+            return self.key
+        if self.transaction is None or self.is_in_transaction:
             return None
         self._sent[headers["task"]] += 1
         return digest(self.key, headers["task"], self._sent[headers["task"]])
@@ -104,42 +107,32 @@ class Origin:
 ORIGIN: ContextVar[Origin | None] = ContextVar("coterie.celery.origin", default=None)
 
 
-def message_of(published: dict[str, Any], queue: str, priority: int) -> CeleryMessage:
+def message_of(
+    published: dict[str, Any], queue: str, priority: int, arguments: dict[str, Any]
+) -> CeleryMessage:
     """Build a `CeleryMessage` from a message that kombu has published to a queue."""
-    headers, origin = published["headers"], ORIGIN.get()
+    headers = published["headers"]
     task_id = str(headers["id"])
+    origin = ORIGIN.get()
+    key = None
+    if origin is not None:
+        key = origin.key_for(headers)
     return CeleryMessage(
         task=headers["task"],
         task_id=task_id,
-        key=(origin and origin.key_for(headers)) or f"{task_id[:40]}-{SystemEntropy().secret(6).hex()}",
+        key=key or f"{task_id[:40]}-{SystemEntropy().secret(6).hex()}",
         queue=queue_name(queue),
         content=json.dumps(published),
         retries=headers.get("retries") or 0,
         priority=priority,
         eta=datetime.fromisoformat(headers["eta"]).astimezone() if headers.get("eta") else None,
-        has_time_limit=any(headers.get("timelimit") or ()),
+        arguments=arguments,
     )
 
 
-def revocations_of(message: CeleryMessage) -> list[str]:
-    """Return the keys in the revocation map that would revoke a message, by its id or by its stamps."""
-    keys = [digest(message.task_id)]
-    if '"stamps": {}' not in message.content:  # Most messages have no stamps, so skip decoding them.
-        stamps = json.loads(message.content)["headers"].get("stamps") or {}
-        keys += [digest(name, value) for name, values in stamps.items() for value in maybe_list(values) or ()]
-    return keys
-
-
-def revoked_by(command: dict[str, Any]) -> list[str]:
-    """Return the keys that a control command adds to the revocation map. See `revocations_of`."""
-    arguments = command["arguments"]
-    if command["method"] == "revoke":
-        return [digest(str(each)) for each in maybe_list(arguments["task_id"]) or ()]
-    if command["method"] == "revoke_by_stamped_headers":
-        return [
-            digest(name, each) for name, values in arguments["headers"].items() for each in maybe_list(values)
-        ]
-    return []
+def run_name(task: str) -> str:
+    """Return the Coterie name for a Celery task's runs, escaping `/` and the version separator `@`."""
+    return quoted(task).replace("@", "%40")
 
 
 def queue_name(name: str) -> str:

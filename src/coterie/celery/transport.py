@@ -1,123 +1,283 @@
-"""The kombu transport for `coterie://`. It only sends tasks: nodes receive them as runs, not via kombu."""
+"""The kombu transport for `coterie://`. It carries tasks, remote control and events, and nothing else."""
 
 from __future__ import annotations
 
+import threading
 from collections import deque
-from typing import Any, ClassVar
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property, partial
+from typing import Any, ClassVar, NoReturn
+from urllib.parse import urlsplit
 
-import kombu
 from kombu.exceptions import OperationalError
-from kombu.serialization import dumps, registry
-from kombu.transport import TRANSPORT_ALIASES, virtual
+from kombu.transport import virtual
+from kombu.utils import json
 
-from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable, Unsupported
+from coterie._core.ports.context import current
+from coterie._core.ranges import DAY_S
+from coterie._core.system.clock import SystemClock
+from coterie.errors import CoterieError, InvalidArgument, Unavailable, Unsupported
 
-from .broker import Broker
-from .control import check_supported
-from .messages import message_of
+from .arguments import describe_arguments
+from .bootstep import Callback, CoterieNode
+from .broker import Broker, find_broker
+from .control import AddressedCommand, broadcast, count_queued, purge
+from .events import EventBus, Subscription
+from .messages import message_of, queue_name
+from .tracing import Reporter
 
-__all__ = ["BROKERS", "Transport"]
-
-BROKERS: dict[str, Broker] = {}
-"""The `CeleryWorker` declarations in this process, by app name, with the most recent last."""
+__all__ = ["Transport"]
 
 _CONTROL_SUFFIX = ".pidbox"
 """The suffix of the names of Celery's remote control exchanges and queues."""
+_MIN_TIMEOUT_S = 1.0
+
+
+@contextmanager
+def _with_kombus_errors() -> Generator[None, None, None]:
+    """Raise the error that applications expect from an unreachable broker."""
+    try:
+        yield
+    except Unavailable as error:
+        raise OperationalError(str(error)) from error
+
+
+class _DeclaredQueue:
+    """The result of `queue_declare`. Every sender declares its queue, so this counts only when asked."""
+
+    consumer_count = 0
+
+    def __init__(self, queue: str, count: Callable[[], int]) -> None:
+        self.queue = queue
+        self._count = count
+
+    @cached_property
+    def message_count(self) -> int:
+        return self._count()
+
+    def __getitem__(self, index: int) -> object:
+        return getattr(self, ("queue", "message_count", "consumer_count")[index])
+
+
+async def _publish_event(content: str) -> None:
+    current().bindings[EventBus].publish(content)
+
+
+async def _subscribe() -> Subscription:
+    return await current().bindings[EventBus].subscribe()
 
 
 class _Channel(virtual.Channel):  # type: ignore[misc]
-    _replies: ClassVar[dict[str, deque[dict[str, Any]]]] = {}
-    """Replies to control commands, by queue.
-
-    All channels share them, because Celery sends a command on one connection and collects the replies on
-    another.
-    """
+    _replies: ClassVar[dict[str, deque[bytes]]] = {}
+    """Replies to commands, by queue. Celery sends a command on one connection, and reads on another."""
 
     def __init__(self, connection: Transport, **options: object) -> None:
         super().__init__(connection, **options)
         self._declared_queues: set[str] = set()
+        self._on_cancel: dict[str, Callable[[], object]] = {}
 
     @property
     def _broker(self) -> Broker:
-        """The broker of the app that the URL names (`coterie://shop`), or else the last one declared."""
-        if not BROKERS:
-            raise InvalidConfiguration(
-                "the broker is coterie://, but this process has declared no CeleryWorker",
-                hint="import the module with CeleryWorker(app, celery_app). In Django, set CELERY_BROKER_URL "
-                "or COTERIE_CELERY in the settings that this process loads",
-            )
-        return BROKERS.get(self.connection.client.hostname) or [*BROKERS.values()][-1]
+        return find_broker(urlsplit(self.connection.client.hostname or "").netloc)
 
-    def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any) -> None:
+    # Publishing.
+
+    def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **_: object) -> None:
         self._inplace_augment_message(message, exchange, routing_key)
-        try:
-            if exchange.endswith(_CONTROL_SUFFIX):
-                self._broadcast(self.Message(message, channel=self))
-            elif "task" in message["headers"]:
-                options = self.connection.client.transport_options
-                priority = self._get_message_priority(message, options.get("lowest_priority_first", False))
-                for queue in self._queues_for(exchange, routing_key):
-                    self._broker.publish(message_of(message, queue, priority), message["headers"])
-            # Celery events are dropped, since nothing can consume them.
-            elif exchange != self._broker.celery.conf.event_exchange:
-                raise Unsupported(f"coterie:// carries only tasks, and nothing else for {exchange!r}")
-        except Unavailable as error:
-            # Applications expect this error from an unreachable broker.
-            raise OperationalError(str(error)) from error
+        node = CoterieNode.current()
+        with _with_kombus_errors():
+            if "task" in message["headers"]:
+                self._publish_task(message, exchange, routing_key)
+            elif exchange == self._broker.celery.conf.event_exchange:
+                self._publish_event(json.dumps(message))
+            elif not exchange.endswith(_CONTROL_SUFFIX):
+                raise Unsupported(f"coterie:// carries only Celery's own messages, and none for {exchange!r}")
+            elif "ticket" not in message["headers"]:
+                self._publish_command(message)
+            elif node is not None:
+                node.reply(message["headers"]["ticket"], json.dumps(message))
+
+    def _publish_task(self, message: dict[str, Any], exchange: str, routing_key: str) -> None:
+        broker = self._broker
+        options = self.connection.client.transport_options
+        priority = self._get_message_priority(message, options.get("lowest_priority_first", False))
+        arguments = describe_arguments(broker.celery, message["headers"])
+        for queue in self._queues_for(exchange, routing_key):
+            broker.publish(message_of(message, queue, priority, arguments), message["headers"])
 
     def _queues_for(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
             return [routing_key]
-        # Bind the queues to their exchanges, as a Celery worker would have done.
-        for queue in self._broker.celery.amqp.queues.values():
+        # Bind the queues to their exchanges, as a worker would have done in a broker.
+        for queue in list(self._broker.celery.amqp.queues.values()):
             if queue.name not in self._declared_queues:
                 queue(self).declare()
                 self._declared_queues.add(queue.name)
-        if not (queues := sorted(self._lookup(exchange, routing_key))):
+        queues = sorted(self._lookup(exchange, routing_key))
+        if not queues:
             raise InvalidArgument(f"no queue is bound to {routing_key!r} in the exchange {exchange!r}")
         return queues
 
-    def _broadcast(self, message: kombu.Message) -> None:
-        # This is safe, because this same process encoded the message.
-        message.accept = {message.content_type}
-        command = message.decode()
-        check_supported(command["method"])
-        replies = self._broker.control(command)
-        if to := command.get("reply_to"):
-            waiting = self._replies.setdefault(f"{to['routing_key']}.{to['exchange']}", deque())
-            for reply in replies:
-                content_type, encoding, body = dumps(reply, registry.type_to_name[message.content_type])
-                sent = self.prepare_message(body, None, content_type, encoding, {"ticket": command["ticket"]})
-                self._inplace_augment_message(sent, to["exchange"], to["routing_key"])
-                waiting.append(sent)
+    def _publish_event(self, content: str) -> None:
+        if Reporter.current is not None:
+            Reporter.current.send_event(content)
+            return
+        with suppress(CoterieError):  # The task has been sent, so its event must not fail `.delay()`.
+            self._broker.call(_publish_event, content)
 
-    def basic_consume(self, queue: str, *args: Any, **options: Any) -> None:
-        if ".reply." not in queue:
-            raise Unsupported("`celery worker` cannot take tasks from coterie://", hint="use `coterie run`")
-        super().basic_consume(queue, *args, **options)
+    def _publish_command(self, message: dict[str, Any]) -> None:
+        """Send a command, and wait for the replies."""
+        broker = self._broker
+        payloads = broker.app.payload_hook
+        # Any format is safe to decode, because this same process has encoded the message.
+        body = self.Message(message, channel=self, accept={message["content-type"]}).decode()
+        timeout_s = _MIN_TIMEOUT_S
+        if message["headers"].get("expires"):
+            timeout_s = max(timeout_s, message["headers"]["expires"] - SystemClock().time())
+        command = AddressedCommand(
+            content=payloads.encode(json.dumps(message).encode()),
+            timeout_s=timeout_s,
+            id=body.get("ticket"),
+            destination=list(body.get("destination") or ()),
+            pattern=body.get("pattern"),
+            matcher=body.get("matcher"),
+        )
+        broker.call(broker.revocations.add, body)
+        replies = broker.call(broadcast, command)
+        if "reply_to" in body:
+            queue = "{routing_key}.{exchange}".format_map(body["reply_to"])
+            self._replies[queue] = deque(map(payloads.decode, replies))
 
-    def _get(self, queue: str, timeout: float | None = None) -> dict[str, Any]:
-        if not self._replies.get(queue):
-            raise virtual.Empty
-        return self._replies[queue].popleft()
+    # Consuming.
+
+    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: object) -> None:
+        def deliver(message: dict[str, Any]) -> None:
+            callback(self.Message(message, channel=self))
+
+        node = CoterieNode.current()
+        if queue in self._replies:
+            self.connection.receive = partial(_deliver_reply, self._replies.pop(queue), deliver)
+        elif self._is_for_events(queue):
+            monitor = _Monitor(self._broker, partial(self._deliver_event, queue, deliver))
+            self.connection.receive = monitor.receive
+            self._on_cancel[consumer_tag] = monitor.close
+        elif node is not None and queue.endswith(_CONTROL_SUFFIX):
+            node.on_command = deliver
+        elif node is not None and queue in self._broker.celery.amqp.queues:
+            node.consume(queue, deliver)
+            self._on_cancel[consumer_tag] = partial(node.cancel, queue)
+        else:
+            raise Unsupported(
+                f"the queue {queue!r} cannot be consumed here",
+                hint="coterie:// delivers only tasks, and only to the workers of the declared Celery app",
+            )
+
+    def _is_for_events(self, queue: str) -> bool:
+        exchange = self._broker.celery.conf.event_exchange
+        return any(binding.exchange == exchange for binding in self.state.queue_bindings(queue))
+
+    def _deliver_event(self, queue: str, deliver: Callback, message: dict[str, Any]) -> None:
+        address = message["properties"]["delivery_info"]
+        if queue in self._lookup(address["exchange"], address["routing_key"]):
+            deliver(message)
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        if consumer_tag in self._on_cancel:
+            self._on_cancel.pop(consumer_tag)()
+
+    def close(self) -> None:
+        for consumer_tag in list(self._on_cancel):
+            self.basic_cancel(consumer_tag)
+        super().close()
+
+    def basic_ack(self, *_: object, **__: object) -> None:
+        """Do nothing. A run ends with the outcome of its task: see `requests.py`."""
+
+    basic_reject = basic_ack
+
+    # Queues.
+
+    def queue_declare(self, queue: str = "", *_: object, **__: object) -> _DeclaredQueue:
+        return _DeclaredQueue(queue, partial(self._size, queue))
+
+    def _size(self, queue: str) -> int:
+        if queue.endswith(_CONTROL_SUFFIX):
+            return 0
+        with _with_kombus_errors():
+            return self._broker.call(count_queued, queue_name(queue))
 
     def _purge(self, queue: str) -> int:
-        if not queue.endswith(_CONTROL_SUFFIX):
-            raise Unsupported("Celery cannot purge coterie://", hint="use `coterie workflows cancel`")
-        return len(self._replies.pop(queue, ()))
+        if queue.endswith(_CONTROL_SUFFIX):
+            return 0
+        with _with_kombus_errors():
+            return self._broker.call(purge, queue_name(queue))
+
+    def after_reply_message_received(self, queue: str) -> None:
+        for binding in list(self.state.queue_bindings(queue)):
+            self.queue_unbind(queue, binding.exchange, binding.routing_key)
+        self.queue_delete(queue)
+
+    def _get(self, queue: str, timeout: float | None = None) -> NoReturn:
+        raise Unsupported(f"only a worker can take messages from {queue!r}", hint="list the runs instead")
+
+
+def _deliver_reply(replies: deque[bytes], deliver: Callback, _timeout_s: float | None) -> bool:
+    if not replies:
+        return False  # Publishing the command has already waited for all replies.
+    deliver(json.loads(replies.popleft()))
+    return True
+
+
+class _Monitor:
+    """A consumer of events."""
+
+    def __init__(self, broker: Broker, deliver: Callback) -> None:
+        self._broker = broker
+        self._deliver = deliver
+        self._unread: deque[bytes] = deque()
+        self._resources = ExitStack()
+        with _with_kombus_errors():
+            self._subscription = broker.call(_subscribe)
+        self._resources.enter_context(broker.app.presence.use())  # A fork must not close the connection.
+
+    def receive(self, timeout_s: float | None) -> bool:
+        if not self._unread:
+            wait_s: float = DAY_S
+            if timeout_s is not None:
+                wait_s = timeout_s
+            self._unread.extend(self._broker.call(self._subscription.read, wait_s))
+        if not self._unread:
+            return False
+        self._deliver(json.loads(self._unread.popleft()))
+        return True
+
+    def close(self) -> None:
+        with self._resources:
+            self._broker.call(self._subscription.close)
 
 
 class Transport(virtual.Transport):  # type: ignore[misc]
-    """The transport that kombu uses for the URL `coterie://`."""
+    """The transport that kombu uses for the URLs `coterie://` and `coterie+<engine>://`."""
 
     Channel = _Channel
-    driver_type = driver_name = "coterie"
-    polling_interval: float = 0.05
+    driver_type = "coterie"
+    driver_name = "coterie"
+    can_parse_url = True
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
+    )
+
+    def __init__(self, client: object, **options: object) -> None:
+        super().__init__(client, **options)
+        self.receive: Callable[[float | None], bool] = threading.Event().wait
+        """Delivers one message within a timeout, or returns False. The connection's consumer sets this."""
 
     @property
     def default_connection_params(self) -> dict[str, object]:
         """No defaults. If there were a default host, kombu would warn that the URL has no host."""
         return {}
 
-
-TRANSPORT_ALIASES["coterie"] = f"{__name__}:Transport"
+    def drain_events(self, _connection: object, timeout: float | None = None) -> None:
+        if not self.receive(timeout):
+            raise TimeoutError

@@ -21,7 +21,6 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 
-from coterie import StrongMap
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
 from coterie._core.runs import control
@@ -142,19 +141,13 @@ class RunAdmin(_EngineAdmin):
 
 @admin.register(Schedule)
 class ScheduleAdmin(_EngineAdmin):
-    """Lists the app's schedules, and the entries of Celery's beat."""
+    """Lists the app's schedules."""
 
     def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]]:
         from coterie._ops.admin.schedules import schedules
 
         own = [_for_template(each) | {"last": each.history[-1:]} for each in _ask(schedules).schedules]
-        last_runs = app.declared(StrongMap).get("celery-beat")
-        entries = (
-            []
-            if last_runs is None
-            else [_for_template(each.value) | {"name": each.key} for each in last_runs.sync.scan()]
-        )
-        return "schedules", {"schedules": own, "entries": entries}
+        return "schedules", {"schedules": own}
 
 
 def _ask(query: Callable[..., Any], *args: Any, **options: Any) -> Any:

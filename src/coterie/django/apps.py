@@ -74,7 +74,7 @@ def uses_celery() -> bool:
     """Return whether Celery's broker is Coterie, according to the environment or Django's settings."""
     urls = (getattr(settings, name, "") for name in ("CELERY_BROKER_URL", "BROKER_URL"))
     if url := os.environ.get("CELERY_BROKER_URL") or next(filter(None, urls), ""):
-        return str(url).startswith("coterie://")
+        return str(url).startswith(("coterie://", "coterie+"))
     # With this setting, Celery is configured outside Django's settings.
     return hasattr(settings, "COTERIE_CELERY")
 

@@ -2,30 +2,28 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any, TypeVar
 
 from celery import current_app
 from celery._state import _get_active_apps
 from celery.app.utils import find_app
 from celery.result import AsyncResult, GroupResult
-from django.apps import apps
-from django.db import close_old_connections, connections
+from django.db import InterfaceError, OperationalError, close_old_connections, connections, transaction
 
-from coterie.celery import CeleryMessage, CeleryWorker
+from coterie.celery import CeleryWorker
+from coterie.celery.messages import CeleryMessage
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
-from .connections import close_with_thread, in_test_case, in_transaction, is_testing
+from .connections import close_with_thread, discard, in_test_case, in_transaction, is_testing
 from .project import app, db
 
 __all__ = ["declare_worker"]
 
 R = TypeVar("R")
-
-_log = logging.getLogger("coterie.celery")
 
 
 class _Uncommitted(threading.local):
@@ -41,22 +39,43 @@ _uncommitted = _Uncommitted()
 class _DjangoWorker(CeleryWorker):
     is_transactional = True
 
-    @property
-    def is_under_test(self) -> bool:
-        return is_testing()
+    def check_engine(self) -> None:
+        """Accept a URL without an engine, because Django's database has a record of it."""
 
     def send(self, message: CeleryMessage) -> None:
+        task = self.celery.tasks.get(message.task)
+        if not getattr(task, "coterie_transactional", True) and not is_testing():
+            super().send(message)
+            return
         connection = connections[db.name]
         if threading.current_thread() is not threading.main_thread():
             close_with_thread(connection)
-        if message.has_new_run_id:
+        if in_transaction(connection):
+            self._insert(message)
+            if connection.in_atomic_block:
+                _uncommitted.ids.append(message.task_id)
+                if not in_test_case(connection):
+                    connection.on_commit(_uncommitted.ids.clear)
+            return
+        try:
+            self._commit(message)
+        except (InterfaceError, OperationalError):
+            # Django replaces a lost connection only between requests, and `celery beat` has none.
+            discard(connection)
+            self._commit(message, is_repeated=True)
+
+    def _commit(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
+        with ExitStack() as stack:
+            # `db.start` would refuse to ignore the open transaction of another database.
+            if any(in_transaction(each) for each in connections.all(initialized_only=True)):
+                stack.enter_context(transaction.atomic(db.name))
+            self._insert(message, is_repeated=is_repeated)
+
+    def _insert(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
+        if message.has_new_run_id and not is_repeated:
             db.start_with_new_id(None, self.starter(message), message)
         else:
             db.start(self.starter(message), message)
-        if connection.in_atomic_block and in_transaction(connection):
-            _uncommitted.ids.append(message.task_id)
-            if not in_test_case(connection):
-                connection.on_commit(_uncommitted.ids.clear)
 
     def call_on_sender_thread(self, work: Callable[[], R]) -> R:
         close_old_connections()  # As Django does around a request.
@@ -65,10 +84,11 @@ class _DjangoWorker(CeleryWorker):
         finally:
             close_old_connections()
 
-    def load(self) -> None:
-        if apps.is_installed("django_celery_beat") and "Persistent" in str(self.celery.conf.beat_scheduler):
-            _log.warning('the entries of django-celery-beat run only with CELERY_BEAT_SCHEDULER = "django"')
-        super().load()
+    def close_connections(self) -> None:
+        for connection in connections.all(initialized_only=True):
+            connection.close()
+            if connection.settings_dict["OPTIONS"].get("pool"):
+                connection.close_pool()  # type: ignore[attr-defined]
 
 
 def declare_worker(target: str) -> None:

@@ -11,12 +11,12 @@ import msgspec
 from rich.filesize import decimal
 
 from coterie import App, NodeConfig
+from coterie._core.concurrency.loops import run_async
 from coterie._core.maps.kinds import Map, declare_map
 from coterie._core.node.connection import connect
 from coterie._ops.admin.registry import find_declared
 from coterie._ops.admin.text import span
 from coterie._ops.cli.generator import CliProgram, command
-from coterie._ops.cli.options import run_async
 from coterie._ops.cli.output import Cell, echo, note, on_terminal, print_json, print_rows, visible
 from coterie.errors import Unavailable
 

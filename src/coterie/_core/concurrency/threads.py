@@ -22,6 +22,7 @@ from typing import Any, ParamSpec, TypeAlias, TypeVar
 from ..errors import Outcome, Overloaded
 from ..ports.context import CURRENT
 from .background import backoff_s
+from .native import start_thread, unpatched
 
 __all__ = [
     "ATTEMPT_THREADS",
@@ -92,9 +93,9 @@ class Threads(Executor):
     def _dispatch(self) -> None:
         while self._waiting and self.busy < self.size:
             if not self._idle:
-                self._idle.append(jobs := SimpleQueue[_Job | None]())
-                thread = threading.Thread(target=self._work, args=(jobs,), name=self._name, daemon=True)
-                Context().run(thread.start)
+                jobs = unpatched("queue", "SimpleQueue", SimpleQueue[_Job | None])()
+                self._idle.append(jobs)
+                Context().run(start_thread, partial(self._work, jobs), self._name)
             self.busy += 1
             self._idle.pop().put(self._waiting.popleft())
 

@@ -65,8 +65,6 @@ class Job:
         self.function = function
         self.memory_mb = memory_mb
         self.id: str = ""
-        self.keeps_workers: bool = False
-        """Whether idle workers are kept alive, because preparing a new worker is slow."""
 
     def register(self, app: str) -> None:
         """Add this job to `JOBS`, where a worker looks it up."""
@@ -115,7 +113,7 @@ class JobRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class JobReply(msgspec.Struct, frozen=True, array_like=True):
-    """A worker's message to the node: the outcome of a call, or a request made during the call."""
+    """A worker's message to the node: the outcome of a call."""
 
     value: bytes
     """The call's result, or the detail of its error."""
@@ -123,8 +121,6 @@ class JobReply(msgspec.Struct, frozen=True, array_like=True):
     """The code, message, hint, outcome and traceback of the call's error."""
     is_last: bool = False
     """Whether the worker must not be reused for another call."""
-    is_request: bool = False
-    """Whether the call is still running, and waits for a response to the request `value`. See `ask_node`."""
     preserved: bytes = b""
     """The result of `preserve_error` for the call's error."""
 

@@ -8,11 +8,11 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from contextvars import Context
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -25,10 +25,9 @@ from ..ports.wire import Failure
 from ..telemetry.tracing import forwarded_metadata
 from .jobs import MAX_BYTES, NUMBER, Job, JobReply, JobRequest, WorkerProgram, WorkerStep, framed
 
-__all__ = ["Answering", "Workers"]
+__all__ = ["Workers"]
 
 T = TypeVar("T")
-Answering: TypeAlias = Callable[[bytes], Awaitable[bytes]]
 
 _IDLE_S = 60.0
 """The template and all workers are stopped after this many seconds without a call."""
@@ -62,11 +61,8 @@ class _Worker(asyncio.Protocol):
             return False  # Without a measurement, only an unused worker is safe.
         return now_mb - self._fresh_mb <= _MAX_LEFTOVER * job.memory_mb
 
-    def call(self, request: JobRequest | bytes) -> Awaitable[JobReply | None]:
-        """Send a call, or the response to a worker's request.
-
-        Return the reply, or None if the worker dies.
-        """
+    def call(self, request: JobRequest) -> Awaitable[JobReply | None]:
+        """Send a call. Return the reply, or None if the worker dies."""
         self._reply = asyncio.get_running_loop().create_future()
         if self.transport.is_closing():
             self._set_reply(None)
@@ -137,12 +133,8 @@ class Workers:
     `program` says what the workers import, and how they log.
     """
 
-    uses_processes: bool = True
-    """False in the simulator, whose workers receive no signals and cannot send requests to their node."""
-
-    def __init__(self, size: int, program: WorkerProgram, *, keeps_idle: bool = False) -> None:
+    def __init__(self, size: int, program: WorkerProgram) -> None:
         self.size: int = size
-        self._keeps_idle = keeps_idle
         self._program = program
         self._slots = asyncio.Semaphore(size)
         self._calls = 0
@@ -159,18 +151,9 @@ class Workers:
         return Usage("workflows", "workers", min(self._calls, self.size), self.size)
 
     async def run(
-        self,
-        job: Job,
-        arguments: bytes,
-        step: WorkerStep | None,
-        first: int | None = None,
-        *,
-        answer: Answering | None = None,
+        self, job: Job, arguments: bytes, step: WorkerStep | None, first: int | None = None
     ) -> bytes:
-        """Run `job` in a worker, and return its result or raise its error. Cancellation kills the worker.
-
-        `answer` handles the requests that the function sends with `ask_node`.
-        """
+        """Run `job` in a worker, and return its result or raise its error. Cancellation kills the worker."""
         if len(arguments) > MAX_BYTES:
             raise TooLarge(f"the arguments of {job.declared.name} have more than {MAX_BYTES >> 20} MiB")
         if self._calls >= self.size + _MAX_WAITING:
@@ -180,11 +163,10 @@ class Workers:
         self._calls += 1
         try:
             async with self._slots:
-                reply = await self._call(job, request, answer)
+                reply = await self._call(job, request)
         finally:
             self._calls, self._last_used = self._calls - 1, loop.time()
-            if not self._keeps_idle:
-                self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())
+            self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())
         if reply.failure is None:
             return reply.value
         code, message, hint, outcome, trace = reply.failure
@@ -195,12 +177,10 @@ class Workers:
         )
         raise attach_original(error, reply.preserved)
 
-    async def _call(self, job: Job, request: JobRequest, answer: Answering | None) -> JobReply:
+    async def _call(self, job: Job, request: JobRequest) -> JobReply:
         worker = await self._free_worker(job)
         try:
             reply = await worker.call(request)
-            while reply is not None and reply.is_request:
-                reply = await worker.call(b"" if answer is None else await answer(reply.value))
         except BaseException:
             self._kill(worker)
             raise

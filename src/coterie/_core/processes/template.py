@@ -37,7 +37,6 @@ from ..telemetry.log_output import configure
 from ..telemetry.logs import add_context
 from ..telemetry.tracing import resumed
 from .jobs import JOBS, MAX_BYTES, NUMBER, SLICE_S, Job, JobReply, JobRequest, WorkerProgram, framed
-from .link import ProcessLink
 
 __all__ = ["main", "reply_to"]
 
@@ -58,8 +57,6 @@ def main() -> None:
     )
     try:
         _import(program := msgspec.json.decode(sys.argv.pop(), type=WorkerProgram))
-        for presence in {job.declared.presence for job in JOBS.values()}:
-            presence.load()
         add_context()
         configure(program.log_level, program.log_format, program.node, own_process=True)
     except BaseException:  # noqa: BLE001 - the node reports it
@@ -114,17 +111,18 @@ def _fork(control: socket.socket, descriptor: int) -> int:
         # The worker's children must not inherit the socket, or the node would not notice the worker's death.
         null = os.open(os.devnull, os.O_RDONLY)
         run_in_forked_children(partial(os.dup2, null, descriptor, inheritable=False))
-        ProcessLink.current = ProcessLink(descriptor)
-        _work(ProcessLink.current)
+        _work(socket.socket(fileno=descriptor))
     finally:
         os._exit(1)
 
 
-def _work(link: ProcessLink) -> NoReturn:
-    while (request := link.next_request()) is not None:
+def _work(node: socket.socket) -> NoReturn:
+    reader = node.makefile("rb")
+    while header := reader.read(NUMBER.size):
+        request = msgspec.msgpack.decode(reader.read(NUMBER.unpack(header)[0]), type=JobRequest)
         reply = reply_to(JOBS[request.job], request)
         _flush()
-        link.reply(reply)
+        node.sendall(framed(reply))
     os._exit(0)
 
 

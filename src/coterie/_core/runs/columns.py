@@ -20,7 +20,10 @@ from .payloads import is_verbatim
 from .ready_queues import Need, ReadyQueue, rank_of
 from .state import LATEST, RunRecord, Status
 
-__all__ = ["columns_of", "describe_run"]
+__all__ = ["OPAQUE", "columns_of", "describe_run", "visible_arguments"]
+
+OPAQUE = "~opaque"
+"""The name of an argument that is never shown, such as the encoded message of a Celery task."""
 
 _MAX_SHOWN_BYTES = 8192
 _ESCAPE = re.compile(rb"\\u0000|\\.")
@@ -106,12 +109,21 @@ def _as_text(text: str) -> str:
     return text.replace("\0", "\N{REPLACEMENT CHARACTER}")
 
 
+def visible_arguments(arguments: bytes) -> dict[str, object]:
+    """Decode a run's arguments for people, by name, without knowing their types."""
+    by_name = msgspec.msgpack.decode(arguments, type=dict[str, object])
+    by_name.pop(OPAQUE, None)
+    return by_name
+
+
 def _as_json(arguments: bytes) -> msgspec.Raw | None:
-    if len(arguments) > _MAX_SHOWN_BYTES or not is_verbatim(arguments):
+    if not is_verbatim(arguments):
         return None
     try:
-        json = msgspec.json.encode(msgspec.msgpack.decode(arguments))
+        json = msgspec.json.encode(visible_arguments(arguments))
     except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):  # Such as a tuple as a key.
+        return None
+    if len(json) > _MAX_SHOWN_BYTES:
         return None
     if b"\\u0000" in json:
         json = _ESCAPE.sub(lambda escape: escape[0].replace(b"u0000", b"ufffd"), json)

@@ -9,12 +9,13 @@ from ..cluster.members import Member, MemberState
 from .queues import HIGHEST, served_as
 from .state import RunRecord
 
-__all__ = ["ASYNC", "THREADS", "WORKERS", "Need", "ReadyQueue", "pool_for", "rank_of"]
+__all__ = ["ASYNC", "EXTERNAL", "THREADS", "WORKERS", "Need", "ReadyQueue", "pool_for", "rank_of"]
 
 # The per-node pools in which a task may need room. These names cannot clash with a queue's name.
 ASYNC = "~async"
 THREADS = "~threads"
 WORKERS = "~workers"
+EXTERNAL = "~external"
 
 _NO_POOL = "~"
 _CANCELLED = "~cancelled"

@@ -40,6 +40,7 @@ from ..ports.run_table import BeingInserted
 from ..ports.store import Entry
 from ..runs.causes import clipped
 from ..runs.keys import RunKeys
+from ..storage.contention import Attempts
 from ..telemetry.logs import redact
 from .binding import HELD_LANES, TablesBinding
 from .connector import Dialect, Sql
@@ -157,6 +158,15 @@ class Relay:
                 pause_s = _QUIET_POLL_S
             await wait_at_most(self._wakeup, pause_s)
             polls = 0 if self._wakeup.is_set() else polls + 1
+
+    async def move_all(self) -> None:
+        """Relay rows until the outbox is empty. The receipt makes this safe beside another relay."""
+        async for _ in Attempts(self._runtime.ports.entropy):
+            await self._load_receipt()
+            with suppress(Conflict, LeaseLost):
+                while await self._move():
+                    pass
+                return
 
     async def _load_receipt(self) -> None:
         self._receipt = await self._store.get(self._key)

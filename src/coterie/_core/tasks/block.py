@@ -74,8 +74,7 @@ class WorkflowBlock(Block):
             program = WorkerProgram(
                 list(sys.path), modules, runtime.name, config.log_level, config.log_format
             )
-            keeps_idle = any(job.keeps_workers for job in jobs)
-            self._processes = Workers(config.worker_count, program, keeps_idle=keeps_idle)
+            self._processes = Workers(config.worker_count, program)
             runtime.bindings[Workers] = self._processes
 
     async def leave(self) -> None:

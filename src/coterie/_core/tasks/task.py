@@ -160,6 +160,9 @@ class Task(Workflow[P, R]):
             is_of_a_task=True,
         )
 
+    async def notify_cancelled(self, run: RunRecord, arguments: bytes) -> None:
+        """Tell the program that executes an external task that its run ends as cancelled. May be repeated."""
+
     async def local(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function once on this node, on the loop, a thread or a worker process. Store nothing.
 

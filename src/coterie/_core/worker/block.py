@@ -11,7 +11,8 @@ from ..kernel.runtime import Block, Runtime
 from ..ports.usage import Usage
 from ..replay.definition import Definitions
 from ..runs.client import Runs
-from ..runs.ready_queues import THREADS
+from ..runs.external_pool import ExternalPool
+from ..runs.ready_queues import EXTERNAL, THREADS
 from ..tasks.block import RUNS, WorkflowBlock
 from ..telemetry import Family, Key, Reading, gauge
 from .metrics import BacklogSampler
@@ -41,7 +42,10 @@ class WorkerBlock(Block):
         self._definitions = self.runtime.bindings[Definitions]
         self._sampler = BacklogSampler(runs)
         runs.attach(self.worker)
-        self.runtime.workflows = tuple(sorted(self._definitions))
+        names = sorted(self._definitions)
+        if self.runtime.bindings.get(ExternalPool) is None:
+            names = [name for name in names if self._definitions[name].pool != EXTERNAL]
+        self.runtime.workflows = tuple(names)
 
     async def prepare(self) -> None:
         self.worker.prepare()

@@ -15,8 +15,9 @@ from ..errors import InvalidConfiguration
 from ..kernel.runtime import Runtime
 from ..ports.usage import Usage
 from ..replay.definition import Definitions
+from ..runs.external_pool import ExternalPool
 from ..runs.queues import DEFAULT, Queue, run_queues_of, served_as
-from ..runs.ready_queues import ASYNC, THREADS, WORKERS, Need, ReadyQueue, pool_for
+from ..runs.ready_queues import ASYNC, EXTERNAL, THREADS, WORKERS, Need, ReadyQueue, pool_for
 from ..runs.state import RunRecord
 from ..telemetry.recent import RecentCount
 from .step_threads import StepThreads
@@ -72,6 +73,7 @@ class Capacity:
         self._threads = runtime.bindings[ProgramThreads]
         self.step_threads: StepThreads = StepThreads(self)
         self._threads.on_slot_free = partial(self._announce_room, THREADS)
+        self.external: ExternalPool = runtime.bindings.get(ExternalPool) or ExternalPool()
         for name in sorted(self._config.queue_names):
             if name != DEFAULT and name not in self._queues:
                 declared = dict.fromkeys((DEFAULT, *runtime.app.declared(Queue)))
@@ -84,7 +86,13 @@ class Capacity:
 
     def serves(self, queue: str) -> bool:
         """Return whether the node works on the runs of `queue`. `""` stands for runs without a queue."""
-        return not self._config.queues or served_as(queue) in self._config.queue_names
+        if not self._config.queues or served_as(queue) in self._config.queue_names:
+            return True
+        return queue in (self.external.queues or ())
+
+    def pool_serves(self, pool: str, queue: str) -> bool:
+        """Return whether a pool takes runs from a queue that the node serves."""
+        return pool != EXTERNAL or self.external.queues is None or queue in self.external.queues
 
     def room_in(self, ready: ReadyQueue) -> int:
         """Return how many runs the node would claim from a ready queue now."""
@@ -109,7 +117,7 @@ class Capacity:
         for other in besides:
             reserved += self.needs(other)
         for name in self.needs(run):
-            if self.free(name) <= reserved.count(name):
+            if self.free(name) <= reserved.count(name) or not self.pool_serves(name, run.routing.queue):
                 return False
         return not self.is_leaving and len(self._active) < MAX_RUNS
 
@@ -139,6 +147,8 @@ class Capacity:
             return self._threads.size - SPARE_THREADS
         if name == WORKERS:
             return self._config.worker_count
+        if name == EXTERNAL:
+            return self.external.size
         queue = self._queues.get(name)
         if queue is not None and queue.per_node is not None:
             return queue.per_node

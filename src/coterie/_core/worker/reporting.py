@@ -12,7 +12,8 @@ from ..kernel.runtime import Runtime
 from ..ports.context import CURRENT, Call, Isolated, Metadata
 from ..runs.causes import clipped
 from ..runs.exceptions import MustPark
-from ..runs.state import RunRecord
+from ..runs.ready_queues import EXTERNAL
+from ..runs.state import RunRecord, Status
 from ..tasks.declarations import FailureHooks
 from ..telemetry.logs import logged_as, redact
 
@@ -41,7 +42,9 @@ async def report_failure(
 
     async def report() -> None:
         CURRENT.set(Call(runtime.name, runtime.bindings, metadata=Metadata(run.request.context)))
-        if logged_as(error) is None:
+        if run.routing.pool == EXTERNAL and run.status is not Status.PARKED:
+            _log.debug("%s", text)  # The program that has executed the task has logged its error.
+        elif logged_as(error) is None:
             _log.error("%s", text, exc_info=error)
         else:
             _log.error("%s", text)

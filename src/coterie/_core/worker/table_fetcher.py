@@ -106,8 +106,11 @@ class TableFetcher:
 
     # When to claim.
 
+    def _could_claim(self) -> bool:
+        return any(self._room_in(ready) > 0 for ready in self._waiting)
+
     def wake(self) -> None:
-        if self._waiting:
+        if self._could_claim():
             self._schedule_claim(0.0)
 
     def offer(self, ready: ReadyQueue, workflow: str, first: str) -> None:
@@ -116,7 +119,7 @@ class TableFetcher:
 
     def on_run_ending(self) -> None:
         """Send a claim together with the commit that ends a run, if there is a backlog."""
-        if self._waiting and self._is_idle and self._sent is None and not self._capacity.is_leaving:
+        if self._is_idle and self._sent is None and self._could_claim():
             with suppress(CoterieError):
                 self._send()
             self._woken.set()
@@ -145,7 +148,7 @@ class TableFetcher:
         if self._sent is not None:  # The result of that claim is more recent.
             return
         self._set_waiting(waiting)
-        if any(self._room_in(ready) > 0 for ready in self._waiting):
+        if self._could_claim():
             self._schedule_claim(self._found_nothing_at + _BLOCKED_S)
         if self._misplaced:
             self._woken.set()
@@ -204,8 +207,13 @@ class TableFetcher:
 
     # Sending a claim.
 
+    def _groups_in(self, ready: ReadyQueue) -> dict[str, str]:
+        """Return the groups to claim from now, with their pools."""
+        groups = self._pools[ready].items()
+        return {group: pool for group, pool in groups if self._capacity.pool_serves(pool, ready.queue)}
+
     def _room_in(self, ready: ReadyQueue) -> int:
-        in_pools = sum(self._room_in_pool(pool) for pool in set(self._pools[ready].values()))
+        in_pools = sum(self._room_in_pool(pool) for pool in set(self._groups_in(ready).values()))
         return min(in_pools, self._capacity.room_in(ready))
 
     def _room_in_pool(self, pool: str) -> int:
@@ -232,7 +240,7 @@ class TableFetcher:
             self._follow_up_at = math.inf
 
     def _claim_from(self, ready: ReadyQueue, room: int) -> QueueClaim:
-        claim = QueueClaim(pools=self._pools[ready], most=room)
+        claim = QueueClaim(pools=self._groups_in(ready), most=room)
         if ready.need is Need.SLOT:
             queue = self._runs.queues[ready.queue]
             claim.queue = queue.name

@@ -10,7 +10,7 @@ from ..runs import transitions
 from ..runs.causes import Cause
 from ..runs.ending import end_run
 from ..runs.journal import TASK_STEP, read_detail
-from ..runs.ready_queues import THREADS
+from ..runs.ready_queues import EXTERNAL, THREADS
 from ..tasks.task import Task
 from .owned_run import OwnedRun
 from .step_executor import StepExecutor
@@ -65,6 +65,9 @@ class TaskExecutor:
                 record = await self.steps.interrupt(call, may_have_started=True)
             if read_detail(record.detail).cause is not None:
                 failed.append(TASK_STEP)
+        if self._task.pool == EXTERNAL:
+            run = self._writer.run
+            await self._task.notify_cancelled(run, await self._writer.read_payload(run.request.arguments))
         risk = ""
         if failed and self._task.pool == THREADS:
             risk = "was cancelled on a thread, which cannot be stopped, so it may have finished its work"

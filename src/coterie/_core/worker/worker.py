@@ -103,6 +103,7 @@ class Worker:
         runtime.inbox.on_hint(RUN_CHANGED, self._on_run_changed)
         PACE.answer(runtime, self.capacity.pace)
         self.capacity.on_room = self._fetcher.wake
+        self.capacity.external.on_change = self._fetcher.wake
         membership = runtime.block(MembershipBlock)
         membership.followers.append(self._rescuer.on_member_event)
         membership.followers.append(self._scheduler.on_member_event)

@@ -14,6 +14,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.replay.compatibility import Replayed, replay
 from coterie._core.runs.answers import read_answers
 from coterie._core.runs.client import Runs, StillEnding
+from coterie._core.runs.columns import visible_arguments
 from coterie._core.runs.delays import Delay, read_delay
 from coterie._core.runs.history import last_step_at, read_history
 from coterie._core.runs.journal import read_detail, read_journal
@@ -328,7 +329,7 @@ async def run_values(runtime: Runtime, run: str) -> RunValues:
     record, _ = await read_history(runs, run)
     queries = {name: _plain(value) for name, value in (await read_answers(runs, run)).items()}
     values = (
-        _plain(record.request.arguments),
+        _plain_arguments(record.request.arguments),
         _plain(record.outcome.result) if record.status is Status.DONE else None,
         queries,
     )
@@ -358,7 +359,7 @@ def _arguments(runs: Runs, run: RunRecord) -> str | None:
     """Return the arguments of a run as they are written in a call, unless they are large or withheld."""
     if (given := _try_decode(runs, run.request.arguments)) is None:
         return None
-    text = redact(", ".join(f"{name}={_json(value)}" for name, value in _plain(given).items()))
+    text = redact(", ".join(f"{name}={_json(value)}" for name, value in _plain_arguments(given).items()))
     return shown(runs.runtime, text[:_MAX_ARGUMENTS] + "…" * (len(text) > _MAX_ARGUMENTS))
 
 
@@ -562,6 +563,10 @@ def _retry_action(runs: Runs, run: RunRecord, effect: str) -> RunAction:
 
 def _json(value: object) -> str:
     return msgspec.json.encode(value).decode()
+
+
+def _plain_arguments(encoded: bytes) -> Any:
+    return msgspec.to_builtins(visible_arguments(encoded), str_keys=True)
 
 
 def _plain(encoded: bytes) -> Any:

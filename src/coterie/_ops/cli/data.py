@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 from typing import Annotated
 
+from coterie._core.concurrency.loops import run_async
 from coterie._core.sql.engine_record import EngineRecord, run_once
 from coterie._core.sql.tables import BaseTables
 
 from ..admin.registry import Cli
 from ..data import Copied, copy_data
 from .generator import CliProgram, command, confirm
-from .options import COPY_VARIABLE, run_async
+from .options import COPY_VARIABLE
 from .output import echo, pick
 
 __all__ = ["copy", "reset_engine"]

@@ -7,13 +7,14 @@ import json
 import os
 import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, TypeVar
 
 import click
 from click.shell_completion import CompletionItem
 
+from coterie._core.concurrency.loops import run_async
 from coterie._core.errors import InvalidArgument, Outcome, Unavailable, most_similar
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.config import OPTIONS, Option
@@ -44,7 +45,6 @@ __all__ = [
     "note_exposed",
     "note_unknown_variables",
     "read_json",
-    "run_async",
     "seconds",
     "with_runtime",
 ]
@@ -334,16 +334,3 @@ def with_runtime(
             return result
 
     return run_async(run())
-
-
-def run_async(main: Coroutine[Any, Any, T]) -> T:
-    """Run the coroutine `main` to completion, on uvloop if it is installed."""
-    try:
-        import uvloop
-    except ModuleNotFoundError:
-        # Running `main` inside this handler would chain the import error to every application traceback.
-        new_loop = None
-    else:
-        new_loop = uvloop.new_event_loop
-    with asyncio.Runner(loop_factory=new_loop) as runner:
-        return runner.run(main)

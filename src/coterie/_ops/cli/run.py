@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from coterie._core.concurrency.forks import keep_signals_from_children
+from coterie._core.concurrency.loops import run_async
 from coterie._core.errors import InvalidConfiguration
 from coterie._core.node import App, Node, NodeConfig
 from coterie._core.telemetry.log_output import configure
@@ -29,7 +30,6 @@ from .options import (
     node_options,
     note_exposed,
     note_unknown_variables,
-    run_async,
 )
 from .output import discard_stdout, echo, json_line
 from .reloading import STOP_SIGNALS, run_reloading

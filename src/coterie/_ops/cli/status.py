@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from coterie._core.concurrency.loops import run_async
 from coterie._core.node import App, NodeConfig, NodeStatus
 
 from .generator import CliProgram, command
-from .options import connected, no_node, run_async
+from .options import connected, no_node
 from .output import OutputRow, advise, echo, print_json, print_rows, span
 
 __all__ = ["block_lines", "show_status"]

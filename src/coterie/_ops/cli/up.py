@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from coterie._core.concurrency.loops import run_async
 from coterie._core.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie._core.kernel.settings.addresses import is_loopback, parse_advertise
 from coterie._core.kernel.settings.config import OPTIONS, options_of
@@ -26,7 +27,7 @@ from ..admin.text import counted
 from . import generator
 from .board import Board
 from .generator import Terminal
-from .options import as_json, load, node_options, note_exposed, run_async
+from .options import as_json, load, node_options, note_exposed
 from .output import on_terminal
 from .sources import Sources
 from .supervisor import NodeProcess, ProcessSupervisor, node_arguments

@@ -11,7 +11,7 @@ from coterie._core.errors import CorruptData, InvalidArgument, NotFound
 from coterie._core.replay.definition import Definitions
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import Queue
-from coterie._core.runs.ready_queues import ASYNC, THREADS, WORKERS, Need, ReadyQueue
+from coterie._core.runs.ready_queues import ASYNC, EXTERNAL, THREADS, WORKERS, Need, ReadyQueue
 from coterie._core.runs.search import due_runs
 from coterie._core.runs.state import PENDING, RunRecord
 from coterie._core.runs.storage import TimedRun
@@ -42,7 +42,7 @@ class Backlog(NamedTuple):
 
 async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
     """Return the backlogs among the first `limit` runs of each queue, each pool and the overdue timers."""
-    names = [*runs.runtime.app.declared(Queue), ASYNC, THREADS, WORKERS]
+    names = [*runs.runtime.app.declared(Queue), ASYNC, EXTERNAL, THREADS, WORKERS]
     responses = await PACE.ask_all(runs.runtime, names)
     found = await _summarize(runs, "", await due_runs(runs, now, limit), [], now)
     for ready in await runs.storage.ready_queues():

@@ -7,9 +7,10 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from coterie import App
+from coterie._core.concurrency.loops import run_async
 from coterie._ops.admin.registry import Cli
 from coterie._ops.cli.generator import CliProgram, command
-from coterie._ops.cli.options import connected, no_node, read_json, run_async
+from coterie._ops.cli.options import connected, no_node, read_json
 from coterie._ops.cli.output import DeclaredFailure, echo, print_json, print_line, print_table
 from coterie.errors import CoterieError, Outcome, Unavailable
 

@@ -15,10 +15,11 @@ from typing import NoReturn
 
 import msgspec
 
+from coterie._core.concurrency.loops import run_async
 from coterie._core.node import App
 from coterie._ops.cli import generator
 from coterie._ops.cli.generator import Terminal
-from coterie._ops.cli.options import as_json, engine_options, load, run_async
+from coterie._ops.cli.options import as_json, engine_options, load
 from coterie._ops.cli.output import echo, print_json, print_table
 from coterie._ops.cli.sources import folder_of
 from coterie.errors import InvalidArgument

@@ -45,21 +45,12 @@ def has_loop() -> bool:
     return True
 
 
-def _green_threads() -> str | None:
-    """Return the name of the library that has monkey-patched `threading`, if any."""
-    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("threading"):
-        return "gevent"
-    if (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
-        return "eventlet"
-    return None
-
-
 def check_may_block() -> None:
-    """Raise `InvalidArgument` if the running code is on an event loop, or if threads are greenlets."""
-    # A greenlet cannot run an event loop in the background: all others would seem to run on that loop.
-    if (library := _green_threads()) is not None:
+    """Raise `InvalidArgument` if the running code is on an event loop, or under eventlet."""
+    eventlet = sys.modules.get("eventlet.patcher")
+    if eventlet is not None and eventlet.is_monkey_patched("thread"):
         raise InvalidArgument(
-            f".sync needs real threads, and {library} has replaced them with greenlets",
+            ".sync needs real threads, and eventlet has replaced them with greenlets",
             hint="start tasks with db.start, or use real threads, as gunicorn -k gthread does",
         )
     if has_loop():

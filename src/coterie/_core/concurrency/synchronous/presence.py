@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from ...errors import NotRunning
 from ...ports.context import CURRENT, Call
+from ..native import new_loop, start_thread
 from ..threads import ProgramThreads, end_idle_threads
 from .portal import Portal, has_loop
 
@@ -29,15 +30,14 @@ _JOINED: ContextVar[Call | None] = ContextVar("coterie_joined", default=None)
 @contextmanager
 def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call | None], None, None]:
     """Enter `manager` on a new event loop in a new thread. Yield its value, and the call inside it."""
-    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    runner = asyncio.Runner(loop_factory=lambda: new_loop(asyncio.new_event_loop))
     loop, over = runner.get_loop(), asyncio.Event()
 
     def run() -> None:
         with runner:
             runner.run(over.wait())
 
-    thread = threading.Thread(target=run, name="coterie-loop", daemon=True)
-    thread.start()
+    join = start_thread(run, "coterie-loop")
     try:
         portal = Portal(loop)
         entered = Context().run(portal.enter, manager, None)
@@ -48,7 +48,7 @@ def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call
     finally:
         if not sys.is_finalizing():
             loop.call_soon_threadsafe(over.set)
-            thread.join()
+            join()
 
 
 class Presence:
@@ -82,7 +82,7 @@ class Presence:
         _ALL.add(self)
 
     def load(self) -> None:
-        """Call the `loaders`. The command line and worker processes do so; a web server does not."""
+        """Call the `loaders`. The command line does so; a web server does not."""
         for load in self.loaders:
             load()
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from ...concurrency.native import new_loop, start_thread
 from ...concurrency.threads import run_in_own_thread
 from ...ports.clock import Clock
 from .batch import Applied
@@ -60,8 +60,7 @@ class WriterThread:
         self._publish = publish
         self._resync = resync
         self._loop = asyncio.get_running_loop()
-        self._thread_loop = asyncio.SelectorEventLoop()
-        self._thread = threading.Thread(target=self._run, name="coterie-sqlite-writer", daemon=True)
+        self._thread_loop = new_loop(asyncio.SelectorEventLoop)
         self._submitted: list[tuple[Operation, asyncio.Future[int]]] = []
         self.waiting: int = 0
         """How many operations of this process have no result yet."""
@@ -77,7 +76,7 @@ class WriterThread:
 
     async def start(self, lock: WriterLock, session: str) -> dict[int, Result]:
         """Open the database, start accepting followers, and return the stored results of `session`."""
-        self._thread.start()
+        self._join_thread = start_thread(self._run, "coterie-sqlite-writer")
         opening = self._call(self._open(lock, session))
         try:
             return await asyncio.shield(opening)
@@ -172,7 +171,7 @@ class WriterThread:
 
     async def _stop(self) -> None:
         self._thread_loop.call_soon_threadsafe(self._thread_loop.stop)
-        await run_in_own_thread(self._thread.join)
+        await run_in_own_thread(self._join_thread)
 
     def _call(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._thread_loop))

@@ -11,7 +11,6 @@ from django.core.management import BaseCommand, CommandParser
 
 from coterie._ops.cli.main import main
 
-from ...apps import uses_celery
 from ...project import SIMULATED, TARGET
 
 __all__ = ["Command"]
@@ -28,6 +27,4 @@ class Command(BaseCommand):
     def handle(self, *_: Any, **options: Any) -> None:
         # The nodes that `up` starts must find the project on the same import path as manage.py.
         os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
-        if options["words"][:1] in (["run"], ["up"]) and "celery" in sys.modules and not uses_celery():
-            self.stderr.write('Celery\'s tasks do not run here, because its broker is not "coterie://".')
         main(options["words"], target=SIMULATED if options["words"][:1] == ["sim"] else TARGET)

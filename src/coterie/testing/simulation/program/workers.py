@@ -38,13 +38,11 @@ def workers_block(world: World, aim: Aim, exceptions: Exceptions) -> type[Block]
 
 
 class _SimulatedWorkers(Workers):
-    uses_processes = False
-
     def __init__(self, world: World, aim: Aim, exceptions: Exceptions) -> None:
         super().__init__(_WORKERS, WorkerProgram([], {}))
         self._world, self._aim, self._exceptions = world, aim, exceptions
 
-    async def _call(self, job: Job, request: JobRequest, _answer: object) -> JobReply:
+    async def _call(self, job: Job, request: JobRequest) -> JobReply:
         host, name = socket.gethostname(), job.declared.name
         hit = self._aim.draw(host, f"the task {name}", (_DURING, _AFTER), brief=(_DURING, _AFTER))
         replies: list[JobReply] = []

@@ -1,0 +1,66 @@
+"""Threads of the operating system, even where gevent has replaced them with greenlets.
+
+asyncio keeps the running loop for each real thread. So if a greenlet ran a connection's loop, all other
+greenlets would seem to run on that loop. gevent's locks work across real threads, but its queues and its
+default selector do not.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import selectors
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from typing import TypeVar, cast
+
+__all__ = ["is_under_gevent", "new_loop", "start_thread", "unpatched"]
+
+T = TypeVar("T")
+
+_POLL_S = 0.1
+
+
+def is_under_gevent() -> bool:
+    """Return whether gevent has replaced threads with greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def unpatched(module: str, name: str, usual: T) -> T:
+    """Return `usual`, or under gevent, what that name in the standard library was before."""
+    if is_under_gevent():
+        return cast("T", sys.modules["gevent.monkey"].get_original(module, name))
+    return usual
+
+
+def start_thread(function: Callable[[], object], name: str) -> Callable[[], object]:
+    """Call `function` on a new daemon thread. Return a function that waits for its end."""
+    if not is_under_gevent():
+        thread = threading.Thread(target=function, name=name, daemon=True)
+        thread.start()
+        return thread.join
+    ended: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            function()
+        finally:
+            ended.set_result(None)
+            sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
+
+    def join() -> None:
+        while not wait([ended], _POLL_S).done:  # Without a timeout, gevent would suspect a deadlock.
+            pass
+
+    unpatched("_thread", "start_new_thread", _thread.start_new_thread)(run, ())
+    return join
+
+
+def new_loop(usual: Callable[[], asyncio.AbstractEventLoop]) -> asyncio.AbstractEventLoop:
+    """Return an event loop that another thread can run."""
+    if is_under_gevent():
+        return asyncio.SelectorEventLoop(selectors.SelectSelector())
+    return usual()

@@ -1,0 +1,23 @@
+"""The room for tasks that another program executes for a node, as Celery's worker does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+__all__ = ["ExternalPool"]
+
+
+class ExternalPool:
+    """The limits of the pool `EXTERNAL`. A node without this binding claims no such task."""
+
+    def __init__(self, size: int = 0, queues: Collection[str] | None = ()) -> None:
+        self.size: int = size
+        self.queues: Collection[str] | None = queues
+        """The queues from which the pool takes tasks. None stands for all that the node serves."""
+        self.on_change: Callable[[], None] = lambda: None
+
+    def update(self, size: int, queues: Collection[str]) -> None:
+        """Change the limits. Runs that the node has already claimed are not affected."""
+        self.size = size
+        self.queues = queues
+        self.on_change()

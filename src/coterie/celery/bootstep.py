@@ -1,0 +1,165 @@
+"""In the worker's main process, starts and stops the node, and passes its messages to Celery."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from celery import bootsteps
+from celery.exceptions import WorkerShutdown
+from celery.platforms import EX_FAILURE, EX_OK
+from celery.worker import state
+from kombu.utils import json
+
+from coterie.errors import CoterieError
+
+from .broker import BROKERS
+from .link import Command, Deliver, Demand, Reply, Revoke, Stop, Withdraw
+from .messages import queue_name
+from .node_process import NodeProcess
+from .options import check_worker, is_coterie_url
+from .requests import OpenRequests
+from .tracing import Reporter
+
+__all__ = ["Callback", "CoterieNode"]
+
+_log = logging.getLogger("coterie.celery")
+
+_DEMAND_INTERVAL_S = 1.0
+
+Callback = Callable[[dict[str, Any]], object]
+
+
+class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
+    """A step of Celery's consumer. It is created before the pool starts, and shut down after it stops."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    _by_pid: ClassVar[dict[int, CoterieNode]] = {}
+
+    @classmethod
+    def current(cls) -> CoterieNode | None:
+        """Return the step, if this is the main process of a worker."""
+        return cls._by_pid.get(os.getpid())
+
+    # The lifecycle, in the order in which Celery calls it.
+
+    def include_if(self, consumer: Any) -> bool:
+        return is_coterie_url(consumer.app.conf.broker_read_url)
+
+    def create(self, consumer: Any) -> None:
+        broker = next(each for each in reversed(BROKERS.values()) if each.celery.conf is consumer.app.conf)
+        try:
+            check_worker(consumer.controller)
+            broker.check_engine()
+            self._node = NodeProcess(broker, consumer.hostname)
+        except CoterieError as error:
+            raise SystemExit(f"Coterie cannot be the broker of this worker: {error}") from None
+        self._consumer = consumer
+        self._reporter = Reporter(broker, self._node.reports)
+        self._requests = OpenRequests(self._reporter, self._pool_size())
+        self._queues: set[str] = set()
+        self._demand = Demand(0, [])
+        self._on_task: Callback | None = None
+        self.on_command: Callback | None = None
+        self._has_stopped = False
+        self._has_lost_node = False
+        Reporter.current = self._reporter
+        self._by_pid[os.getpid()] = self
+
+    def start(self, consumer: Any) -> None:
+        if self._has_stopped:  # After an error, Celery has dropped the tasks that it was holding.
+            raise WorkerShutdown(EX_FAILURE)
+        consumer.connection.transport.receive = self._receive
+        self._timer = consumer.timer.call_repeatedly(_DEMAND_INTERVAL_S, self._send_demand)
+
+    def register_with_event_loop(self, _consumer: object, hub: Any) -> None:
+        hub.add_reader(self._node.stream.descriptor, self._receive, 0)
+
+    def stop(self, _consumer: object) -> None:
+        self._has_stopped = True
+        self._node.stream.send(Stop())
+
+    def shutdown(self, _consumer: object) -> None:
+        if self._by_pid.pop(os.getpid(), None) is None:
+            return
+        if not self._node.wait_for_exit():
+            self._requests.store_receipts()
+        self._requests.close()
+        self._reporter.close()
+        Reporter.current = None
+
+    # What the worker can take.
+
+    def consume(self, queue: str, callback: Callback) -> None:
+        """Begin to take tasks from a queue."""
+        self._on_task = callback  # All queues lead to the same consumer.
+        self._queues = self._queues | {queue}
+        self._send_demand()
+
+    def cancel(self, queue: str) -> None:
+        """Stop taking tasks from a queue."""
+        self._queues = self._queues - {queue}
+        self._send_demand()
+
+    def _pool_size(self) -> int:
+        worker = self._consumer.controller
+        if worker.autoscale:
+            return int(getattr(worker, "autoscaler", worker).max_concurrency)
+        pool = self._consumer.pool
+        if pool.is_green or not pool.active:  # Before Celery 5.7, gevent counts only the busy slots.
+            return int(pool.limit)
+        return int(pool.num_processes)
+
+    def _send_demand(self) -> None:
+        """Ask for one task for each slot. Tasks that wait for their rate limit count only as prefetched."""
+        size = self._pool_size()
+        buckets = list(self._consumer.task_buckets.values())
+        held = sum(len(bucket.contents) for bucket in buckets if bucket is not None)
+        prefetch = size * max(1, self._consumer.prefetch_multiplier)
+        demand = Demand(size + min(held, prefetch), sorted(map(queue_name, self._queues)))
+        if demand != self._demand:
+            self._demand = demand
+            self._node.stream.send(demand)
+
+    # Messages from the node.
+
+    def _receive(self, timeout_s: float | None) -> bool:
+        """Handle the node's next message. Return False if there was none."""
+        try:
+            message = self._node.stream.receive(timeout_s)
+        except EOFError:
+            self._on_node_lost()
+            return False
+        match message:
+            # The node queues a task again if the worker exits without having begun it.
+            case Deliver() if self._on_task is not None and not _is_stopping():
+                self._requests.deliver(message, self._on_task)
+                self._send_demand()
+            case Command(content) if self.on_command is not None:
+                self.on_command(json.loads(content))
+            case Revoke(tag):
+                self._requests.revoke(tag, self._consumer.pool)
+            case Withdraw(tag):
+                self._requests.withdraw(tag)
+            case Stop() if not _is_stopping():
+                state.should_stop = EX_OK
+        return message is not None
+
+    def reply(self, command_id: str, content: str) -> None:
+        """Send the worker's reply to a command."""
+        self._node.stream.send(Reply(command_id, content))
+
+    def _on_node_lost(self) -> None:
+        if not self._has_lost_node:
+            self._has_lost_node = True
+            _log.critical("the worker's Coterie node has died, so the worker stops after its running tasks")
+            state.should_stop = EX_FAILURE
+            self._requests.store_receipts()
+
+
+def _is_stopping() -> bool:
+    # Each flag holds an exit status, which may be 0.
+    return any(flag is not None and flag is not False for flag in (state.should_stop, state.should_terminate))

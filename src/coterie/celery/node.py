@@ -1,0 +1,293 @@
+"""The node of a Celery worker. It also runs the app's own tasks, workflows and schedules."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import os
+import signal
+import socket
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from coterie import Node, NodeConfig
+from coterie._core.concurrency.background import Background, cancel_and_wait, wait_at_most
+from coterie._core.concurrency.forks import keep_from_children, keep_signals_from_children
+from coterie._core.concurrency.loops import run_async
+from coterie._core.concurrency.native import is_under_gevent
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.node.settings import resolve
+from coterie._core.processes.jobs import NUMBER, framed
+from coterie._core.ranges import DAY_S
+from coterie._core.runs.client import Runs
+from coterie._core.runs.exceptions import RunSuspended
+from coterie._core.runs.external_pool import ExternalPool
+from coterie._core.runs.state import RunRecord, Status
+from coterie._core.runs.writer import RunWriter
+from coterie._core.telemetry.log_output import configure
+from coterie.errors import CoterieError, InvalidConfiguration, Unavailable
+
+from .broker import Broker
+from .consumer import Consumer
+from .control import COMMAND, AddressedCommand
+from .events import EventBus
+from .link import (
+    MAX_REPORT_BYTES,
+    Began,
+    Command,
+    Deliver,
+    Demand,
+    Descriptors,
+    Event,
+    Finished,
+    Reply,
+    Report,
+    Revoke,
+    Started,
+    Stop,
+    TaskOutcome,
+    Ticket,
+    ToNode,
+    ToWorker,
+    Withdraw,
+)
+from .receipts import read_receipt, store_as_owner
+
+__all__ = ["serve"]
+
+_log = logging.getLogger("coterie.celery")
+
+_ACKNOWLEDGE_S = 0.02
+"""How long after a task has begun the node stores that. Shorter tasks save this commit."""
+_MIN_DRAIN_S = 5.0
+"""The time to store the outcomes of the last tasks."""
+_START_ATTEMPTS = 100
+_START_PAUSE_S = 3.0
+
+_decode_message = msgspec.msgpack.Decoder(ToNode).decode
+_decode_report = msgspec.msgpack.Decoder(Report).decode
+
+
+class _Delivered:
+    """What the node knows about a task that the worker has."""
+
+    def __init__(self) -> None:
+        self.has_begun = False
+        self.outcome: TaskOutcome | None = None
+        self.changed = asyncio.Event()
+
+
+class _Worker:
+    """The node's end of the link, which is the `Executor` of its Celery tasks."""
+
+    def __init__(self, hostname: str, writer: asyncio.StreamWriter, reports: int) -> None:
+        self.is_stopping = asyncio.Event()
+        self.has_exited = asyncio.Event()
+        self._hostname = hostname
+        self._writer = writer
+        self._reports = socket.socket(fileno=reports)
+        self._reports.setblocking(False)
+        self._buffer = memoryview(bytearray(MAX_REPORT_BYTES))
+        self._pool = ExternalPool()
+        self._delivered: dict[int, _Delivered] = {}
+        self._replies: dict[str, asyncio.Future[str]] = {}
+        asyncio.get_running_loop().add_reader(reports, self._read_reports)
+
+    def attach(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._background = Background(runtime.ports.entropy.random)
+        runtime.bindings[ExternalPool] = self._pool
+        runtime.bindings[Consumer].executor = self
+        COMMAND.answer(runtime, self._pass_command)
+
+    def send(self, message: ToWorker) -> None:
+        if not self.has_exited.is_set():
+            self._writer.write(framed(message))
+
+    async def read_messages(self, reader: asyncio.StreamReader) -> None:
+        """Handle the messages of the main process until it exits."""
+        with suppress(EOFError, ConnectionError):
+            while True:
+                (size,) = NUMBER.unpack(await reader.readexactly(NUMBER.size))
+                match _decode_message(await reader.readexactly(size)):
+                    case Demand(slots, queues):
+                        self._pool.update(slots, queues)
+                    case Reply(id_, content) if id_ in self._replies and not self._replies[id_].done():
+                        self._replies[id_].set_result(content)
+                    case Stop():
+                        self.is_stopping.set()
+        self._read_reports()
+        self._pool.update(0, ())
+        self.is_stopping.set()
+        self.has_exited.set()
+        for delivered in self._delivered.values():
+            delivered.changed.set()
+
+    def _read_reports(self) -> None:
+        with suppress(BlockingIOError, ConnectionError):
+            while size := self._reports.recv_into(self._buffer):
+                self._on_report(_decode_report(self._buffer[:size]))
+
+    def _on_report(self, report: Report) -> None:
+        if isinstance(report, Event):
+            self._runtime.bindings[EventBus].publish(report.content)
+            return
+        delivered = self._delivered.get(report.ticket.tag)
+        if delivered is None or delivered.outcome is not None:
+            return
+        delivered.has_begun = True
+        if isinstance(report, Finished):
+            delivered.outcome = report.outcome
+        delivered.changed.set()
+
+    # Tasks.
+
+    async def last_receipt(self, ticket: Ticket) -> Began | Finished | None:
+        return await read_receipt(self._runtime.bindings[Runs], ticket)
+
+    async def execute(
+        self, delivery: Deliver, writer: RunWriter, *, at_most_once: bool
+    ) -> TaskOutcome | None:
+        if self.is_stopping.is_set():
+            raise RunSuspended
+        ticket = delivery.ticket
+        delivered = _Delivered()
+        self._delivered[ticket.tag] = delivered
+        self.send(delivery)
+        try:
+            await delivered.changed.wait()
+            if at_most_once and not await self._wait_for_end(delivered, _ACKNOWLEDGE_S):
+                await store_as_owner(writer, Began(ticket))
+            await self._wait_for_end(delivered, None)
+        except BaseException:
+            self._background.run("stopping a Celery task", partial(self._take_back, ticket))
+            raise
+        finally:
+            del self._delivered[ticket.tag]
+        if not delivered.has_begun:
+            raise RunSuspended
+        return delivered.outcome
+
+    async def _wait_for_end(self, delivered: _Delivered, timeout_s: float | None) -> bool:
+        """Return whether a task has finished in time, or its worker has exited."""
+        with suppress(TimeoutError):
+            while delivered.outcome is None and not self.has_exited.is_set():
+                delivered.changed.clear()
+                async with asyncio.timeout(timeout_s):
+                    await delivered.changed.wait()
+            return True
+        return False
+
+    async def _take_back(self, ticket: Ticket) -> None:
+        """Tell the worker that this node no longer works on a run."""
+        stored = await self._runtime.bindings[Runs].get(ticket.path)
+        if stored is not None and (stored.run.status is Status.CANCELLED or _is_being_cancelled(stored.run)):
+            self.send(Revoke(ticket.tag))
+        else:
+            self.send(Withdraw(ticket.tag))
+
+    # Remote control.
+
+    async def _pass_command(self, command: AddressedCommand) -> bytes | None:
+        if not command.is_for(self._hostname) or self.is_stopping.is_set():
+            return None
+        payloads = self._runtime.app.payload_hook
+        with suppress(TimeoutError, ConnectionError):
+            async with asyncio.timeout(command.timeout_s):
+                await self._writer.drain()  # A worker with the solo pool reads nothing during a task.
+                self.send(Command(payloads.decode(command.content).decode()))
+                if command.id is not None:
+                    reply = await self._reply_to(command.id)
+                    return payloads.encode(reply.encode())
+        return None
+
+    async def _reply_to(self, command_id: str) -> str:
+        self._replies[command_id] = asyncio.get_running_loop().create_future()
+        try:
+            return await self._replies[command_id]
+        finally:
+            self._replies.pop(command_id, None)
+
+
+def _is_being_cancelled(run: RunRecord) -> bool:
+    return run.outcome.cause is not None and not run.has_ended
+
+
+def serve(broker: Broker, hostname: str, descriptors: Descriptors) -> None:
+    """Run a node until the worker at the other end of the link has exited."""
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)
+        keep_from_children(descriptor)
+    broker.app.presence.load()
+    run_async(_serve(broker, hostname, descriptors))
+
+
+async def _serve(broker: Broker, hostname: str, descriptors: Descriptors) -> None:
+    reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=descriptors.stream))
+    worker = _Worker(hostname, writer, descriptors.reports)
+    reading = asyncio.create_task(worker.read_messages(reader))
+    # A process manager may signal all processes of the service at once.
+    keep_signals_from_children((signal.SIGTERM, signal.SIGINT, signal.SIGQUIT))
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
+        asyncio.get_running_loop().add_signal_handler(number, worker.is_stopping.set)
+    try:
+        node = await _start(broker, worker)
+    except CoterieError as error:
+        worker.send(Started(error=str(error)))
+        writer.close()
+        await writer.wait_closed()
+        return
+    worker.send(Started(node.config.drain_s))
+    waits = [asyncio.create_task(node.wait_failed()), asyncio.create_task(_drain_with(worker, node))]
+    try:
+        await next(iter(asyncio.as_completed(waits)))
+    finally:
+        await cancel_and_wait([reading, *waits])
+        await node.close()
+
+
+async def _start(broker: Broker, worker: _Worker) -> Node:
+    """Start the node. Like Celery's other brokers, wait for an engine that is not up yet."""
+    if is_under_gevent():
+        raise InvalidConfiguration(
+            "importing the project applies gevent's monkey patches, but a node needs real threads",
+            hint="leave that to `celery worker --pool gevent` and `gunicorn --worker-class gevent`",
+        )
+    broker.attach_worker = worker.attach
+    config = _config_of(broker)
+    configure(config.log_level, config.log_format, config.name, own_process=True)
+    attempts = 0
+    while True:
+        node = Node(broker.app, config)
+        attempts += 1
+        try:
+            await node.start()
+        except Unavailable as error:
+            if attempts == _START_ATTEMPTS or worker.is_stopping.is_set():
+                raise
+            _log.error("cannot reach the engine, and will try again: %s", error)
+            await wait_at_most(worker.is_stopping, _START_PAUSE_S)
+        else:
+            return node
+
+
+def _config_of(broker: Broker) -> NodeConfig:
+    config, settings = resolve({}, os.environ, extensions=broker.app.extensions)
+    if any(each.option.name == "http" and each.source == "default" for each in settings):
+        return dataclasses.replace(config, http="off")  # Several workers on one machine would clash.
+    return config
+
+
+async def _drain_with(worker: _Worker, node: Node) -> None:
+    """Drain for as long as Celery waits for its tasks, and then for up to `drain_s`."""
+    await worker.is_stopping.wait()
+    worker.send(Stop())
+    draining = asyncio.create_task(node.drain(DAY_S))
+    try:
+        await worker.has_exited.wait()
+        await asyncio.wait([draining], timeout=max(node.config.drain_s, _MIN_DRAIN_S))
+    finally:
+        await cancel_and_wait([draining])

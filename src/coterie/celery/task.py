@@ -1,0 +1,67 @@
+"""The Coterie task whose runs carry the messages of one Celery task."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from coterie import App, Retry, Task
+from coterie._core.codec import Codec, codec_for
+from coterie._core.ports.context import current
+from coterie._core.runs.client import Runs
+from coterie._core.runs.columns import OPAQUE
+from coterie._core.runs.ready_queues import EXTERNAL
+from coterie._core.runs.starting import Start
+from coterie._core.runs.state import RunRecord
+
+from .consumer import Consumer
+from .messages import CeleryMessage, run_name
+
+__all__ = ["CeleryTask"]
+
+_REQUEUE_RETRY = Retry(attempts=100)
+"""The retry policy for messages that Celery requeues. A task's own retries are new messages instead."""
+
+
+class _Arguments(msgspec.Struct):
+    """What a node reads of a run's arguments. The other entries are `CeleryMessage.arguments`."""
+
+    message: CeleryMessage = msgspec.field(name=OPAQUE)
+
+
+async def _consume(message: CeleryMessage) -> str:
+    return await current().bindings[Consumer].consume(message)
+
+
+class CeleryTask(Task[[CeleryMessage], str]):
+    """Has the name of its Celery task. The result of a run is Celery's state, such as `SUCCESS`."""
+
+    def __init__(self, app: App, name: str) -> None:
+        super().__init__(
+            "celery", _consume, retry=_REQUEUE_RETRY, repeatable=True, payload_hook=app.payload_hook
+        )
+        self.name = run_name(name)
+        self.base = self.name
+        self.errors = app.errors
+        self.pool = EXTERNAL
+        self.is_built_in = name.startswith("celery.")
+        self._find_unknown = None
+
+    def _codec_of_arguments(self) -> Codec[Any]:
+        return codec_for(_Arguments)
+
+    def _encode(self, given: dict[str, Any]) -> bytes:
+        message: CeleryMessage = given["message"]
+        return msgspec.msgpack.encode({**message.arguments, OPAQUE: replace(message, arguments={})})
+
+    async def notify_cancelled(self, run: RunRecord, arguments: bytes) -> None:
+        await current().bindings[Consumer].report_cancelled(run, self.arguments.decode(arguments).message)
+
+    def runs(self) -> Runs:
+        return current().bindings[Runs]  # Only the nodes that run this task need to declare it.
+
+    def to_start(self, *args: Any, **options: Any) -> Start:
+        # A resent message may have different headers, such as a timestamp, so only its id identifies it.
+        return replace(super().to_start(*args, **options), digest=b"")

@@ -1,0 +1,118 @@
+"""In the worker's pool, reports the beginning and the end of each task to the node.
+
+The main process hears of both as well, but not reliably: it may be killed in between, and a pool that is
+stopping does not pass on all its results.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import msgspec
+from celery import signals, states
+from msgspec.structs import replace
+
+from coterie.errors import CoterieError
+
+from .broker import Broker
+from .execution import SUCCESS, TICKET, as_origin, outcome_of
+from .link import MAX_REPORT_BYTES, Began, Event, Finished, TaskOutcome, Ticket
+from .messages import Origin
+from .receipts import store_without_node
+
+__all__ = ["Reporter", "ticket_in"]
+
+_log = logging.getLogger("coterie.celery")
+
+
+def ticket_in(properties: dict[str, Any] | None) -> Ticket | None:
+    """Return the ticket among a message's properties. A task that runs eagerly has none."""
+    if not properties or TICKET not in properties:
+        return None
+    return Ticket(*properties[TICKET])
+
+
+@dataclass
+class _RunningTask:
+    origin: Origin
+    scope: ExitStack
+    failure: TaskOutcome | None = None
+
+
+class Reporter:
+    """Sends reports from a worker's main process, and from the processes that it forks."""
+
+    current: ClassVar[Reporter | None] = None
+
+    def __init__(self, broker: Broker, descriptor: int) -> None:
+        self._broker = broker
+        self._descriptor = descriptor
+        self._running: dict[Ticket | None, _RunningTask] = {}
+        signals.task_prerun.connect(self._on_prerun)
+        signals.task_failure.connect(self._on_failure)
+        signals.task_postrun.connect(self._on_postrun)
+
+    def close(self) -> None:
+        """Stop following tasks."""
+        signals.task_prerun.disconnect(self._on_prerun)
+        signals.task_failure.disconnect(self._on_failure)
+        signals.task_postrun.disconnect(self._on_postrun)
+
+    def report(self, receipt: Began | Finished) -> None:
+        """Send a report to the node, or store it if the node has died."""
+        try:
+            os.write(self._descriptor, msgspec.msgpack.encode(receipt))
+        except OSError:
+            self.store([receipt])
+
+    def store(self, receipts: Sequence[Began | Finished]) -> None:
+        """Store reports in the engine, for the node that takes over their runs."""
+        try:
+            self._broker.call(store_without_node, receipts)
+        except CoterieError as error:
+            _log.error("the worker's last tasks may run again, because it cannot reach the engine: %s", error)
+
+    def send_event(self, content: str) -> None:
+        """Have the node publish an event. A huge one is dropped."""
+        report = msgspec.msgpack.encode(Event(content))
+        if len(report) <= MAX_REPORT_BYTES:
+            with suppress(OSError):
+                os.write(self._descriptor, report)
+
+    def _on_prerun(self, task: Any, **_: object) -> None:
+        ticket = ticket_in(task.request.properties)
+        if ticket is None:
+            return
+        scope = ExitStack()
+        origin = scope.enter_context(as_origin(task, ticket, dict(vars(task.request))))
+        self._running[ticket] = _RunningTask(origin, scope)
+        self.report(Began(ticket))
+
+    def _on_failure(self, sender: Any, exception: BaseException, einfo: Any, **_: object) -> None:
+        running = self._running.get(ticket_in(sender.request.properties))
+        if running is not None:  # Celery has cleared the traceback by the time of `task_postrun`.
+            running.failure = outcome_of(exception, einfo.traceback)
+
+    def _on_postrun(self, task: Any, state: str | None, retval: object, **_: object) -> None:
+        ticket = ticket_in(task.request.properties)
+        running = self._running.pop(ticket, None)
+        if ticket is None or running is None:
+            return
+        running.scope.close()
+        if state == states.SUCCESS:
+            outcome = SUCCESS
+        elif isinstance(retval, BaseException):
+            outcome = running.failure or outcome_of(retval, acks_late=task.acks_late)
+        else:  # The task was killed, and only the main process knows why.
+            return
+        try:
+            for successor in running.origin.successors:
+                self._broker.send(successor)
+        except Exception as error:  # noqa: BLE001 - the task has asked to run again, so requeue it
+            outcome = replace(outcome_of(error), requeue=True)
+        self.report(Finished(ticket, outcome))
