@@ -98,7 +98,7 @@ class _Worker:
 
     def attach(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._background = Background(runtime.ports.entropy.random)
+        self.background = Background(runtime.ports.entropy.random)
         runtime.bindings[ExternalPool] = self._pool
         runtime.bindings[Consumer].executor = self
         COMMAND.answer(runtime, self._pass_command)
@@ -163,7 +163,7 @@ class _Worker:
                 await store_as_owner(writer, Began(ticket))
             await self._wait_for_end(delivered, None)
         except BaseException:
-            self._background.run("stopping a Celery task", partial(self._take_back, ticket))
+            self.background.run("stopping a Celery task", partial(self._take_back, ticket))
             raise
         finally:
             del self._delivered[ticket.tag]
@@ -241,11 +241,13 @@ async def _serve(broker: Broker, hostname: str, descriptors: Descriptors) -> Non
         await writer.wait_closed()
         return
     worker.send(Started(node.config.drain_s))
+    worker.background.run("following revocations", broker.revocations.follow)
     waits = [asyncio.create_task(node.wait_failed()), asyncio.create_task(_drain_with(worker, node))]
     try:
         await next(iter(asyncio.as_completed(waits)))
     finally:
         await cancel_and_wait([reading, *waits])
+        await worker.background.stop()
         await node.close()
 
 
