@@ -1,6 +1,6 @@
 """Runs the project in `project/` as a hosting platform would.
 
-Each container is a process group with an empty folder, and with a network namespace that has only loopback.
+Each container is a process tree with an empty folder, and with a network namespace that has only loopback.
 It reaches PgBouncer through a Unix socket, and the test reaches a web container in the same way.
 """
 
@@ -9,16 +9,15 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 import httpx
 from lab.servers import linux
 from lab.servers.pooler import Pooler
+from lab.servers.process_tree import destroy
 from requirements import program
 
 PROJECT = Path(__file__).with_name("project")
@@ -30,12 +29,17 @@ async def until(is_met: Callable[[], object]) -> None:
 
 
 class Container:
-    def __init__(self, folder: Path, arguments: list[str], environment: dict[str, str]) -> None:
+    def __init__(
+        self, folder: Path, arguments: list[str], environment: dict[str, str], *, console: bool
+    ) -> None:
         self.name = folder.name
         self.folder = folder
         self.output = folder.with_suffix(".out")
         self.log = folder.with_suffix(".log")
         folder.mkdir()
+        if console:
+            environment = environment | {"COTERIE_HTTP": "127.0.0.1:8400"}
+            (folder / "coterie.toml").write_text("[gateway]\nconsole = true\n")
         network = linux.new_network()
         with linux.entered(network), self.output.open("w") as output, self.log.open("w") as log:
             subprocess.run([program("ip"), "link", "set", "lo", "up"], check=True)
@@ -65,8 +69,7 @@ class Container:
 
     def kill(self) -> None:
         if self.process.poll() is None:
-            with suppress(ProcessLookupError):
-                os.killpg(self.process.pid, signal.SIGKILL)
+            destroy(self.process.pid)  # A worker's node is in another process group.
         self.process.wait()
 
     def query_console(self, name: str) -> httpx.Response:
@@ -100,9 +103,16 @@ class Platform:
         """Run a management command in a new container, and return its output."""
         return await self._start("command", "django", *arguments).wait()
 
-    async def start_worker(self, *options: str) -> Container:
-        worker = self._start("worker", "django", "coterie", "run", *options)
-        await worker.wait_for(lambda: "is ready" in worker.output.read_text())
+    async def celery(self, *arguments: str) -> str:
+        """Run a command of Celery in a new container, and return its output."""
+        return await self._start("command", "celery", "--app=store", *arguments).wait()
+
+    async def start_worker(self, *, console: bool = False) -> Container:
+        # Unlike real containers, these share a host name, and see all cores of the machine.
+        hostname = f"celery@host-{next(self._numbers)}"
+        options = [f"--hostname={hostname}", "--concurrency=2", "--loglevel=info"]
+        worker = self._start("worker", "celery", "--app=store", "worker", *options, console=console)
+        await worker.wait_for(lambda: f"{hostname} ready." in worker.log.read_text())
         return worker
 
     async def start_web(self) -> Container:
@@ -116,7 +126,9 @@ class Platform:
             container.kill()
             print(f"--- {container.name}\n{container.log.read_text()[-3000:]}")
 
-    def _start(self, role: str, *arguments: str) -> Container:
+    def _start(self, role: str, *arguments: str, console: bool = False) -> Container:
         name = f"{role}-{next(self._numbers)}"
-        self.containers[name] = Container(self._folder / name, list(arguments), self._environment)
+        self.containers[name] = Container(
+            self._folder / name, list(arguments), self._environment, console=console
+        )
         return self.containers[name]

@@ -150,7 +150,7 @@ async def check_operators_tools(deployment: Deployment) -> None:
     assert [node["facts"]["ready"] for node in nodes] == [True, True]
     assert "Nothing needs you. 2 nodes answered." in await platform.manage("coterie", "doctor")
     for worker in deployment.workers:
-        assert worker.listening_ports() == {8400}, "a worker listens only for HTTP"
+        assert not worker.listening_ports()
         assert not list(worker.folder.iterdir())
 
 
@@ -221,8 +221,9 @@ async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFact
 
 
 TOUR = """
-from store.tasks import city, lines, tour
+from store.tasks import city, lines, long_import, tour
 
+long_import.apply_async(["long_import-0"], task_id="long_import-0")
 run = tour.sync.start()
 run.signal(city, "Rome")
 for item in run.read(lines):
@@ -230,13 +231,34 @@ for item in run.read(lines):
 """
 
 
-async def test_signals_outputs_and_the_console_work_across_containers(tmp_path: Path) -> None:
+async def check_remote_control(deployment: Deployment) -> None:
+    """Both commands have Celery's default timeout of one second."""
+    platform = deployment.platform
+    await until(lambda: deployment.events()["long_import-0"])
+    pongs, _ = await asyncio.gather(
+        platform.celery("inspect", "ping", "--json"),
+        platform.celery("control", "terminate", "SIGTERM", "long_import-0"),
+    )
+    assert list(json.loads(pongs).values()) == [{"ok": "pong"}] * 2
+    query = "SELECT status FROM coterie.runs WHERE id LIKE 'long_import-0%'"
+    await until(lambda: deployment.column(query) != ["running"])
+    assert deployment.column(query) == ["cancelled"]
+    # A worker waits for its tasks before it stops, and this one would never end by itself.
+    await asyncio.gather(*(worker.stop() for worker in deployment.workers))
+    assert [event.kind for event in deployment.events()["long_import-0"]] == ["began"]
+
+
+async def test_signals_outputs_the_console_and_remote_control_work_across_containers(tmp_path: Path) -> None:
     require_network_namespaces()
     async with lab.start("postgres") as database, Pooler(database.addresses[0], size=20) as pooler:
         with closing(Platform(tmp_path, pooler)) as platform:
             await platform.manage("migrate", "--run-syncdb")
-            await platform.start_worker()
-            worker = await platform.start_worker("--console")
+            deployment = Deployment(tmp_path, database, platform)
+            deployment.workers += await asyncio.gather(
+                platform.start_worker(console=True),
+                platform.start_worker(),
+            )
             assert "Greetings from Rome" in await platform.manage("shell", "--command", TOUR)
-            nodes = worker.query_console("nodes").raise_for_status().json()
+            nodes = deployment.workers[0].query_console("nodes").raise_for_status().json()
             assert [node["answers"] for node in nodes] == [True, True]
+            await check_remote_control(deployment)

@@ -85,7 +85,7 @@ async def long_export(job: str) -> None:
 
 @app.task
 def render(job: str) -> None:
-    """Keep 32 threads computing in the worker's own process, for longer than a node may be silent."""
+    """Keep 32 threads computing in the node's own process, for longer than a node may be silent."""
     all_started = threading.Barrier(32)
 
     def compute():
