@@ -10,7 +10,7 @@ from functools import cache, cached_property, partial
 from importlib import import_module
 from typing import Any, ParamSpec, TypeVar
 
-from coterie import App, Queue
+from coterie import App, Queue, Workflow
 from coterie._core.concurrency.synchronous.portal import has_loop
 from coterie._core.concurrency.threads import ProgramThreads
 from coterie._core.kernel.runtime import Runtime
@@ -146,3 +146,14 @@ class Broker:
         if name not in self._tasks:
             self._tasks.setdefault(name, self.app.presence.adopt(CeleryTask(self.app, name)))
         return self._tasks[name]
+
+    def load_tasks(self) -> None:
+        """Import the Celery app's tasks, as its worker does, and declare them."""
+        self.celery.loader.init_worker()
+        for name in self.celery.tasks:
+            self._declare(name)
+
+    def _declare(self, name: str) -> None:
+        task = self.task(name)
+        if self.app.declared(Workflow).get(task.name) is not task:
+            self.app.declare("task", task, Workflow)

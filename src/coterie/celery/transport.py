@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, ClassVar, NoReturn
@@ -202,16 +202,18 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
         return _DeclaredQueue(queue, partial(self._size, queue))
 
     def _size(self, queue: str) -> int:
-        if queue.endswith(_CONTROL_SUFFIX):
-            return 0
-        with _with_kombus_errors():
-            return self._broker.call(count_queued, queue_name(queue))
+        return self._call_for_queue(count_queued, queue)
 
     def _purge(self, queue: str) -> int:
+        return self._call_for_queue(purge, queue)
+
+    def _call_for_queue(self, function: Callable[[str], Coroutine[Any, Any, int]], queue: str) -> int:
         if queue.endswith(_CONTROL_SUFFIX):
             return 0
+        broker = self._broker
+        broker.load_tasks()  # Only the messages of declared tasks can be moved out of an outbox.
         with _with_kombus_errors():
-            return self._broker.call(purge, queue_name(queue))
+            return broker.call(function, queue_name(queue))
 
     def after_reply_message_received(self, queue: str) -> None:
         for binding in list(self.state.queue_bindings(queue)):

@@ -12,7 +12,7 @@ from celery.app.trace import setup_worker_optimizations
 from celery.utils.functional import maybe_list
 from kombu.transport import TRANSPORT_ALIASES
 
-from coterie import App, NodeConfig, Queue, Workflow
+from coterie import App, NodeConfig, Queue
 from coterie._core.concurrency.synchronous.plain import in_thread
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.kernel.declarations import Declarations
@@ -62,21 +62,14 @@ class CeleryWorker(Broker):
         BROKERS[app.name] = self
 
     def load(self) -> None:
-        """Import the Celery app's tasks, as its worker does, and declare them and their queues."""
+        """Declare the Celery app's tasks and their queues."""
         if self._is_loaded:
             return
-        self.celery.loader.init_worker()
-        for name in self.celery.tasks:
-            self._declare(name)
+        self.load_tasks()
         for name in sorted(set(map(queue_name, self._named_queues())) - self.app.declared(Queue).keys()):
             self.app.queue(name)
         vars(self).pop("queues", None)
         self._is_loaded = True
-
-    def _declare(self, name: str) -> None:
-        task = self.task(name)
-        if self.app.declared(Workflow).get(task.name) is not task:
-            self.app.declare("task", task, Workflow)
 
     def _named_queues(self) -> Iterator[str]:
         """Yield the queues that Celery's configuration names."""
