@@ -9,6 +9,7 @@ ROOT_URLCONF = "orders.views"
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
 SECRET_KEY = os.environ.get("SECRET_KEY", "only for this example")
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+USE_TZ = True
 
 DATABASES: dict[str, dict[str, object]] = {
     "default": {

@@ -1,7 +1,7 @@
 """The shop's views. None of them contacts the engine."""
 
 from django.db import transaction
-from django.http import HttpRequest, JsonResponse
+from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, JsonResponse
 from django.shortcuts import get_object_or_404
 from django.urls import path
 from django.views.decorators.http import require_POST
@@ -20,8 +20,9 @@ def place(request: HttpRequest) -> JsonResponse:
     return JsonResponse({"order": order.pk})
 
 
-@require_POST
-async def pay(request: HttpRequest, order_id: int) -> JsonResponse:
+async def pay(request: HttpRequest, order_id: int) -> HttpResponse:
+    if request.method != "POST":  # Before Django 5, `require_POST` cannot wrap an async view.
+        return HttpResponseNotAllowed(["POST"])
     if not await Order.objects.filter(pk=order_id, status__in=("new", "reserved")).aexists():
         return JsonResponse({"error": "no such order waits for its payment"}, status=409)
     await db.asignal(checkout.handle(str(order_id)), paid, request.POST["paid"] == "yes", id="payment")

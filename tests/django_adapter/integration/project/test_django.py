@@ -38,6 +38,14 @@ on_both = pytest.mark.parametrize("urls", ["sqlite+pysqlite", POSTGRES], indirec
 on_postgres = pytest.mark.parametrize("urls", [POSTGRES], indirect=True)
 
 
+def python_path(interpreter: str, *folders: Path) -> str:
+    """Return a `PYTHONPATH`. Our own Python keeps the inherited one, which may select an older Django."""
+    paths = [str(folder) for folder in (ROOT / "src", *folders)]
+    if interpreter == sys.executable and os.environ.get("PYTHONPATH"):
+        paths.append(os.environ["PYTHONPATH"])
+    return os.pathsep.join(paths)
+
+
 class Project:
     """Runs the commands of the project in a folder, with the database at `url`."""
 
@@ -46,7 +54,7 @@ class Project:
 
     def environment(self, url: sa.URL | None = None) -> dict[str, str]:
         url = url or self.url
-        paths = os.pathsep.join(map(str, (ROOT / "src", SHOP, PROBE)))
+        paths = python_path(self.python, SHOP, PROBE)
         chosen = {**os.environ, "PYTHONPATH": paths, "DJANGO_SETTINGS_MODULE": "probe_settings"}
         if url.get_backend_name() == "postgresql":
             parts = {"HOST": url.host, "PORT": url.port, "USER": url.username, "PASSWORD": url.password}
@@ -324,7 +332,7 @@ def test_the_django_guide_runs(django: int, tmp_path: Path) -> None:
     """Each block is added to the file that its first line names. Django 6 runs those that need it too."""
     interpreter = python(WITH_DJANGO_6) if django == 6 else sys.executable
     run = partial(
-        subprocess.run, cwd=tmp_path, check=True, env={**os.environ, "PYTHONPATH": str(ROOT / "src")}
+        subprocess.run, cwd=tmp_path, check=True, env={**os.environ, "PYTHONPATH": python_path(interpreter)}
     )
     run([interpreter, "-m", "django", "startproject", "mysite", "."])
     run([interpreter, "manage.py", "startapp", "polls"])
