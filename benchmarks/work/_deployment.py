@@ -13,6 +13,7 @@ from functools import partial
 from tempfile import NamedTemporaryFile
 from typing import NamedTuple
 
+import psutil
 from lab import servers as lab
 from lab.servers.process_tree import destroy
 
@@ -24,9 +25,10 @@ __all__ = ["Cost", "Deployment", "measure_by_turns"]
 
 _SITE = "benchmarks.work._site"
 _NODE = "django coterie run --workers=4 --http=off --log-level=error"
+_CELERY = f"celery --quiet --app={_SITE} worker --concurrency=4"
 _WORKERS = {
-    "celery": f"celery --quiet --app={_SITE} worker --concurrency=4",
-    "delay": _NODE,
+    "celery": _CELERY,
+    "delay": _CELERY,
     "start": _NODE,
     "queues": f"{_NODE} --queues=keyed,bulk",
 }
@@ -71,7 +73,7 @@ class Deployment:
         self._web = self._spawn(f"{_SITE}.web", subprocess.PIPE)
         self._wait_for_web()
         if system in _WORKERS:
-            self._spawn(_WORKERS[system], subprocess.DEVNULL)
+            self._worker = self._spawn(_WORKERS[system], subprocess.DEVNULL)
         self.measure(requests=1, tasks=1)  # Wait for the worker.
         self.measure(requests=1, tasks=40)  # Warm it up.
 
@@ -94,14 +96,20 @@ class Deployment:
         self._web.stdin.write(f"{kind} {tasks}\n".encode())
         self._wait_for_web()
 
-    def measure(self, *, requests: int, tasks: int) -> Cost:
+    def worker_memory_mb(self) -> float:
+        """Return the proportional set size of the worker's processes, which counts shared pages once."""
+        worker = psutil.Process(self._worker.pid)
+        processes = [worker, *worker.children(recursive=True)]
+        return sum(int(process.memory_full_info().pss) for process in processes) / 1e6
+
+    def measure(self, *, requests: int, tasks: int, kind: str = "job") -> Cost:
         """Make five requests a second, each of which sends `tasks`, and wait until all tasks have run."""
         count = requests * tasks
         before = self.postgres.counts()
         cpu_before_s = cpu_time_s(self._pids)
         for _ in range(requests):
             next_request_at = time.monotonic() + _REQUEST_INTERVAL_S
-            self.request("job", tasks)
+            self.request(kind, tasks)
             time.sleep(max(0, next_request_at - time.monotonic()))
         waits_s = read_waits(self._waits, count)
         time.sleep(0.2)  # Until the last results are stored.
@@ -117,8 +125,11 @@ class Deployment:
 
 
 def measure_by_turns(
-    systems: dict[str, Deployment], *, requests: int, tasks: int, rounds: int
+    systems: dict[str, Deployment], *, requests: int, tasks: int, rounds: int, kind: str = "job"
 ) -> dict[str, list[Cost]]:
     """Measure each system once in each round."""
-    turns = {name: partial(each.measure, requests=requests, tasks=tasks) for name, each in systems.items()}
+    turns = {
+        name: partial(each.measure, requests=requests, tasks=tasks, kind=kind)
+        for name, each in systems.items()
+    }
     return take_turns(turns, rounds=rounds, warm_up=0)

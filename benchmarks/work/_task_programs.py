@@ -124,11 +124,12 @@ def celery_on_redis(url: str, *, works: bool) -> Senders:
 
 
 def celery_on_coterie(url: str, *, works: bool) -> Senders:
-    """Be a node with as many worker processes for the same project, or return what sends to it."""
+    """Be the same worker with Coterie as its broker, or return what sends to it."""
     os.environ.update(BROKER="coterie://", COTERIE_ENGINE=url, WAITS=file)
     project = import_module(f"{__package__}._celery_job")
     if works:
-        serve(project.app, NodeConfig(engine=url, http="off", workers=4))
+        say("ready")
+        project.celery.worker_main(CELERY_WORKER)
     return {"": one_by_one(project.task.delay)}
 
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from . import job
+from . import job, slow_job
 
 Senders = dict[str, Callable[[int], object]]
 """Functions that send a given number of tasks, by the kind of task."""
@@ -18,20 +18,24 @@ def _repeat(send: Callable[[float], object], count: int) -> None:
 
 
 def _without_a_worker() -> Senders:
-    return {"job": partial(_repeat, job)}
+    return {"job": partial(_repeat, job), "slow": partial(_repeat, job)}
 
 
 def _with_celery() -> Senders:
     from .celery import app
 
-    return {"job": partial(_repeat, app.task(job).delay)}
+    return {"job": partial(_repeat, app.task(job).delay), "slow": partial(_repeat, app.task(slow_job).delay)}
 
 
 def _with_coterie() -> Senders:
     from coterie.django import app, db
 
     task = app.task(job)
-    return {"job": partial(_repeat, lambda sent: db.start(task, sent))}
+    slow_task = app.task(slow_job)
+    return {
+        "job": partial(_repeat, lambda sent: db.start(task, sent)),
+        "slow": partial(_repeat, lambda sent: db.start(slow_task, sent)),
+    }
 
 
 def _with_queues() -> Senders:
