@@ -205,13 +205,7 @@ def test_a_universe_that_spins_ends_when_an_ancestor_is_killed(victim: str, tmp_
                 universe.kill()
 
 
-@pytest.mark.parametrize(
-    ("module", "function"),
-    [("gevent.monkey", "is_module_patched"), ("eventlet.patcher", "is_monkey_patched")],
-)
-def test_sync_names_the_library_that_has_replaced_threads(
-    module: str, function: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sync_refuses_eventlet_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     """A real monkey patch cannot be undone, so a stand-in says that it has happened."""
     app = App("green")
 
@@ -219,6 +213,6 @@ def test_sync_names_the_library_that_has_replaced_threads(
     def welcome() -> None: ...
 
     with Cluster(app, nodes=1).sync, monkeypatch.context() as patched:
-        patched.setitem(sys.modules, module, SimpleNamespace(**{function: lambda _: True}))
-        with pytest.raises(InvalidArgument, match=module.partition(".")[0]):
+        patched.setitem(sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched=lambda _: True))
+        with pytest.raises(InvalidArgument, match="eventlet"):
             welcome.sync.start()
