@@ -13,7 +13,7 @@ from functools import partial
 from tempfile import NamedTemporaryFile
 from typing import NamedTuple
 
-import psutil
+import psutil  # type: ignore[import-untyped]
 from lab import servers as lab
 from lab.servers.process_tree import destroy
 
