@@ -24,7 +24,7 @@ from celery.worker import state
 from kombu.exceptions import EncodeError
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json
-from kombu.utils.encoding import ensure_bytes, safe_str
+from kombu.utils.encoding import ensure_bytes
 from kombu.utils.imports import symbol_by_name
 
 from coterie._core.runs.causes import clipped
@@ -83,10 +83,17 @@ def outcome_of(error: BaseException, trace: str = "", *, acks_late: bool = False
     trace = trace or "".join(traceback.format_exception(error))
     return TaskOutcome(
         error_type=f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins."),
-        error=clipped(_storable(safe_str(error))),
+        error=clipped(_storable(_text_of(error))),
         traceback=_storable(trace)[-_MAX_TRACEBACK:],
         requeue=isinstance(error, Reject) and bool(error.requeue and acks_late),
     )
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001 - the task's outcome must be reported anyway
+        return "<exception str() failed>"
 
 
 def _storable(text: str) -> str:
