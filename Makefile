@@ -17,8 +17,8 @@ PYTEST := $(BIN)/python -m pytest -n 4 --dist worksteal
 installed = $(1:%=.venv/.installed-%)
 PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/python-\1/p' pyproject.toml)
 FOR_SLOW := console-tools system-packages tls-servers $(lastword $(PYTHONS)) $(addprefix server-,etcd pgbouncer redis)
-FOR_ALL := $(FOR_SLOW) more-system-packages $(PYTHONS) anvil celery-tests client-generators integrations \
-  ledger-verifiers promtool varnish \
+FOR_ALL := $(FOR_SLOW) more-system-packages $(PYTHONS) anvil celery-tests celery-versions client-generators \
+  integrations ledger-verifiers promtool varnish \
   $(addprefix server-,cassandra consul etcdutl hadoop kafka lambda rabbitmq spark valkey zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 

@@ -179,6 +179,14 @@ install_celery_tests() {
   tar -xf "$place"/celery-*.tar.gz -C "$place" --strip-components 1 "celery-$version/t"
 }
 
+# The oldest and the newest Celery that the adapter supports, as folders for PYTHONPATH.
+install_celery_versions() {
+  local place=$VENV/celery-versions
+  rm -rf "$place"
+  pip_install "$VENV" --no-deps --target "$place/oldest" celery==5.3.0 kombu==5.3.0 billiard==4.1.0 django==4.2
+  pip_install "$VENV" --no-deps --target "$place/newest" celery==5.7.0
+}
+
 # The frameworks that the benchmarks compare with. A benchmark leaves out a peer whose server is missing.
 install_peers() {
   pip_install "$VENV" -c constraints.txt --group peers

@@ -1,5 +1,6 @@
 """A Celery project without Django. Only its broker and its last lines are Coterie's."""
 
+import json
 import os
 import signal
 import time
@@ -15,11 +16,11 @@ from coterie.celery import CeleryWorker
 
 FOLDER = Path(os.environ["SHOP_FOLDER"])
 
-celery = Celery("shop", broker="coterie://celery-shop", backend=f"file://{FOLDER / 'results'}")
+celery = Celery(
+    "shop", broker=f"coterie+sqlite:///{FOLDER / 'engine.db'}", backend=f"file://{FOLDER / 'results'}"
+)
 celery.conf.task_routes = {"mail.*": {"queue": "mail.bulk"}}
-celery.conf.worker_prefetch_multiplier = 1
-if every_s := os.environ.get("SHOP_EVERY_S"):
-    celery.conf.beat_schedule = {"tick": {"task": "note", "schedule": float(every_s), "args": ["tick"]}}
+celery.conf.update(json.loads(os.environ.get("SHOP_SETTINGS", "{}")))
 
 app = App("celery-shop")
 worker = CeleryWorker(app, celery)
@@ -37,6 +38,32 @@ def write(name, line=""):
 def lines(name):
     path = FOLDER / f"{name}.log"
     return path.read_text().splitlines() if path.exists() else []
+
+
+def sold():
+    with engine.connect() as connection:
+        return connection.scalars(sa.select(sales.c.item)).all()
+
+
+@app.lifespan
+async def record_node():
+    write("nodes", os.getpid())
+    yield
+
+
+@signals.worker_ready.connect
+def record_ready(sender, **_):
+    write("ready", sender.hostname)
+
+
+@signals.worker_shutting_down.connect
+def record_stopping(**_):
+    write("stopping")
+
+
+@signals.task_received.connect
+def record_received(request, **_):
+    write("received", request.id)
 
 
 @celery.task(name="add", shared=False)
@@ -87,7 +114,7 @@ def broken():
 
 
 @celery.task(name="nap", shared=False)
-def nap(name, seconds=60):
+def nap(name, seconds=600):
     write(name, os.getpid())
     try:
         time.sleep(seconds)
@@ -96,11 +123,28 @@ def nap(name, seconds=60):
     return "rested"
 
 
-@celery.task(name="late", acks_late=True, shared=False)
-def late(name):
-    write(name)
-    time.sleep(60 if len(lines(name)) == 1 else 0)
-    return len(lines(name))
+def wait_for_release(name):
+    write("began", name)
+    while not lines("released"):
+        time.sleep(0.05)
+    return name
+
+
+@celery.task(name="hold", shared=False)
+def hold(name):
+    return wait_for_release(name)
+
+
+@celery.task(name="hold_late", acks_late=True, shared=False)
+def hold_late(name):
+    return wait_for_release(name)
+
+
+@celery.task(name="hold_sale", shared=False)
+@db.transaction
+def hold_sale(session: Session, name):
+    session.execute(sales.insert().values(item=name))
+    return wait_for_release(name)
 
 
 @celery.task(name="die", shared=False)
@@ -108,9 +152,9 @@ def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-@celery.task(name="limited", rate_limit="1/s", shared=False)
+@celery.task(name="limited", rate_limit="1/h", shared=False)
 def limited():
-    return time.time()
+    write("limited")
 
 
 @signals.task_postrun.connect
@@ -134,4 +178,4 @@ async def double(number: int) -> int:
 
 @celery.task(name="start", shared=False)
 def start(number):
-    return worker.start(double, number).id
+    return double.sync.start(number).id

@@ -1,106 +1,63 @@
-"""A Celery project on a real node with worker processes. The test's own process is its client."""
+"""A Celery project without Django. These tests share one real worker with the prefork pool."""
 
 from __future__ import annotations
 
-import importlib
-import os
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any
 
+import psutil
 import pytest
-import sqlalchemy as sa
 from celery import chord, group
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celery_adapter.integration.workers import (
+    PATIENCE_S,
+    UNFINISHED,
+    WAIT,
+    Worker,
+    final_statuses,
+    imported_shop,
+    run_of,
+    runs_of,
+    started_worker,
+    stored_keys,
+    until,
+)
 
-from coterie.celery import CeleryTaskError
-from coterie.errors import Unsupported
+from coterie._core.ports.context import current
+from coterie._core.runs.client import Runs
+from coterie._ops.doctor.doctor import doctor
+from coterie.errors import RemoteError
 
 pytestmark = pytest.mark.slow
 
-HERE = Path(__file__).parent
-WAIT = {"timeout": 60, "interval": 0.02}
-
-
-def until(condition: Callable[[], object]) -> None:
-    end = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.02)
-
-
-class Nodes:
-    """The nodes of celery_shop.py."""
-
-    def __init__(self, folder: Path) -> None:
-        self.log = folder / "nodes.txt"
-        self._running: list[subprocess.Popen[bytes]] = []
-        self._setup: object = None
-
-    def ensure(self, *options: str, **variables: str) -> None:
-        """Let one node run with these options. Most tests share it."""
-        if self._setup != (options, variables):
-            self.kill()
-            command = [sys.executable, "-m", "coterie", "run", str(HERE / "celery_shop.py"), "--http=off"]
-            command += ["--workers=2", "--lease-s=2", "--name=one", *options]
-            with self.log.open("ab") as log:
-                self._running.append(
-                    subprocess.Popen(command, env=os.environ | variables, stdout=log, stderr=log)
-                )
-            self._setup = options, variables
-
-    def kill(self) -> None:
-        self._setup = None
-        while self._running:
-            (process := self._running.pop()).kill()
-            process.wait()
-
 
 @pytest.fixture(scope="module")
-def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, Nodes]]:
-    folder = tmp_path_factory.mktemp("celery")
-    (folder / "results").mkdir()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SHOP_FOLDER", str(folder))
-        patch.syspath_prepend(HERE)
-        shop, nodes = importlib.import_module("celery_shop"), Nodes(folder)
-        shop.metadata.create_all(shop.engine)
-        try:
-            yield shop, nodes
-        finally:
-            nodes.kill()
-            shop.app.presence.disconnect()
-            del sys.modules["celery_shop"]
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    with imported_shop(tmp_path_factory.mktemp("celery")) as shop:
+        yield shop
 
 
-@pytest.fixture
-def nodes(project: tuple[Any, Nodes], monkeypatch: pytest.MonkeyPatch) -> Nodes:
-    monkeypatch.setenv("COTERIE_ENGINE", f"sqlite:///{project[0].FOLDER / 'engine.db'}")
-    return project[1]
+@pytest.fixture(scope="module", autouse=True)
+def worker(shop: Any) -> Iterator[Worker]:
+    with started_worker(shop, "--task-events") as worker:
+        yield worker
 
 
-@pytest.fixture
-def shop(project: tuple[Any, Nodes], nodes: Nodes) -> Any:
-    nodes.ensure()
-    project[0].celery.set_current()
-    return project[0]
+def wait_until_revoked(shop: Any, task: str, result: Any) -> None:
+    until(lambda: run_of(shop, task, result).status().ended)
+    assert run_of(shop, task, result).status().status == "cancelled"
+    with pytest.raises(TaskRevokedError):
+        result.get(**WAIT)
 
 
-def runs_of(shop: Any, task: str, *statuses: str) -> list[Any]:
-    return shop.worker.task(task).sync.find(*statuses)  # type: ignore[no-any-return]
-
-
-def test_tasks_retries_and_the_canvas_work(shop: Any, nodes: Nodes) -> None:
+def test_tasks_retries_and_the_canvas_work(shop: Any) -> None:
     assert (shop.add.s(1, 2) | shop.add.s(4)).delay().get(**WAIT) == 7
     assert group(shop.add.s(i, i) for i in range(3)).delay().get(**WAIT) == [0, 2, 4]
     assert chord([shop.add.s(1, 1), shop.add.s(2, 2)], shop.total.s()).delay().get(**WAIT) == 6
     assert shop.flaky.delay(2).get(**WAIT) == 2
     assert shop.rejecting.delay().get(**WAIT) == "again"
     assert shop.celery.send_task("add", (2, 3)).get(**WAIT) == 5
-    assert "have no effect: worker_prefetch_multiplier\n" in nodes.log.read_text()
 
 
 def test_a_failure_reaches_hooks_errbacks_the_backend_and_the_run(shop: Any) -> None:
@@ -110,8 +67,17 @@ def test_a_failure_reaches_hooks_errbacks_the_backend_and_the_run(shop: Any) -> 
     until(lambda: shop.lines("errback") and runs_of(shop, "broken", "failed"))
     assert shop.lines(result.id) == ["hook ValueError('no good') True"]
     (run,) = runs_of(shop, "broken", "failed")
-    with pytest.raises(CeleryTaskError, match="ValueError: no good"):
+    with pytest.raises(RemoteError, match="no good") as raised:
         shop.worker.task("broken").handle(run.id).sync.result()
+    assert raised.value.type_name == "ValueError"
+
+    async def diagnose() -> list[str]:
+        report = await doctor(current().bindings[Runs].runtime)
+        return [each.summary for each in report.findings if "broken" in each.summary]
+
+    summaries = until(shop.app.sync(diagnose))
+    assert "ValueError: no good" in summaries[0]
+    assert "RemoteError" not in summaries[0]
 
 
 def test_tasks_wait_for_their_eta_and_expire(shop: Any) -> None:
@@ -131,29 +97,78 @@ def test_time_limits_interrupt_and_kill(shop: Any) -> None:
         shop.die.delay().get(**WAIT)
 
 
-def test_a_rate_limit_spaces_tasks_out(shop: Any) -> None:
-    times = sorted(each.get(**WAIT) for each in [shop.limited.delay() for _ in range(4)])
-    assert times[-1] - times[0] > 2  # Three intervals, less what it takes to start a worker process.
+def test_tasks_that_wait_for_their_rate_limit_hold_up_no_other_and_can_be_cancelled(shop: Any) -> None:
+    shop.limited.delay().get(**WAIT)
+    held = [shop.limited.delay() for _ in range(4)]
+    until(lambda: {result.id for result in held} <= set(shop.lines("received")))
+    assert shop.add.delay(1, 1).get(**WAIT) == 2
+    for result in held:
+        run_of(shop, "limited", result).cancel()
+        wait_until_revoked(shop, "limited", result)
+    assert len(shop.lines("limited")) == 1
 
 
-def test_ping_inspect_and_revoke(shop: Any) -> None:
-    waiting, running = shop.note.apply_async(["revoked"], countdown=1), shop.nap.delay("terminated")
-    waiting.revoke()
+def test_ping_inspect_and_revoke(shop: Any, worker: Worker) -> None:
+    shop.celery.control.revoke("revoked-early")
+    waiting = shop.note.apply_async(["revoked"], countdown=0.1, task_id="revoked-early")
+    running = shop.nap.delay("terminated")
     until(lambda: shop.lines("terminated"))
-    inspect = shop.celery.control.inspect(destination=["celery@one"], timeout=10)
-    assert inspect.ping() == {"celery@one": {"ok": "pong"}}
-    assert "add" in inspect.registered()["celery@one"]
-    assert running.id in [each["id"] for each in inspect.active()["celery@one"]]
+    inspect = shop.celery.control.inspect(destination=[worker.name], timeout=PATIENCE_S)
+    assert inspect.ping() == {worker.name: {"ok": "pong"}}
+    assert "add" in inspect.registered()[worker.name]
+    assert running.id in [each["id"] for each in inspect.active()[worker.name]]
     running.revoke(terminate=True)
-    until(
-        lambda: (
-            not inspect.active()["celery@one"]
-            and not runs_of(shop, "note", "scheduled", "queued", "retrying", "running")
-        )
-    )
-    assert (waiting.state, running.state, shop.lines("revoked")) == ("REVOKED", "REVOKED", [])
-    with pytest.raises(Unsupported, match="pool_grow"):
-        shop.celery.control.pool_grow()
+    wait_until_revoked(shop, "note", waiting)
+    wait_until_revoked(shop, "nap", running)
+    until(lambda: not inspect.active()[worker.name])
+    assert not shop.lines("revoked")
+
+
+def test_cancelling_a_run_revokes_its_task(shop: Any) -> None:
+    waiting = shop.nap.apply_async(["cancelled"], countdown=3600)
+    running = shop.nap.delay("cancelled")
+    (pid,) = until(lambda: shop.lines("cancelled"))
+    for result in (waiting, running):
+        run_of(shop, "nap", result).cancel()
+        wait_until_revoked(shop, "nap", result)
+    until(lambda: not psutil.pid_exists(int(pid)))
+    assert shop.lines("cancelled") == [pid]
+
+
+@pytest.mark.parametrize("queue", ["default", "never.declared"])
+def test_a_worker_adds_and_cancels_a_queue(shop: Any, worker: Worker, queue: str) -> None:
+    result = shop.add.apply_async((1, 1), queue=queue)
+    worker.command("add_consumer", queue=queue)
+    assert result.get(**WAIT) == 2
+
+    worker.command("cancel_consumer", queue=queue)
+    until(lambda: queue not in [each["name"] for each in worker.command("active_queues")])
+    waiting = [shop.add.apply_async((1, 1), queue=queue) for _ in range(3)]
+    assert shop.add.delay(1, 1).get(**WAIT) == 2
+    with shop.celery.connection() as connection:
+        assert connection.default_channel.queue_declare(queue, passive=True).message_count == 3
+        assert connection.default_channel.queue_purge(queue) == 3
+    for result in waiting:
+        wait_until_revoked(shop, "add", result)
+
+
+def test_events_are_stored_only_for_a_monitor(shop: Any, worker: Worker) -> None:
+    run_of(shop, "add", shop.add.delay(1, 1)).result()
+    worker.command("heartbeat")
+    assert not stored_keys(shop, "celery-events")
+
+    events: list[dict[str, Any]] = []
+    with shop.celery.connection() as connection:
+        receiver = shop.celery.events.Receiver(connection, handlers={"*": events.append})
+        stream = receiver.itercapture(timeout=PATIENCE_S)
+        next(stream)  # The worker has noticed the monitor.
+        result = shop.add.delay(20, 22)
+        while events[-1].get("result") != "42":
+            next(stream)
+        stream.close()
+    types = [event["type"] for event in events if event.get("uuid") == result.id]
+    assert types == ["task-received", "task-started", "task-succeeded"]
+    assert stored_keys(shop, "celery-events/batches")
 
 
 def test_tasks_start_workflows_and_are_their_steps(shop: Any) -> None:
@@ -162,20 +177,14 @@ def test_tasks_start_workflows_and_are_their_steps(shop: Any) -> None:
 
 def test_a_transaction_and_its_callback_happen_once_if_its_process_dies_after_the_commit(shop: Any) -> None:
     result = shop.sell.apply_async(["tea"], link=shop.note.si("sold"))
-    until(
-        lambda: (
-            runs_of(shop, "sell", "done")
-            and not runs_of(shop, "note", "scheduled", "queued", "retrying", "running")
-        )
-    )
-    with shop.engine.connect() as connection:
-        assert connection.scalars(sa.select(shop.sales.c.item)).all() == ["tea"]
+    assert final_statuses(shop, "sell") == ["done"]
+    until(lambda: not runs_of(shop, "note", *UNFINISHED))
+    assert shop.sold() == ["tea"]
     assert (result.get(**WAIT), len(shop.lines("tea")), len(shop.lines("sold"))) == ("tea sold", 1, 1)
 
 
 def test_an_unknown_task_waits_and_holds_up_no_other(shop: Any) -> None:
     unknown = shop.celery.send_task("elsewhere.resize")
-    assert shop.add.apply_async((1, 1), queue="never-declared").get(**WAIT) == 2
     assert shop.add.delay(1, 1).get(**WAIT) == 2
     assert (unknown.state, len(runs_of(shop, "elsewhere.resize", "queued"))) == ("PENDING", 1)
 
@@ -184,48 +193,3 @@ def test_pickle_is_refused_unless_it_is_accepted(shop: Any) -> None:
     shop.total.apply_async([{1, 2}], serializer="pickle")
     until(lambda: runs_of(shop, "total", "failed"))
     assert "ContentDisallowed" in str(runs_of(shop, "total", "failed")[0].error)
-
-
-def test_only_a_task_with_acks_late_runs_again_after_its_node_has_died(shop: Any, nodes: Nodes) -> None:
-    once, again = shop.nap.delay("once"), shop.late.delay("again")
-    until(lambda: shop.lines("once") and shop.lines("again"))
-    nodes.kill()
-    nodes.ensure()
-    assert again.get(**WAIT) == 2
-    with pytest.raises(WorkerLostError):
-        once.get(**WAIT)
-    assert len(shop.lines("once")) == 1
-
-    until(lambda: any(once.id in each.id for each in runs_of(shop, "nap", "failed")))
-    run_id = next(each.id for each in runs_of(shop, "nap", "failed") if once.id in each.id)
-    shop.worker.task("nap").sync.handle(run_id).retry()
-    until(lambda: len(shop.lines("once")) == 2)
-    once.revoke(terminate=True)
-
-
-def test_a_node_takes_only_its_queues_and_the_highest_priority_first(project: Any, nodes: Nodes) -> None:
-    shop = project[0]
-    nodes.kill()
-    other = shop.add.delay(1, 1)
-    for priority in (0, 9, 5):
-        shop.note.apply_async(["order", priority], queue="mail.bulk", priority=priority)
-    nodes.ensure("--queues=mail-bulk", "--workers=1")
-    assert shop.send_mail.delay().get(**WAIT)[0] == "mail.bulk"
-    until(lambda: len(shop.lines("order")) == 3)
-    assert (shop.lines("order"), other.state) == (["9", "5", "0"], "PENDING")
-
-
-def test_beat_continues_from_the_last_tick_of_a_dead_node(project: Any, nodes: Nodes) -> None:
-    shop = project[0]
-    nodes.ensure(SHOP_EVERY_S="3600")
-    until(lambda: shop.worker.last_runs.sync.get("tick"))
-    nodes.kill()
-    first_seen = shop.worker.last_runs.sync.get("tick")
-    an_hour_earlier = type(first_seen)(first_seen.at - 3600, "", "", has_run=False)
-    for _ in range(2):  # The second time, as if the node had died before it stored the tick.
-        shop.worker.last_runs.sync.put("tick", an_hour_earlier)
-        nodes.ensure(SHOP_EVERY_S="3600")
-        until(lambda: shop.worker.last_runs.sync.get("tick").has_run and shop.lines("tick"))
-        until(lambda: not runs_of(shop, "note", "scheduled", "queued", "retrying", "running"))
-        nodes.kill()
-    assert len(shop.lines("tick")) == 1

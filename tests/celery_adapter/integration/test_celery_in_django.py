@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import celery
 import pytest
 from ops.console.console_lab import chromium, wait_until
 from playwright.sync_api import expect
@@ -18,7 +19,8 @@ from playwright.sync_api import expect
 pytestmark = pytest.mark.slow
 
 SITE = Path(__file__).with_name("django_site")
-NODE = "-m django coterie run --http off --workers 1 --lease-s 2".split()  # noqa: SIM905
+CELERY = ("-m", "celery", "-A", "mysite")
+WORKER = (*CELERY, "--quiet", "worker", "--concurrency=1", "--hostname=celery@site")
 SEED = """
 from django.contrib.auth.models import Permission, User
 from django_celery_beat.models import IntervalSchedule, PeriodicTask
@@ -49,10 +51,14 @@ class Site:
     def __init__(self, folder: Path, **variables: str) -> None:
         self.folder = folder
         self._environment = os.environ | variables
-        self._environment |= {"PYTHONPATH": str(SITE), "DJANGO_SETTINGS_MODULE": "mysite.settings"}
+        self._environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+        self._environment["PYTHONPATH"] = os.pathsep.join([str(SITE), os.environ.get("PYTHONPATH", "")])
 
     def manage(self, *words: str, status: int = 0) -> str:
-        command = [sys.executable, "-m", "django", *words]
+        return self.python("-m", "django", *words, status=status)
+
+    def python(self, *words: str, status: int = 0) -> str:
+        command = [sys.executable, *words]
         ran = subprocess.run(
             command, cwd=self.folder, env=self._environment, capture_output=True, text=True, check=False
         )
@@ -60,11 +66,11 @@ class Site:
         return ran.stdout + ran.stderr
 
     @contextmanager
-    def started(self, *words: str, fds: tuple[int, ...] = ()) -> Iterator[None]:
+    def started(self, *words: str, fds: tuple[int, ...] = ()) -> Iterator[subprocess.Popen[bytes]]:
         command = [sys.executable, *words]
         with subprocess.Popen(command, cwd=self.folder, env=self._environment, pass_fds=fds) as process:
             try:
-                yield
+                yield process
             finally:
                 process.terminate()
 
@@ -81,14 +87,33 @@ def test_two_tasks_sent_from_async_code_both_arrive(tmp_path: Path) -> None:
     site = Site(tmp_path)
     site.manage("migrate")
     site.manage("shell", "-c", SEND_FROM_ASYNC_CODE)
-    with site.started(*NODE):
+    with site.started(*WORKER):
         wait_until(lambda: site.books() == ["first 1", "second 1"])
+        assert "pong" in site.python(*CELERY, "inspect", "--timeout=60", "ping")
 
 
-@pytest.mark.parametrize(("broker", "is_told"), [("redis://localhost", True), ("coterie://", False)])
-def test_a_node_says_if_celery_uses_another_broker(tmp_path: Path, broker: str, is_told: bool) -> None:
-    said = Site(tmp_path, CELERY_BROKER_URL=broker).manage("coterie", "run", "--help")
-    assert ("Celery's tasks do not run here" in said) == is_told
+@pytest.mark.exhaustive
+def test_celerys_commands_work(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    site.manage("migrate")
+    call = (*CELERY, "call", "library.tasks.shelve")
+    addressed = ("--destination=celery@site", "--timeout=60")
+    site.python(*call, '--args=["purged without a worker"]')
+    assert "Purged 1 message " in site.python(*CELERY, "purge", "--force")
+    assert "No nodes replied" in site.python(*CELERY, "inspect", "ping", status=os.EX_UNAVAILABLE)
+    with site.started(*WORKER) as worker:
+        site.python(*call, '--args=["called"]')
+        wait_until(site.books)
+        assert "library.tasks.shelve" in site.python(*CELERY, "inspect", *addressed, "registered")
+        site.python(*CELERY, "control", *addressed, "cancel_consumer", "celery")
+        site.python(*call, '--args=["purged"]')
+        assert "Purged 1 message " in site.python(*CELERY, "purge", "--force")
+        site.python(*CELERY, "control", *addressed, "add_consumer", "celery")
+        site.python(*call, '--args=["last"]')
+        wait_until(lambda: "last 1" in site.books())
+        site.manage("shell", "-c", "from mysite import celery_app; celery_app.control.shutdown()")
+        assert worker.wait() == 0 or celery.VERSION < (5, 4)  # Celery 5.3 exits with 1 on any broker.
+    assert site.books() == ["called 1", "last 1"]
 
 
 @pytest.mark.parametrize(("task", "status"), [("shelve_once", 0), ("shelve_at_least_once", 1)])
@@ -106,7 +131,12 @@ def test_the_admin_shows_a_failure_and_retries_it_under_djangos_permissions(tmp_
     (tmp_path / "results").mkdir()
     site.manage("migrate")
     site.manage("shell", "-c", SEED)
-    with socket.create_server(("127.0.0.1", 0)) as listening, site.started(*NODE), chromium() as browser:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listening,
+        site.started(*WORKER),
+        site.started(*CELERY, "beat"),
+        chromium() as browser,
+    ):
         options = f"--bind=fd://{listening.fileno()}", "--no-control-socket", "--threads=4"
         application = "django.core.wsgi:get_wsgi_application()"
         with site.started("-m", "gunicorn", *options, application, fds=(listening.fileno(),)):
@@ -147,5 +177,3 @@ def test_the_admin_shows_a_failure_and_retries_it_under_djangos_permissions(tmp_
             expect(root.get_by_text("was cancelled, so it cannot be retried")).to_be_visible()
             root.get_by_role("button", name="Fork").click()
             expect(root.get_by_text("A new run has started")).to_be_visible()
-            root.goto("/admin/coterie/schedule/")
-            expect(root.get_by_role("row").filter(has_text="restock")).to_contain_text("sent")

@@ -20,7 +20,7 @@ from coterie.testing import Cluster
 
 def declared(**options: Any) -> CeleryWorker:
     celery = Celery("options", broker="coterie://", set_as_current=False)
-    celery.conf.update({"worker_pool": "threads"} | options)
+    celery.conf.update(options)
     return CeleryWorker(App("options"), celery)
 
 
@@ -72,3 +72,8 @@ def test_a_routed_message_declares_only_the_queues_that_are_new() -> None:
         with patch.object(Queue, "declare", autospec=True, side_effect=Queue.declare) as declare:
             worker.celery.send_task("fetch", exchange="feeds", routing_key="weather")
     assert [call.args[0].name for call in declare.call_args_list] == ["weather"]
+
+
+def test_a_sender_refuses_a_url_without_an_engine() -> None:
+    with pytest.raises(InvalidConfiguration, match="names no engine"):
+        declared().celery.send_task("anything")

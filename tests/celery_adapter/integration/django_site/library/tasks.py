@@ -21,6 +21,11 @@ def shelve(title):
     add_book(title)
 
 
+@shared_task(coterie_transactional=False)
+def shelve_regardless(title):
+    add_book(title)
+
+
 @shared_task(acks_late=True)
 def shelve_at_least_once(title):
     add_book(title)
@@ -57,13 +62,20 @@ def needs_a_file(name):
     add_book(Path(name).read_text())
 
 
-@signals.worker_process_init.connect
+@signals.celeryd_init.connect
 def report_to_sentry(**_):
     if os.environ.get("WITH_BEAT"):
         import sentry_sdk
+        from sentry_sdk.integrations.celery import CeleryIntegration
 
         def note(event, _hint):
             with Path("sentry.txt").open("a") as file:
                 file.write(f"{event['extra']['celery-job']['task_name']}\n")
 
-        sentry_sdk.init("http://key@127.0.0.1:9/1", before_send=note)
+        sentry_sdk.init(
+            "http://key@127.0.0.1:9/1",
+            before_send=note,
+            integrations=[CeleryIntegration()],
+            auto_enabling_integrations=False,
+            send_client_reports=False,
+        )

@@ -1,5 +1,7 @@
 import os
 
+import django
+
 SECRET_KEY, DEBUG, ALLOWED_HOSTS, ROOT_URLCONF, STATIC_URL = "secret", True, ["*"], "mysite.urls", "/static/"
 INSTALLED_APPS = [
     *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "messages", "sessions")),
@@ -21,10 +23,15 @@ TEMPLATES = [
         "OPTIONS": {"context_processors": _PROCESSORS},
     }
 ]
-_OPTIONS = {"transaction_mode": "IMMEDIATE"}
+_OPTIONS = {}
+if django.VERSION >= (5, 1):
+    _OPTIONS = {"transaction_mode": "IMMEDIATE"}
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db", "OPTIONS": _OPTIONS}}
 if os.environ.get("WITH_POSTGRES"):
     DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}}
+    DATABASES["archive"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "archive.db"}
+    CELERY_BEAT_SCHEDULE = {"tick": {"task": "library.tasks.shelve", "schedule": 0.5, "args": ["tick"]}}
+USE_TZ = True
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 if os.environ.get("WITH_BEAT"):
     INSTALLED_APPS += ["django_celery_beat"]

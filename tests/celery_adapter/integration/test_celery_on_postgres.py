@@ -1,4 +1,7 @@
-"""With Django on PostgreSQL, a message skips the outbox only if it cannot have been sent before."""
+"""How a Django project on PostgreSQL sends messages.
+
+A message skips the outbox only if it cannot have been sent before.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from pathlib import Path
 import pytest
 import servers
 import sqlalchemy as sa
-from celery_adapter.integration.test_celery_in_django import NODE, Site
+from celery_adapter.integration.test_celery_in_django import CELERY, WORKER, Site
 from ops.console.console_lab import wait_until
 
 pytestmark = pytest.mark.servers("postgres")
@@ -24,8 +27,9 @@ with transaction.atomic():
     shelve.delay("generated")
     shelve_once.delay("retried", retries=1)
 """
-# A task, or a tick of beat, that runs again after a crash has the same origin as before.
+# A task that runs again after its transaction has committed has the same origin as before.
 RESEND_CHOSEN = """
+from types import SimpleNamespace
 from coterie.celery.messages import ORIGIN, Origin
 from library.tasks import shelve
 
@@ -33,18 +37,51 @@ signature = shelve.s("frozen")
 signature.freeze()
 shelve.push_request(id="failed", args=["retry"], called_directly=False)
 for _ in range(2):
-    ORIGIN.set(Origin("task", lambda: True))
+    ORIGIN.set(Origin("task", {"id": "sender"}, SimpleNamespace(has_committed=True)))
     shelve.apply_async(["chosen"], task_id="chosen")
     signature.delay()
     shelve.retry(countdown=0, throw=False)
 """
 RESEND_GENERATED = """
+from types import SimpleNamespace
 from coterie.celery.messages import ORIGIN, Origin
 from library.tasks import shelve
 
 for _ in range(2):
-    ORIGIN.set(Origin("tick", lambda: True))
+    ORIGIN.set(Origin("tick", {"id": "sender"}, SimpleNamespace(has_committed=True)))
     shelve.delay("tick")
+"""
+SEND_AND_ROLL_BACK = """
+from django.db import transaction
+from library.tasks import shelve, shelve_regardless
+
+with transaction.atomic("archive"):
+    shelve.delay("other database")
+    with transaction.atomic():
+        shelve.delay("rolled back")
+        shelve_regardless.delay("regardless")
+        transaction.set_rollback(True)
+    transaction.set_rollback(True, "archive")
+"""
+SEND_UNDER_GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+
+import django, gevent
+django.setup()
+from django.db import transaction
+from library.tasks import shelve
+
+def view(title):
+    with transaction.atomic():
+        result = shelve.delay(title)
+        gevent.sleep(0)
+        transaction.set_rollback(title == "rolled back")
+    if title == "revoked":
+        result.revoke()
+
+views = [gevent.spawn(view, title) for title in ("a", "rolled back", "revoked", "b")]
+gevent.joinall(views, raise_error=True)
 """
 
 
@@ -63,8 +100,8 @@ class PostgresSite(Site):
             return int(connection.scalar(sa.text(f"SELECT count(*) FROM {rows}")))
 
     def work_until_idle(self) -> list[str]:
-        """Run a node, and then remove and return the books that it has added."""
-        with self.started(*NODE):
+        """Run a worker, and then remove and return the books that it has added."""
+        with self.started(*WORKER):
             wait_until(lambda: self.count("coterie_engine"))
             wait_until(lambda: not self.count(UNFINISHED))
         with self._database.begin() as connection:
@@ -83,6 +120,7 @@ def test_a_generated_id_skips_the_outbox(site: PostgresSite) -> None:
     site.manage("shell", "-c", SEND_NEW)
     assert site.count("coterie_outbox") == 0
     assert site.count("coterie.runs WHERE status = 'queued'") == 2
+    assert site.count("""coterie.runs WHERE arguments = '{"title": "retried", "retries": 1}'""") == 1
     assert site.work_until_idle() == ["generated 1", "retried 1"]
 
 
@@ -95,3 +133,28 @@ def test_a_chosen_id_a_frozen_signature_and_a_retry_are_deduplicated(site: Postg
 def test_a_generated_id_is_deduplicated_if_its_sender_runs_again(site: PostgresSite) -> None:
     site.manage("shell", "-c", RESEND_GENERATED)
     assert site.work_until_idle() == ["tick 1"]
+
+
+@pytest.mark.exhaustive
+def test_only_the_default_database_takes_back_only_a_transactional_task(site: PostgresSite) -> None:
+    site.manage("shell", "-c", SEND_AND_ROLL_BACK)
+    assert site.work_until_idle() == ["other database 1", "regardless 1"]
+
+
+@pytest.mark.exhaustive
+def test_greenlets_send_and_revoke_tasks(site: PostgresSite) -> None:
+    site.python("-c", SEND_UNDER_GEVENT)
+    assert site.work_until_idle() == ["a 1", "b 1"]
+
+
+@pytest.mark.exhaustive
+def test_beat_survives_the_loss_of_its_connection(site: PostgresSite) -> None:
+    ticks = "coterie.runs WHERE status = 'queued'"
+    others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    with site.started(*CELERY, "beat", "--logfile=beat.txt"):
+        wait_until(lambda: site.count(ticks))
+        assert site.count(f"(SELECT pg_terminate_backend(pid) FROM {others}) AS killed")
+        before = site.count(ticks)
+        wait_until(lambda: site.count(ticks) > before + 1)
+    assert "ERROR" not in (site.folder / "beat.txt").read_text()
+    assert len(site.work_until_idle()) > before + 1
