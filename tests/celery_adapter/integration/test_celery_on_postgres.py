@@ -130,6 +130,7 @@ def test_a_chosen_id_a_frozen_signature_and_a_retry_are_deduplicated(site: Postg
     assert site.work_until_idle() == ["chosen 1", "frozen 1", "retry 1"]
 
 
+@pytest.mark.exhaustive
 def test_a_generated_id_is_deduplicated_if_its_sender_runs_again(site: PostgresSite) -> None:
     site.manage("shell", "-c", RESEND_GENERATED)
     assert site.work_until_idle() == ["tick 1"]

@@ -110,7 +110,12 @@ def check_recovery(shop: Any) -> None:
 
 @pytest.mark.parametrize(
     ("victim", "pool"),
-    [("main", "prefork"), ("both", "prefork"), exhaustive("main", "threads"), exhaustive("main", "gevent")],
+    [
+        ("main", "prefork"),
+        exhaustive("both", "prefork"),
+        exhaustive("main", "threads"),
+        exhaustive("main", "gevent"),
+    ],
 )
 def test_a_killed_worker_loses_only_its_running_plain_task(shop: Any, victim: str, pool: str) -> None:
     with started_worker(shop, "--concurrency=3", f"--pool={pool}", COTERIE_LEASE_S="3") as worker:
