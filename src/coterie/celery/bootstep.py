@@ -35,7 +35,7 @@ Callback = Callable[[dict[str, Any]], object]
 class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
     """A step of Celery's consumer. It is created before the pool starts, and shut down after it stops."""
 
-    requires = ("celery.worker.consumer.tasks:Tasks",)
+    requires: tuple[str, ...] = ("celery.worker.consumer.tasks:Tasks",)
 
     _by_pid: ClassVar[dict[int, CoterieNode]] = {}
 
@@ -73,7 +73,7 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
         if self._has_stopped:  # After an error, Celery has dropped the tasks that it was holding.
             raise WorkerShutdown(EX_FAILURE)
         consumer.connection.transport.receive = self._receive
-        self._timer = consumer.timer.call_repeatedly(_DEMAND_INTERVAL_S, self._send_demand)
+        consumer.timer.call_repeatedly(_DEMAND_INTERVAL_S, self._send_demand)
 
     def register_with_event_loop(self, _consumer: object, hub: Any) -> None:
         hub.add_reader(self._node.stream.descriptor, self._receive, 0)
@@ -116,10 +116,8 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
     def _send_demand(self) -> None:
         """Ask for one task for each slot. Tasks that wait for their rate limit count only as prefetched."""
         size = self._pool_size()
-        buckets = list(self._consumer.task_buckets.values())
-        held = sum(len(bucket.contents) for bucket in buckets if bucket is not None)
         prefetch = size * max(1, self._consumer.prefetch_multiplier)
-        demand = Demand(size + min(held, prefetch), sorted(map(queue_name, self._queues)))
+        demand = Demand(size + min(self._requests.held, prefetch), sorted(map(queue_name, self._queues)))
         if demand != self._demand:
             self._demand = demand
             self._node.stream.send(demand)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
+import threading
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, cached_property, partial
@@ -16,8 +18,9 @@ from coterie._core.concurrency.threads import ProgramThreads
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.node.settings import configured, resolve
 from coterie._core.runs.queues import ImplicitQueues, run_queues_of
+from coterie._core.system.clock import SystemClock
 from coterie._core.tasks.workflow import Starter
-from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 
 from .control import Revocations
 from .messages import ORIGIN, CeleryMessage
@@ -28,18 +31,20 @@ __all__ = ["BROKERS", "Broker", "find_broker"]
 P = ParamSpec("P")
 R = TypeVar("R")
 
+_log = logging.getLogger("coterie.celery")
+
+_PATIENCE_S = 60.0
+"""How long a task tries to send a message. By default, kombu then repeats that three times."""
+_PAUSE_S = 1.0
+
 BROKERS: dict[str, Broker] = {}
 """The `CeleryWorker` declarations in this process, by app name, with the most recent last."""
 
 
 def find_broker(app_name: str) -> Broker:
     """Return the broker of the app that a URL names (`coterie://shop`), or else the last one declared."""
-    if (
-        not BROKERS
-        and "DJANGO_SETTINGS_MODULE" in os.environ
-        and not import_module("django.apps").apps.loading
-    ):
-        import_module("django").setup()  # Commands such as `celery inspect` do not do this.
+    if not BROKERS and "DJANGO_SETTINGS_MODULE" in os.environ:
+        _declare_for_django()
     if not BROKERS:
         raise InvalidConfiguration(
             "the broker is coterie://, but this process has declared no CeleryWorker",
@@ -47,6 +52,14 @@ def find_broker(app_name: str) -> Broker:
             "INSTALLED_APPS, and set CELERY_BROKER_URL or COTERIE_CELERY in the settings",
         )
     return BROKERS.get(app_name) or next(reversed(BROKERS.values()))
+
+
+def _declare_for_django() -> None:
+    apps = import_module("django.apps").apps
+    if not apps.loading:
+        import_module("django").setup()  # Commands such as `celery inspect` do not do this.
+    elif "coterie" in apps.app_configs:  # A task is sent while Django is being set up.
+        apps.app_configs["coterie"].declare_celery_worker()
 
 
 @cache
@@ -84,8 +97,11 @@ class Broker:
                 "coterie+sqlite:////path/to/file.db. Or set COTERIE_ENGINE for all processes",
             )
 
-    def send(self, message: CeleryMessage) -> None:
-        """Start the run for a message. This blocks, and is never called on an event loop."""
+    def send(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
+        """Start the run for a message. This blocks, and is never called on an event loop.
+
+        After `Unavailable`, the same message may be sent with `is_repeated`, and still starts only one run.
+        """
         self.check_engine()
         self.starter(message).sync.start(message)
 
@@ -98,7 +114,7 @@ class Broker:
 
     # Methods that the transport calls.
 
-    def publish(self, message: CeleryMessage, headers: Mapping[str, Any]) -> None:
+    def publish(self, message: CeleryMessage, headers: Mapping[str, Any], *, is_repeated: bool) -> None:
         """Send a message. If it retries or replaces the running task, hold it until that task finishes."""
         origin = ORIGIN.get()
         if origin is not None and origin.is_replaced_by(headers):
@@ -109,7 +125,25 @@ class Broker:
                 f"a transaction cannot send {message.task}: a rollback would not take that back",
                 hint="link it to the task, or put both into a chain",
             )
-        self._blocking(partial(self.send, message))
+        if origin is not None:
+            self.send_patiently(message, is_repeated=is_repeated)
+        else:
+            self._blocking(partial(self.send, message, is_repeated=is_repeated))
+
+    def send_patiently(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
+        """Send for a running task, waiting out a failover. Otherwise its chain would end here."""
+        clock = SystemClock()
+        give_up_at = clock.monotonic() + _PATIENCE_S
+        while True:
+            try:
+                return self._blocking(partial(self.send, message, is_repeated=is_repeated))
+            except Unavailable as error:
+                if clock.monotonic() > give_up_at:
+                    raise
+                if not is_repeated:
+                    _log.warning("cannot send %s yet, and will keep trying: %s", message.task, error)
+            is_repeated = True
+            threading.Event().wait(_PAUSE_S)
 
     def call(self, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run an async function with this process's connection to the engine, and wait for its result."""

@@ -121,7 +121,7 @@ class Subscription:
 
     def __init__(self, decode: Callable[[bytes], bytes]) -> None:
         self.tasks: list[asyncio.Task[None]] = []
-        self.is_watching = asyncio.Event()
+        self.is_watching: asyncio.Event = asyncio.Event()
         self._decode = decode
         self._seen: set[str] = set()
         self._unread: deque[bytes] = deque(maxlen=_MAX_BUFFERED)

@@ -49,8 +49,8 @@ class NodeProcess:
 
     def __init__(self, broker: Broker, hostname: str) -> None:
         ours, theirs = open_link()
-        self.stream = Stream(ours.stream)
-        self.reports = ours.reports
+        self.stream: Stream = Stream(ours.stream)
+        self.reports: int = ours.reports
         keep_from_children(ours.stream)  # Otherwise the node would not notice the worker's death.
         self._wait: Callable[[], int]
         if is_under_gevent():

@@ -105,6 +105,11 @@ class OpenRequests:
         signals.task_unknown.disconnect(self._on_rejected)
         signals.task_revoked.disconnect(self._on_revoked)
 
+    @property
+    def held(self) -> int:
+        """How many tasks Celery has not passed on to its pool, as when they wait for a rate limit."""
+        return max(0, len(self._open) - len(state.reserved_requests))
+
     def deliver(self, delivery: Deliver, callback: Callable[[dict[str, Any]], object]) -> None:
         """Pass a message to the callback of Celery's consumer."""
         message = raw_message(delivery)

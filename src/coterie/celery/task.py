@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from coterie import App, Retry, Task
 from coterie._core.codec import Codec, codec_for
+from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.context import current
 from coterie._core.runs.client import Runs
 from coterie._core.runs.columns import OPAQUE
@@ -42,11 +43,11 @@ class CeleryTask(Task[[CeleryMessage], str]):
         super().__init__(
             "celery", _consume, retry=_REQUEUE_RETRY, repeatable=True, payload_hook=app.payload_hook
         )
-        self.name = run_name(name)
-        self.base = self.name
-        self.errors = app.errors
+        self.name: str = run_name(name)
+        self.base: str = self.name
+        self.errors: ErrorRegistry = app.errors
         self.pool = EXTERNAL
-        self.is_built_in = name.startswith("celery.")
+        self.is_built_in: bool = name.startswith("celery.")
         self._find_unknown = None
 
     def _codec_of_arguments(self) -> Codec[Any]:

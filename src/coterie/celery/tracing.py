@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -104,15 +105,15 @@ class Reporter:
         if ticket is None or running is None:
             return
         running.scope.close()
-        if state == states.SUCCESS:
+        if state == states.SUCCESS and sys.exception() is None:
             outcome = SUCCESS
         elif isinstance(retval, BaseException):
             outcome = running.failure or outcome_of(retval, acks_late=task.acks_late)
-        else:  # The task was killed, and only the main process knows why.
+        else:  # The task was killed, or Celery has failed after it. The main process reports that.
             return
         try:
             for successor in running.origin.successors:
-                self._broker.send(successor)
+                self._broker.send_patiently(successor)
         except Exception as error:  # noqa: BLE001 - the task has asked to run again, so requeue it
             outcome = replace(outcome_of(error), requeue=True)
         self.report(Finished(ticket, outcome))

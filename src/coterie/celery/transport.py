@@ -24,7 +24,7 @@ from .bootstep import Callback, CoterieNode
 from .broker import Broker, find_broker
 from .control import AddressedCommand, broadcast, count_queued, purge
 from .events import EventBus, Subscription
-from .messages import message_of, queue_name
+from .messages import CeleryMessage, message_of, queue_name
 from .tracing import Reporter
 
 __all__ = ["Transport"]
@@ -32,6 +32,7 @@ __all__ = ["Transport"]
 _CONTROL_SUFFIX = ".pidbox"
 """The suffix of the names of Celery's remote control exchanges and queues."""
 _MIN_TIMEOUT_S = 1.0
+_UNCONFIRMED = "coterie_unconfirmed"
 
 
 @contextmanager
@@ -99,12 +100,24 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
                 node.reply(message["headers"]["ticket"], json.dumps(message))
 
     def _publish_task(self, message: dict[str, Any], exchange: str, routing_key: str) -> None:
-        broker = self._broker
+        # After a `ConnectionError`, kombu follows the `retry_policy` with the same properties. The runs have
+        # to keep their ids, because the failed attempt may have committed.
+        unconfirmed: list[CeleryMessage] = message["properties"].pop(_UNCONFIRMED, [])
+        copies = unconfirmed or self._copies_of(message, exchange, routing_key)
+        try:
+            for copy in copies:
+                self._broker.publish(copy, message["headers"], is_repeated=bool(unconfirmed))
+        except Unavailable as error:
+            message["properties"][_UNCONFIRMED] = copies
+            raise ConnectionError(str(error)) from error
+
+    def _copies_of(self, message: dict[str, Any], exchange: str, routing_key: str) -> list[CeleryMessage]:
+        """Return a message for each queue that a task is routed to."""
         options = self.connection.client.transport_options
         priority = self._get_message_priority(message, options.get("lowest_priority_first", False))
-        arguments = describe_arguments(broker.celery, message["headers"])
-        for queue in self._queues_for(exchange, routing_key):
-            broker.publish(message_of(message, queue, priority, arguments), message["headers"])
+        arguments = describe_arguments(self._broker.celery, message["headers"])
+        queues = self._queues_for(exchange, routing_key)
+        return [message_of(message, queue, priority, arguments) for queue in queues]
 
     def _queues_for(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
@@ -262,11 +275,12 @@ class _Monitor:
 class Transport(virtual.Transport):  # type: ignore[misc]
     """The transport that kombu uses for the URLs `coterie://` and `coterie+<engine>://`."""
 
-    Channel = _Channel
+    Channel: type[object] = _Channel
     driver_type = "coterie"
     driver_name = "coterie"
     can_parse_url = True
-    implements = virtual.Transport.implements.extend(
+    connection_errors: tuple[type[Exception], ...] = (ConnectionError,)
+    implements: object = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
 

@@ -20,7 +20,7 @@ from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 
 from .project import SIMULATED, app, app_name, db
 
-__all__ = ["CoterieConfig", "uses_celery"]
+__all__ = ["CoterieConfig"]
 
 
 class CoterieConfig(AppConfig):
@@ -33,6 +33,15 @@ class CoterieConfig(AppConfig):
     def __init__(self, *args: Any, **options: Any) -> None:
         _hand_over_to_simulator(sys.argv[1:])
         super().__init__(*args, **options)
+        self._needs_worker = _uses_celery()
+        if self._needs_worker:  # Register the transport now, because other apps may send while they load.
+            import_module("coterie.celery")
+
+    def declare_celery_worker(self) -> None:
+        """Declare the `CeleryWorker`, if the project needs one. Idempotent."""
+        if self._needs_worker:
+            import_module(f"{self.name}.celery").declare_worker(getattr(settings, "COTERIE_CELERY", ""))
+            self._needs_worker = False
 
     def ready(self) -> None:
         if app.name != app_name():
@@ -42,10 +51,9 @@ class CoterieConfig(AppConfig):
             )
         post_migrate.connect(_prepare_engine, sender=self)
         autodiscover_modules("tasks")
-        if uses_celery():
-            import_module(f"{self.name}.celery").declare_worker(getattr(settings, "COTERIE_CELERY", ""))
+        self.declare_celery_worker()
         # Register the transport anyway. If Celery does use coterie://, the transport reports what is missing.
-        elif "celery" in sys.modules:
+        if "celery" in sys.modules:
             import_module("coterie.celery")
         backend = f"{self.name}.backend"  # Import it only if used, since it needs Django 6.
         if any(each["BACKEND"].startswith(backend) for each in getattr(settings, "TASKS", {}).values()):
@@ -70,7 +78,7 @@ def _prepare_engine(*, using: str, **_: Any) -> None:
         ) from error
 
 
-def uses_celery() -> bool:
+def _uses_celery() -> bool:
     """Return whether Celery's broker is Coterie, according to the environment or Django's settings."""
     urls = (getattr(settings, name, "") for name in ("CELERY_BROKER_URL", "BROKER_URL"))
     if url := os.environ.get("CELERY_BROKER_URL") or next(filter(None, urls), ""):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import cache
 from typing import Any, TypeVar
 
 from celery import current_app
@@ -14,9 +15,10 @@ from celery.app.utils import find_app
 from celery.result import AsyncResult, GroupResult
 from django.db import InterfaceError, OperationalError, close_old_connections, connections, transaction
 
+from coterie._core.concurrency.native import is_under_gevent
 from coterie.celery import CeleryWorker
 from coterie.celery.messages import CeleryMessage
-from coterie.errors import InvalidArgument, InvalidConfiguration
+from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
 from .connections import close_with_thread, discard, in_test_case, in_transaction, is_testing
 from .project import app, db
@@ -36,13 +38,19 @@ class _Uncommitted(threading.local):
 _uncommitted = _Uncommitted()
 
 
+@cache
+def _brief_connections() -> threading.Semaphore:
+    """Return the limit on connections that greenlets open only to send. gevent may patch after the import."""
+    return threading.Semaphore(4)
+
+
 class _DjangoWorker(CeleryWorker):
     is_transactional = True
 
     def check_engine(self) -> None:
         """Accept a URL without an engine, because Django's database has a record of it."""
 
-    def send(self, message: CeleryMessage) -> None:
+    def send(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
         task = self.celery.tasks.get(message.task)
         if not getattr(task, "coterie_transactional", True) and not is_testing():
             super().send(message)
@@ -57,19 +65,31 @@ class _DjangoWorker(CeleryWorker):
                 if not in_test_case(connection):
                     connection.on_commit(_uncommitted.ids.clear)
             return
-        try:
-            self._commit(message)
-        except (InterfaceError, OperationalError):
-            # Django replaces a lost connection only between requests, and `celery beat` has none.
-            discard(connection)
-            self._commit(message, is_repeated=True)
-
-    def _commit(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
         with ExitStack() as stack:
-            # `db.start` would refuse to ignore the open transaction of another database.
-            if any(in_transaction(each) for each in connections.all(initialized_only=True)):
-                stack.enter_context(transaction.atomic(db.name))
-            self._insert(message, is_repeated=is_repeated)
+            if connection.connection is not None:
+                # Django replaces a lost connection only between requests, and `celery beat` has none.
+                with suppress(Unavailable):
+                    self._commit(message, is_repeated=is_repeated)
+                    return
+                is_repeated = True
+            elif is_under_gevent():  # Hundreds of greenlets must not each keep a connection only to send.
+                stack.enter_context(_brief_connections())
+                stack.callback(connection.close)
+            self._commit(message, is_repeated=is_repeated)
+
+    def _commit(self, message: CeleryMessage, *, is_repeated: bool) -> None:
+        try:
+            with ExitStack() as stack:
+                # `db.start` would refuse to ignore the open transaction of another database.
+                if any(in_transaction(each) for each in connections.all(initialized_only=True)):
+                    stack.enter_context(transaction.atomic(db.name))
+                self._insert(message, is_repeated=is_repeated)
+        except (InterfaceError, OperationalError) as error:
+            discard(connections[db.name])
+            reason = str(error).partition("\n")[0]
+            raise Unavailable(
+                f"the database cannot be used now: {reason}", outcome=Outcome.UNKNOWN
+            ) from error
 
     def _insert(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
         if message.has_new_run_id and not is_repeated:

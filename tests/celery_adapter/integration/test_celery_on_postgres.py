@@ -5,6 +5,8 @@ A message skips the outbox only if it cannot have been sent before.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -83,17 +85,53 @@ def view(title):
 views = [gevent.spawn(view, title) for title in ("a", "rolled back", "revoked", "b")]
 gevent.joinall(views, raise_error=True)
 """
+SEND_FROM_IDLE_GREENLETS = """
+from gevent import monkey
+monkey.patch_all()
+
+import django, gevent
+django.setup()
+from django.db import connection
+from library.tasks import shelve
+
+def crawl():
+    shelve.delay("page")
+    assert connection.connection is None
+
+gevent.joinall([gevent.spawn(crawl) for _ in range(10)], raise_error=True)
+"""
+SEND_CHAIN = """
+from library.tasks import shelve, wait_for_file
+
+(wait_for_file.si("outage") | shelve.si("second link")).delay()
+"""
+SEND_IN_AN_OUTAGE = """
+from library.tasks import shelve
+
+shelve.apply_async(["lost"], retry_policy={"max_retries": 2, "errback": lambda *_: print("trying again")})
+"""
 
 
 class PostgresSite(Site):
     def __init__(self, folder: Path) -> None:
         name = servers.fresh_name("library")
         url = sa.make_url(servers.shared("postgres").url).set(drivername="postgresql+psycopg")
-        with sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT").connect() as server:
+        self._server = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+        with self._server.connect() as server:
             server.execute(sa.text(f"CREATE DATABASE {name}"))
         self._database = sa.create_engine(url.set(database=name), poolclass=sa.NullPool)
         login = {"PGHOST": str(url.host), "PGPORT": str(url.port), "PGUSER": str(url.username)}
         super().__init__(folder, WITH_POSTGRES="1", PGDATABASE=name, **login)
+
+    @contextmanager
+    def refusing_connections(self) -> Iterator[None]:
+        allow = f"ALTER DATABASE {self._database.url.database} ALLOW_CONNECTIONS"
+        with self._server.connect() as server:
+            server.execute(sa.text(f"{allow} false"))
+            try:
+                yield
+            finally:
+                server.execute(sa.text(f"{allow} true"))
 
     def count(self, rows: str) -> int:
         with self._database.connect() as connection:
@@ -159,3 +197,34 @@ def test_beat_survives_the_loss_of_its_connection(site: PostgresSite) -> None:
         wait_until(lambda: site.count(ticks) > before + 1)
     assert "ERROR" not in (site.folder / "beat.txt").read_text()
     assert len(site.work_until_idle()) > before + 1
+
+
+@pytest.mark.exhaustive
+def test_greenlets_keep_no_connection_only_to_send(site: PostgresSite) -> None:
+    site.python("-c", SEND_FROM_IDLE_GREENLETS)
+    assert len(site.work_until_idle()) == 10
+
+
+@pytest.mark.exhaustive
+def test_a_task_can_be_sent_while_django_starts(site: PostgresSite) -> None:
+    site.python("-c", "import os, django; os.environ['SEND_ON_IMPORT'] = '1'; django.setup()")
+    assert site.work_until_idle() == ["on import 1"]
+
+
+@pytest.mark.exhaustive
+def test_a_sender_follows_its_retry_policy_and_raises_kombus_error(site: PostgresSite) -> None:
+    with site.refusing_connections():
+        lines = site.manage("shell", "-c", SEND_IN_AN_OUTAGE, status=1).splitlines()
+    assert lines.count("trying again") == 2
+    assert lines[-1].startswith("kombu.exceptions.OperationalError")
+
+
+@pytest.mark.exhaustive
+def test_a_chain_survives_an_outage_between_its_links(site: PostgresSite) -> None:
+    site.manage("shell", "-c", SEND_CHAIN)
+    with site.started(*WORKER, "--logfile=chain.txt"):
+        wait_until(lambda: site.count("coterie.runs WHERE status = 'running'"))
+        with site.refusing_connections():
+            (site.folder / "outage").touch()
+            wait_until(lambda: "ForkPoolWorker" in (site.folder / "chain.txt").read_text())
+    assert site.work_until_idle() == ["second link 1"]

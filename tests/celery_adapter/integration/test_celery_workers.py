@@ -168,6 +168,17 @@ def test_a_cold_shutdown_loses_only_the_running_plain_task(shop: Any) -> None:
 
 
 @pytest.mark.exhaustive
+def test_changing_a_rate_limit_does_not_stall_the_worker(shop: Any) -> None:
+    with started_worker(shop) as worker:
+        worker.command("rate_limit", task_name="note", rate_limit="1/h")
+        held = {shop.note.delay("held", number).id for number in range(4)}
+        until(lambda: held <= set(shop.lines("received")))
+        worker.command("rate_limit", task_name="note", rate_limit="2/h")
+        for _ in range(3):
+            assert shop.add.delay(1, 1).get(**WAIT) == 2
+
+
+@pytest.mark.exhaustive
 def test_an_autoscaled_pool_grows(shop: Any) -> None:
     with started_worker(shop, "--autoscale=3,1"):
         for name in "abc":

@@ -13,14 +13,13 @@ import selectors
 import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, wait
 from typing import TypeVar, cast
 
 __all__ = ["is_under_gevent", "new_loop", "start_thread", "unpatched"]
 
 T = TypeVar("T")
 
-_POLL_S = 0.1
+_POLL_S = 0.005
 
 
 def is_under_gevent() -> bool:
@@ -42,18 +41,20 @@ def start_thread(function: Callable[[], object], name: str) -> Callable[[], obje
         thread = threading.Thread(target=function, name=name, daemon=True)
         thread.start()
         return thread.join
-    ended: Future[None] = Future()
+    ended = unpatched("_thread", "allocate_lock", _thread.allocate_lock)()
+    ended.acquire()
 
     def run() -> None:
         try:
             function()
         finally:
-            ended.set_result(None)
+            # Python crashes if it exits while a thread is in its hub, so `join` has to wait for this.
             sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
+            ended.release()
 
     def join() -> None:
-        while not wait([ended], _POLL_S).done:  # Without a timeout, gevent would suspect a deadlock.
-            pass
+        while ended.locked():
+            sys.modules["gevent"].sleep(_POLL_S)
 
     unpatched("_thread", "start_new_thread", _thread.start_new_thread)(run, ())
     return join

@@ -59,7 +59,7 @@ class WorkflowDefinition(Generic[P, R]):
     """How long a run is retained after it succeeds. None means the node's default."""
     crashed: Literal["again", "fail"] = "again"
     """Whether a step runs again or fails after its node has died."""
-    is_built_in = False
+    is_built_in: bool = False
     """Whether a library has declared it, so that lists leave it out until it has runs."""
 
     def __init__(

@@ -62,6 +62,16 @@ def needs_a_file(name):
     add_book(Path(name).read_text())
 
 
+@shared_task
+def wait_for_file(name):
+    while not Path(name).exists():
+        time.sleep(0.05)
+
+
+if os.environ.get("SEND_ON_IMPORT"):
+    shelve.delay("on import")
+
+
 @signals.celeryd_init.connect
 def report_to_sentry(**_):
     if os.environ.get("WITH_BEAT"):
