@@ -280,6 +280,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     driver_name = "coterie"
     can_parse_url = True
     connection_errors: tuple[type[Exception], ...] = (ConnectionError,)
+    recoverable_connection_errors: tuple[type[Exception], ...] = connection_errors
     implements: object = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
