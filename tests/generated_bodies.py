@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from virtual import simulate
 
 from coterie import App, Transaction, first, gather, now, receive, sleep, step, step_key, uninterrupted
-from coterie._ops.admin.workflows import runs_of
+from coterie._ops.admin.runs import runs_of
 from coterie.errors import Parked
 from coterie.testing import Cluster
 from coterie.testing.replays import RecordedRuns, read_runs, record_run, replay_run

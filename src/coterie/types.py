@@ -20,6 +20,7 @@ from ._core.concurrency.synchronous.sync_types import (
     BlockingOutput,
     BlockingQuery,
     BlockingReadWriteLock,
+    BlockingRunSet,
     BlockingSchedule,
     BlockingSchedules,
     BlockingSemaphore,
@@ -42,13 +43,16 @@ from ._core.node import Connection
 from ._core.node.status import NodeStatus
 from ._core.ports.store import Fence
 from ._core.ports.usage import Usage
+from ._core.runs.filters import RunFilter
 from ._core.runs.state import Status
 from ._core.schedules import Schedule, Schedules, StoredSchedule, TickRecord
 from ._core.schedules.policy import TickStatus
 from ._core.sql.steps import SqlStep
 from ._core.sql.tables import AsyncTables, Tables
 from ._core.tasks.batch import Progress
+from ._core.tasks.bulk import ChangedRuns, Refusal
 from ._core.tasks.declarations import TaskOptions
+from ._core.tasks.run_sets import RunSet
 from ._core.tasks.updates import Request, Update
 from ._core.tasks.workflow import Starter
 from ._core.telemetry.metrics import Distribution, Family, Sample
@@ -69,6 +73,7 @@ __all__ = [
     "BlockingOutput",
     "BlockingQuery",
     "BlockingReadWriteLock",
+    "BlockingRunSet",
     "BlockingSchedule",
     "BlockingSchedules",
     "BlockingSemaphore",
@@ -79,6 +84,7 @@ __all__ = [
     "BlockingTask",
     "BlockingTransactional",
     "BlockingWorkflow",
+    "ChangedRuns",
     "Codec",
     "Connection",
     "Distribution",
@@ -99,8 +105,11 @@ __all__ = [
     "ReadWriteLock",
     "Reading",
     "Recipient",
+    "Refusal",
     "Request",
     "Requirement",
+    "RunFilter",
+    "RunSet",
     "Sample",
     "Schedule",
     "Schedules",

@@ -25,10 +25,9 @@ from coterie._core.ports.context import bound, current
 from coterie._core.ranges import DAY_S
 from coterie._core.runs.client import Runs
 from coterie._core.runs.control import cancel
-from coterie._core.runs.ready_queues import EXTERNAL, Need, ReadyQueue
-from coterie._core.runs.search import runs_in_pages
+from coterie._core.runs.filters import Filter
+from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.state import Status
-from coterie._core.runs.storage import Filter
 from coterie._core.sql.binding import TablesBinding
 from coterie._core.sql.connector import Connectors
 from coterie._core.sql.relay import Relay
@@ -162,7 +161,7 @@ async def count_queued(queue: str) -> int:
     """Return how many runs wait in a queue."""
     runs = current().bindings[Runs]
     await _move_outboxes(runs)
-    return len(await runs.storage.queued(ReadyQueue(Need.SLOT, queue), 100_000))
+    return (await runs.storage.count(Filter(statuses=(Status.QUEUED,), queue=queue))).total()
 
 
 async def purge(queue: str) -> int:
@@ -170,7 +169,7 @@ async def purge(queue: str) -> int:
     runs = current().bindings[Runs]
     await _move_outboxes(runs)
     cancelled = 0
-    async for page in runs_in_pages(runs, Filter(statuses=(Status.QUEUED,), queue=queue)):
+    async for page in runs.storage.find(Filter(statuses=(Status.QUEUED,), queue=queue)):
         paths = [run.path for run in page if run.routing.pool == EXTERNAL]
         cancelled += sum(await asyncio.gather(*(cancel(runs, path) for path in paths)))
     return cancelled

@@ -89,7 +89,7 @@ class RunAdmin(_EngineAdmin):
     """Lists runs and shows their details. The change permission allows retrying, forking and cancelling."""
 
     def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]] | HttpResponse:
-        from coterie._ops.admin.workflows import show_run
+        from coterie._ops.admin.runs import show_run
 
         if not (run := request.GET.get("run")):
             return "runs", self._list(request)
@@ -104,7 +104,7 @@ class RunAdmin(_EngineAdmin):
         return "run", {"title": run, "run": _for_template(detail), "actions": actions}
 
     def _list(self, request: HttpRequest) -> dict[str, Any]:
-        from coterie._ops.admin.workflows import list_runs
+        from coterie._ops.admin.runs import list_runs
 
         chosen, search = request.GET.get("status", ""), request.GET.get("q", "")
         statuses = tuple(each for each in Status if each == chosen) or tuple(Status)

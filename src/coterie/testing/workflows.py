@@ -17,12 +17,12 @@ from coterie._core.node import App
 from coterie._core.ports import Store
 from coterie._core.ports.store import Commit
 from coterie._core.runs.client import Runs
+from coterie._core.runs.filters import Filter
 from coterie._core.runs.mailbox import send_signal
 from coterie._core.runs.options import RunOptions
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.starting import start_run
 from coterie._core.runs.state import ON_TIMER
-from coterie._core.runs.storage import Filter
 from coterie._core.storage.reading import read_all
 from coterie._core.system import SystemClock
 from coterie._core.tasks.signals import Signal

@@ -17,7 +17,7 @@ import pytest
 from virtual import FaultyCluster, entries, simulate, virtual
 
 from coterie import App, Transaction, first, gather, remember, sleep, step, step_key
-from coterie._ops.admin.workflow_changes import retry_runs
+from coterie._ops.admin.run_changes import retry_runs
 from coterie.errors import Cancelled, Parked
 
 pytestmark = pytest.mark.exhaustive

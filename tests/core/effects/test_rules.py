@@ -22,7 +22,7 @@ from virtual import FaultyCluster, entries, increment, virtual
 from coterie import App, Retry, Transaction, remember, step
 from coterie._core.effects import execution
 from coterie._core.maps import Transactional
-from coterie._ops.admin.workflow_changes import retry_runs
+from coterie._ops.admin.run_changes import retry_runs
 from coterie.errors import DeadlineExceeded, InvalidArgument, Parked, RemoteError
 from coterie.testing import Cluster
 

@@ -16,7 +16,7 @@ from payload_codecs import Encrypting
 from virtual import simulate
 
 from coterie import App, Workflow, gather, now, patched, receive, sleep, step
-from coterie._ops.admin.workflows import runs_of
+from coterie._ops.admin.runs import runs_of
 from coterie.errors import InvalidArgument
 from coterie.testing import Cluster, replay_workflows
 from coterie.testing.replays import RecordedRuns, record_run

@@ -9,7 +9,7 @@ from virtual import FaultyCluster, entries, on_cluster, virtual
 
 from coterie import App, acting_as, receive, sleep, step
 from coterie._core.ports.context import Principal
-from coterie._ops.admin.workflows import run_counts
+from coterie._ops.admin.runs import run_counts
 from coterie.errors import DeadlineExceeded, InvalidArgument, NotFound, Parked
 from coterie.testing import Cluster
 

@@ -9,7 +9,7 @@ import pytest
 from virtual import entries, on_cluster, virtual
 
 from coterie import App, Retry, Transaction, gather, now, receive, sleep, step, step_key
-from coterie._ops.admin.workflows import list_runs, run_counts
+from coterie._ops.admin.runs import list_runs, run_counts
 from coterie.errors import Cancelled, Conflict, InvalidArgument, Parked
 from coterie.testing import Cluster, run_workflow
 

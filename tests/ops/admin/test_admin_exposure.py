@@ -13,7 +13,7 @@ import pytest
 
 from coterie import App, Retry, step
 from coterie._core.node import Node, NodeConfig
-from coterie._ops.admin.workflows import list_runs, show_run
+from coterie._ops.admin.runs import list_runs, show_run
 
 
 @pytest.mark.slow

@@ -14,12 +14,12 @@ import pytest
 from virtual import on_cluster
 
 from coterie import App, CoterieError, Retry, Workflow, gather, step
+from coterie._core.runs.filters import Filter
 from coterie._core.runs.journal import OnRetry
 from coterie._core.runs.state import RunRecord
-from coterie._core.runs.storage import Filter
+from coterie._ops.admin.run_changes import fork_runs, retry_runs
+from coterie._ops.admin.runs import RunDetail, runs_of, show_run
 from coterie._ops.admin.schedules import schedules, unpark_tick
-from coterie._ops.admin.workflow_changes import fork_runs, retry_runs
-from coterie._ops.admin.workflows import RunDetail, runs_of, show_run
 from coterie.errors import InvalidArgument
 from coterie.testing import Cluster
 from coterie.testing.replays import RecordedRun, record_run, replay_run

@@ -11,7 +11,7 @@ from virtual import on_cluster
 
 from coterie import App, Retry, gather, sleep, step
 from coterie._ops.admin.about import about
-from coterie._ops.admin.workflows import RunSummary, list_runs, queues, run_counts, show_run
+from coterie._ops.admin.runs import RunSummary, list_runs, queues, run_counts, show_run
 from coterie.testing import Cluster
 
 app = App("office")
@@ -78,7 +78,7 @@ async def test_a_queue_shows_its_oldest_run_even_if_that_is_not_the_next_one(clu
 @on_cluster(app)
 async def test_a_queue_that_is_too_long_to_read_says_so(cluster: Cluster) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coterie._ops.admin.workflows._MAX_WAITING", 3)
+        patch.setattr("coterie._ops.admin.runs._MAX_WAITING", 3)
         for _ in range(7):
             await load.start(1000)
         full, *_ = await queues(cluster.nodes[0].runtime)

@@ -29,7 +29,7 @@ from coterie._core.runs.state import (
     RunRequest,
     Status,
 )
-from coterie._ops.admin.workflows import notes_of
+from coterie._ops.admin.runs import notes_of
 from coterie.testing import Cluster
 
 Run = Callable[..., Any]

@@ -9,7 +9,7 @@ import pytest
 from virtual import deploy, on_cluster
 
 from coterie import App, Workflow
-from coterie._ops.admin.workflow_changes import retry_runs
+from coterie._ops.admin.run_changes import retry_runs
 from coterie._ops.doctor.checks import Finding
 from coterie._ops.doctor.doctor import doctor
 from coterie.testing import Cluster

@@ -24,6 +24,7 @@ __all__ = [
     "BeingInserted",
     "Claim",
     "ClaimResult",
+    "ErrorGroup",
     "HasRunTable",
     "JournalPut",
     "OldTransaction",
@@ -66,7 +67,7 @@ class RunColumns(msgspec.Struct, kw_only=True, omit_defaults=True):
     id: str
     status: str
     sort_at: float
-    """The run's place among the runs with its status."""
+    """A queued run's place in its group."""
     created: float | None = None
     began: float | None = None
     ended: float | None = None
@@ -139,21 +140,44 @@ class ClaimResult(NamedTuple):
 
 
 class RowFilter(NamedTuple):
-    """Conditions on the columns. Empty values match all rows."""
+    """Conditions on the columns, as `RunFilter` explains them. Empty values match all rows."""
 
     app: str
+    statuses: Sequence[str]
+    task: str
+    version: int | None
+    queues: Sequence[str]
+    error_type: str
+    error_text: str
+    arguments: Mapping[str, str]
+    attributes: Mapping[str, str]
+    since: float
+    until: float
+    search: str
+    before: TimedKey
+    """Only rows whose `created` and key are less than these."""
+
+
+class ErrorGroup(msgspec.Struct):
+    """The runs of a task that have the same status, and the same type of error."""
+
+    task: str
     status: str
-    task: str = ""
-    queue: str = ""
-    attributes: Mapping[str, str] = {}
-    in_key: str = ""
+    error: str
+    """The name of the error's class, without its module."""
+    count: int
+    message: str
+    """One of the messages."""
+    has_other_messages: bool
+    latest: float
+    """When the last of the runs has ended or, if they are open, was started."""
 
 
 class RunRow(NamedTuple):
     """A row that `find` returns."""
 
     key: str
-    sort_at: float
+    created: float
     value: bytes
 
 
@@ -271,12 +295,24 @@ class RunTable(Protocol):
         """Return the runs that hold a slot in a queue."""
         ...
 
-    async def find(self, wanted: RowFilter, *, after: RunRow | None, limit: int) -> list[RunRow]:
-        """Return matching rows in the order of `sort_at`."""
+    async def find(self, wanted: RowFilter, *, limit: int) -> list[RunRow]:
+        """Return the matching rows with the greatest `created` and key."""
         ...
 
-    async def count(self, app: str, status: str, *, limit: int) -> dict[str, int]:
-        """Count the first `limit` runs with a status, by task."""
+    async def count(self, wanted: RowFilter, *, by_queue: bool = False) -> list[tuple[str, str, int]]:
+        """Count the matching rows by task, or else by queue, and by status."""
+        ...
+
+    async def count_roughly(self, app: str, status: str, *, exact_below: int) -> dict[str, int]:
+        """Count the rows with a status by task. Greater counts are estimated from a sample."""
+        ...
+
+    async def errors(self, wanted: RowFilter) -> list[ErrorGroup]:
+        """Group the matching rows that have an error."""
+        ...
+
+    async def latest(self, app: str, status: str, *, per_task: int) -> list[RunRow]:
+        """Return the latest rows with a status for each task."""
         ...
 
     async def tally(self, app: str, batch: str) -> Tally:

@@ -25,12 +25,13 @@ from ..ports.store import ABSENT, Check, Commit, Put
 from ..storage.contention import Attempts
 from ..storage.retention import Retention
 from .causes import Cause
+from .controls import QueueControls
 from .encoding import decode_run
 from .hints import RunHints
 from .keys import RunKeys
 from .local_worker import LocalWorker
 from .payloads import Payloads
-from .queues import Queue, run_queues_of
+from .queues import TICKS, Queue, run_queues_of
 from .state import RunRecord, StoredRun
 from .storage import RunStorage
 from .table_storage import TableStorage, open_storage
@@ -66,6 +67,7 @@ class Runs:
         self.errors: ErrorRegistry = runtime.app.errors
         self.payload_hook: PayloadHook = runtime.app.payload_hook
         self.queues: Mapping[str, Queue] = run_queues_of(runtime.app)
+        self.controls: QueueControls = QueueControls(self.store, self.entropy, runtime.app.name)
         self.keys: RunKeys = RunKeys(runtime.app.name)
         self.storage: RunStorage = open_storage(runtime.ports.store_engine, self.store, runtime.app.name)
         self.hints: RunHints = RunHints(runtime, self.storage)
@@ -91,6 +93,12 @@ class Runs:
     def nodes(self) -> list[Member]:
         """The nodes of the cluster."""
         return list(self._membership.members)
+
+    def queue_in_force(self, name: str) -> Queue:
+        """On a node, return a queue with the limits that an operator may have changed."""
+        if name == TICKS.name:
+            return TICKS
+        return self.controls.current.applied_to(self.queues.get(name) or Queue(name))
 
     def payloads(self, path: str, owner: Owner | None = None) -> Payloads:
         """Return the object that stores and reads the values of the run `path`."""

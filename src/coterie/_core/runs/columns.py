@@ -7,6 +7,7 @@ cannot hold is only approximated here.
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,7 +21,16 @@ from .payloads import is_verbatim
 from .ready_queues import Need, ReadyQueue, rank_of
 from .state import LATEST, RunRecord, Status
 
-__all__ = ["OPAQUE", "columns_of", "describe_run", "visible_arguments"]
+__all__ = [
+    "OPAQUE",
+    "RunError",
+    "arguments_as_json",
+    "columns_of",
+    "describe_run",
+    "error_of",
+    "short_type_name",
+    "visible_arguments",
+]
 
 OPAQUE = "~opaque"
 """The name of an argument that is never shown, such as the encoded message of a Celery task."""
@@ -36,6 +46,7 @@ def describe_run(key: str, value: bytes) -> RunColumns:
         return columns_of(app, decode_run(value))
     except CorruptData as error:
         columns = RunColumns(app=app, task=task, task_version=1, id=id_, status=Status.PARKED, sort_at=0)
+        columns.created = 0
         columns.error_type = error.code
         columns.error_message = _as_text(error.message)
         return columns
@@ -59,20 +70,22 @@ def columns_of(app: str, run: RunRecord) -> RunColumns:
         owner=run.ownership.owner or None,
         attempts=run.progress.attempts,
         attributes=dict(run.request.attributes) or None,
-        arguments=_as_json(run.request.arguments),
+        arguments=arguments_as_json(run.request.arguments),
     )
     if run.times_out_at:
         columns.due_at = min(run.times_out_at, run.wait.wake_at or LATEST)
         columns.deadline = run.request.deadline or None
     if run.has_ended:
-        columns.sort_at = -run.outcome.ended  # The most recent run comes first.
         if run.request.chunk is not None:
             columns.batch = run.request.chunk.batch
             columns.inputs = run.request.chunk.inputs
             columns.failed_inputs = run.failed_inputs
     else:
         _add_place_in_queue(columns, run)
-    _add_error(columns, run)
+    error = error_of(run)
+    if error is not None:
+        columns.error_type = error.type_name
+        columns.error_message = error.message
     return columns
 
 
@@ -89,7 +102,20 @@ def _add_place_in_queue(columns: RunColumns, run: RunRecord) -> None:
             columns.rank = rank_of(run)
 
 
-def _add_error(columns: RunColumns, run: RunRecord) -> None:
+class RunError(NamedTuple):
+    """The error by which a run is found and grouped."""
+
+    type_name: str
+    message: str
+
+
+def short_type_name(type_name: str) -> str:
+    """Return the name of an error's class without its module."""
+    return type_name.rpartition(".")[2]
+
+
+def error_of(run: RunRecord) -> RunError | None:
+    """Return why a run is retrying, is parked, is being undone or did not succeed."""
     outcome = run.outcome
     if run.status is Status.RETRYING:  # See `format_error`.
         type_name, _, message = outcome.error.partition(": ")
@@ -100,9 +126,8 @@ def _add_error(columns: RunColumns, run: RunRecord) -> None:
         type_name = outcome.cause.type_name
         message = outcome.cause.message
     else:
-        return
-    columns.error_type = _as_text(type_name)
-    columns.error_message = _as_text(redact(message))
+        return None
+    return RunError(_as_text(type_name), _as_text(redact(message)))
 
 
 def _as_text(text: str) -> str:
@@ -116,7 +141,8 @@ def visible_arguments(arguments: bytes) -> dict[str, object]:
     return by_name
 
 
-def _as_json(arguments: bytes) -> msgspec.Raw | None:
+def arguments_as_json(arguments: bytes) -> msgspec.Raw | None:
+    """Return stored arguments as a JSON object, unless they are large or a payload codec hides them."""
     if not is_verbatim(arguments):
         return None
     try:

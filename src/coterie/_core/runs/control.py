@@ -1,4 +1,4 @@
-"""Cancels or terminates a run. Neither needs a node. For `retry`, see `tasks/recovery.py`."""
+"""Cancels, terminates or deletes a run. None of this needs a node. For `retry`, see `tasks/recovery.py`."""
 
 from __future__ import annotations
 
@@ -10,18 +10,22 @@ from ..cluster.claims import Lost
 from ..concurrency.stepping import within
 from ..effects import PLAIN, Step
 from ..errors import Cancelled, Conflict, DeadlineExceeded
+from ..ports.store import ABSENT, Check, Commit
 from ..ports.wire import to_failure
+from ..storage.commits import erase
 from ..storage.contention import Attempts
+from ..storage.reading import pages
 from . import transitions
 from .causes import Cause
-from .client import Runs
+from .client import Runs, check_cleaned_up
 from .ending import end_run
 from .state import RunRecord
 from .writer import RunWriter
 
-__all__ = ["cancel", "terminate"]
+__all__ = ["cancel", "delete", "terminate"]
 
 _TERMINATE_S = 60.0
+_PARTS_PER_PAGE = 8
 
 
 async def cancel(runs: Runs, path: str, step: Step = PLAIN) -> bool:
@@ -76,3 +80,31 @@ async def _terminate(runs: Runs, path: str) -> bool:
                 runs.hints.announce_free_slot(run.routing.queue)
             return True
     raise Conflict(f"the run {path} changed during each attempt to terminate it")
+
+
+async def delete(runs: Runs, path: str) -> bool:
+    """Delete a finished run, which frees its id. Raises `Conflict` if the run is open or may be needed."""
+    run, version = await runs.find(path)
+    await _check_not_needed(runs, run)
+    key = runs.keys.record(path)
+    deletes = (key, *runs.storage.indexes(run), *runs.keys.beside_record(path))
+    await runs.store.commit(Commit(deletes=deletes, checks=(Check(key, version),)))
+    # The parts of large values expire anyway if this is interrupted, or if a new run has taken the id.
+    with suppress(Conflict):
+        for prefix in (runs.keys.blob_parts(path), runs.keys.output_archive(path)):
+            async for parts in pages(runs.store, prefix, size=_PARTS_PER_PAGE):
+                # A part without a lease belongs to a run that is just being started.
+                await erase(runs.store, [part.key for part in parts if part.lease], (Check(key, ABSENT),))
+    return True
+
+
+async def _check_not_needed(runs: Runs, run: RunRecord) -> None:
+    if not run.has_ended:
+        raise Conflict(f"the run {run.path} is {run.status}, so it cannot be deleted", hint="cancel it first")
+    check_cleaned_up(run)
+    if run.request.chunk is not None:
+        raise Conflict(f"the run {run.path} holds results of the batch {run.request.chunk.batch}")
+    if run.request.started_by:
+        starter = await runs.get(run.request.started_by)
+        if starter is not None and not starter.run.has_ended:
+            raise Conflict(f"the open run {starter.run.path} may still need the result of {run.path}")

@@ -31,6 +31,10 @@ class RunKeys:
         """Return the path of a run, given the key of its record."""
         return key[len(self.records) : -1]
 
+    def beside_record(self, path: str) -> list[str]:
+        """Return the keys of a finished run that another run with the same id must not find."""
+        return [self.answers(path), self.output_state(path), self.mailbox(path)]
+
     def answers(self, path: str) -> str:
         """Return the key of a run's answers to queries. A watch of the record covers this key too."""
         return f"{self.records}{path}/answers"

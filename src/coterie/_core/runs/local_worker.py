@@ -39,6 +39,10 @@ class LocalWorker(Protocol):
 
     # Waits for another run.
 
+    def with_origin(self, run: RunRecord) -> RunRecord:
+        """Record in a new run which run's step is starting it. A workflow also passes on its attributes."""
+        ...
+
     def lenders(self) -> Mapping[str, str]:
         """Return, by queue name, the runs whose slots are unused while the calling step waits."""
         ...

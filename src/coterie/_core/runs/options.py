@@ -12,9 +12,9 @@ from ..errors import InvalidArgument
 from .queues import HIGHEST, Queue
 from .state import FOREVER_S, LATEST
 
-__all__ = ["RunOptions", "check_attributes"]
+__all__ = ["MAX_ATTRIBUTES", "RunOptions", "check_attributes"]
 
-_MAX_ATTRIBUTES = 10
+MAX_ATTRIBUTES = 10
 _MAX_NAME = 100
 
 
@@ -113,8 +113,8 @@ def _is_time(seconds: object) -> bool:
 
 def check_attributes(attributes: object) -> None:
     """Raise `InvalidArgument` unless the attributes of a run are valid as parts of Store keys."""
-    if not isinstance(attributes, Mapping) or len(attributes) > _MAX_ATTRIBUTES:
-        raise InvalidArgument(f"a run has up to {_MAX_ATTRIBUTES} attributes, not {attributes!r:.60}")
+    if not isinstance(attributes, Mapping) or len(attributes) > MAX_ATTRIBUTES:
+        raise InvalidArgument(f"a run has up to {MAX_ATTRIBUTES} attributes, not {attributes!r:.60}")
     for name, value in attributes.items():
         if not (type(name) is str and name.isidentifier() and type(value) is str):
             raise InvalidArgument(

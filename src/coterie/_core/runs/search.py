@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import Callable
 from contextlib import aclosing
 
+from ..errors import InvalidArgument
 from .client import Runs
+from .filters import Filter, RunFilter, parse_filter
 from .ready_queues import Need, ReadyQueue
 from .state import RunRecord
-from .storage import Filter, TimedRun
+from .storage import PAGE, TimedRun
 
-__all__ = ["due_runs", "find_runs", "runs_in_pages", "waiting_since"]
+__all__ = ["checked_filter", "due_runs", "find_runs", "waiting_since"]
 
 
 async def find_runs(
     runs: Runs, wanted: Filter, *, limit: int = 100, may: Callable[[RunRecord], bool] = lambda _run: True
 ) -> list[RunRecord]:
-    """Return up to `limit` matching runs that `may` accepts. Finished runs come most recent first."""
+    """Return up to `limit` matching runs that `may` accepts. The latest start comes first."""
     found: list[RunRecord] = []
-    async with aclosing(runs_in_pages(runs, wanted)) as matches:
+    async with aclosing(runs.storage.find(wanted, min(limit, PAGE))) as matches:
         async for page in matches:
             found.extend(run for run in page if may(run))
             if len(found) >= limit:
@@ -26,15 +28,15 @@ async def find_runs(
     return found[:limit]
 
 
-async def runs_in_pages(runs: Runs, wanted: Filter) -> AsyncGenerator[list[RunRecord], None]:
-    """Yield the matching runs in pages of up to 500. No run appears twice, even if its status changes."""
-    seen: set[str] = set()
-    async with aclosing(runs.storage.find(wanted)) as pages:
-        async for candidates in pages:
-            page = [run for run in candidates if wanted.matches(run) and run.path not in seen]
-            if page:
-                seen.update(run.path for run in page)
-                yield page
+def checked_filter(runs: Runs, given: RunFilter, after: str = "") -> Filter:
+    """Return the filter that a user has given. Raises `InvalidArgument`."""
+    wanted = parse_filter(given, now=runs.clock.time(), after=after)
+    if wanted.arguments and runs.payload_hook.is_active:
+        raise InvalidArgument(
+            "the app's payload codec hides the arguments, so runs cannot be searched by them",
+            hint="start runs with attributes, and search by those",
+        )
+    return wanted
 
 
 async def due_runs(runs: Runs, now: float, limit: int) -> list[TimedRun]:

@@ -173,9 +173,8 @@ def _draft_removal(runs: Runs, draft: Draft, run: RunRecord) -> None:
             hint="wait for its result(), and then start the next one",
         )
     check_cleaned_up(run)
-    draft.delete(runs.keys.answers(run.path))
-    draft.delete(runs.keys.output_state(run.path))
-    draft.delete(runs.keys.mailbox(run.path))
+    for key in runs.keys.beside_record(run.path):
+        draft.delete(key)
 
 
 async def _draft_debounced(runs: Runs, draft: Draft, start: Start) -> RunRecord:
@@ -230,7 +229,7 @@ async def _create(runs: Runs, start: Start, id_: str, now: float, begins_at: flo
     delay_s = max(0.0, begins_at - now)
     deadline = await _time_limit(runs, options.timeout_s, delay_s)
     expires = await _time_limit(runs, options.expires, delay_s)
-    return new_record(
+    run = new_record(
         start,
         id_,
         arguments,
@@ -240,6 +239,9 @@ async def _create(runs: Runs, start: Start, id_: str, now: float, begins_at: flo
         expires=expires,
         lenders=lenders,
     )
+    if runs.worker is not None:
+        return runs.worker.with_origin(run)
+    return run
 
 
 def new_record(

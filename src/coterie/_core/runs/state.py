@@ -132,6 +132,8 @@ class RunRequest(_Part, frozen=True, kw_only=True):
     """When `timeout_s` runs out."""
     expires: float = 0
     """When the run times out if it has not begun by then."""
+    started_by: str = ""
+    """The path of the run whose step has started this one, and which may still need its result."""
 
 
 class Routing(_Part, frozen=True, kw_only=True):
@@ -197,6 +199,12 @@ class RunProgress(_Part, frozen=True, kw_only=True):
     """How many times `retry` has reopened the run after it had failed."""
     pivot: str = ""
     """The name of the pivot step (the point of no return), once that step has started."""
+    waited_s: float = 0
+    """How long the run was queued before it first began. A delay that it was started with does not count."""
+    claimed: float = 0
+    """When a node last claimed the run, which is when the latest attempt of a task began."""
+    last_error: str = ""
+    """The start of the error of the last attempt before the current one."""
 
 
 class RunOutcome(_Part, frozen=True, kw_only=True):

@@ -9,17 +9,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncGenerator, Mapping
-from typing import NamedTuple, Protocol
-
-import msgspec
+from typing import NamedTuple, Protocol, TypeAlias
 
 from ..cluster.clock import ClusterClock
-from ..ports.run_table import Tally
+from ..ports.run_table import ErrorGroup, Tally
 from ..ports.store import Commit
+from .filters import Filter
 from .ready_queues import ReadyQueue
-from .state import UNFINISHED, RunRecord, Status
+from .state import RunRecord, Status
 
-__all__ = ["FIRST_PAGE", "PAGE", "Assignment", "Filter", "RunStorage", "Slot", "TimedRun"]
+__all__ = ["FIRST_PAGE", "PAGE", "Assignment", "Counts", "RunStorage", "Slot", "Successes", "TimedRun"]
 
 PAGE = 500
 """The most runs that are read or handled in one batch."""
@@ -27,35 +26,16 @@ FIRST_PAGE = 64
 """The size of the first read of timers. Most polls find only a few due timers ahead of many later ones."""
 
 
-class Filter(msgspec.Struct, frozen=True, kw_only=True):
-    """The criteria for selecting runs."""
+Counts: TypeAlias = Counter[tuple[str, Status]]
+"""Numbers of runs by status, and by the name of their task or queue."""
 
-    statuses: tuple[Status, ...] = UNFINISHED
-    workflow: str = ""
-    """A workflow, or one version of it: `checkout@1`."""
-    attributes: Mapping[str, str] = {}
-    """Attributes that a run must have been started with."""
-    search: str = ""
-    """A string that the run's path must contain."""
-    queue: str = ""
 
-    def matches_path(self, path: str) -> bool:
-        """Return whether the run with this path can match the filter."""
-        name = self.workflow.partition("@")[0]
-        if name and not path.startswith(f"{name}/"):
-            return False
-        return self.search in path
+class Successes(NamedTuple):
+    """The stored runs of one task that have succeeded."""
 
-    def matches(self, run: RunRecord) -> bool:
-        """Return whether a run matches the filter."""
-        version = self.workflow.partition("@")[2]
-        return (
-            run.status in self.statuses
-            and self.matches_path(run.path)
-            and version in {"", str(run.version)}
-            and self.queue in {"", run.routing.queue}
-            and self.attributes.items() <= run.request.attributes.items()
-        )
+    total: int
+    is_estimate: bool
+    latest: list[RunRecord]
 
 
 class TimedRun(NamedTuple):
@@ -125,12 +105,24 @@ class RunStorage(Protocol):
         """Return the occupied slots of a queue, by the path of their run."""
         ...
 
-    def find(self, wanted: Filter) -> AsyncGenerator[list[RunRecord], None]:
-        """Yield pages that include all matching runs. They may hold other runs too, or one run twice."""
+    def find(self, wanted: Filter, page_size: int = PAGE) -> AsyncGenerator[list[RunRecord], None]:
+        """Yield pages of the matching runs, in the order of their `Cursor`. A page may be empty."""
         ...
 
-    async def count(self, status: Status, *, limit: int) -> Counter[str]:
-        """Count the runs that have a status, by workflow, up to `limit` in total."""
+    async def count(self, wanted: Filter) -> Counts:
+        """Count the matching runs exactly, by task."""
+        ...
+
+    async def count_by_queue(self) -> Counts:
+        """Count the queued and the running runs exactly, by queue."""
+        ...
+
+    async def errors(self, wanted: Filter) -> list[ErrorGroup]:
+        """Group the matching runs that have an error, in no particular order."""
+        ...
+
+    async def successes(self, latest: int) -> dict[str, Successes]:
+        """Return the successes by task. They are most of all runs, so a large number may be an estimate."""
         ...
 
     async def tally(self, batch: str) -> Tally:

@@ -19,23 +19,27 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from ..cluster.clock import ClusterClock
 from ..cluster.timers import timer_key
-from ..ports.run_table import Tally
+from ..ports.run_table import ErrorGroup, Tally, is_run_key
 from ..ports.store import ABSENT, Check, Commit, Put, Store
 from ..storage.names import quoted
 from ..storage.reading import pages, read_all
+from .columns import error_of, short_type_name
 from .encoding import decode_readable
+from .filters import Cursor, Filter
 from .keys import RunKeys
 from .ready_queues import Need, ReadyQueue, rank_of
 from .state import LATEST, ON_TIMER, RunRecord, Status, encode
-from .storage import FIRST_PAGE, PAGE, Assignment, Filter, Slot, TimedRun
+from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Slot, Successes, TimedRun
 
 __all__ = ["StoreStorage", "after_all_under", "first_segment", "path_in_index"]
 
 _INDEXES = frozenset({*Status, "ready", "own", "timer", "by", "slot", "tally"})
+_MAX_SINGLE_READS = 10_000
+"""For more runs than this, scanning all records is faster than reading each by its key."""
 
 
 def path_in_index(key: str) -> str:
@@ -226,41 +230,103 @@ class StoreStorage:
             slots[f"{workflow}/{id_}"] = Slot(key, "/".join(lender))
         return slots
 
-    async def find(self, wanted: Filter) -> AsyncGenerator[list[RunRecord], None]:
-        for prefix in await self._prefixes_for(wanted):
-            async for paths in self._paths_under(prefix):
-                keys = [self._keys.record(path) for path in paths if wanted.matches_path(path)]
-                entries = await asyncio.gather(*(self._store.get(key) for key in keys))
-                yield decode_readable({entry.key: entry.value for entry in entries if entry is not None})
+    # Searching. No index has the runs in the order of their start, so a search reads all candidates.
 
-    async def _prefixes_for(self, wanted: Filter) -> list[str]:
-        if wanted.attributes:  # One index is enough, because the caller checks the other attributes.
+    async def find(self, wanted: Filter, page_size: int = PAGE) -> AsyncGenerator[list[RunRecord], None]:
+        cursors = [Cursor.of(run) async for page in self._matches(wanted) for run in page]
+        cursors.sort(reverse=True)
+        for first in range(0, len(cursors), page_size):
+            page = cursors[first : first + page_size]
+            runs = await self._read([cursor.path.removesuffix("/") for cursor in page])
+            unchanged = set(page)  # Another run may have taken the id since.
+            yield [run for run in runs if wanted.matches(run) and Cursor.of(run) in unchanged]
+
+    async def _matches(self, wanted: Filter) -> AsyncIterator[list[RunRecord]]:
+        """Yield each matching run once, in any order."""
+        paths = await self._few_candidates(wanted)
+        if paths is not None:
+            for first in range(0, len(paths), PAGE):
+                yield list(filter(wanted.matches, await self._read(paths[first : first + PAGE])))
+            return
+        prefix = self._keys.records
+        if wanted.task:
+            prefix += f"{wanted.task}/"
+        async for entries in pages(self._store, prefix, size=PAGE):
+            runs = decode_readable({entry.key: entry.value for entry in entries if is_run_key(entry.key)})
+            yield list(filter(wanted.matches, runs))
+            await asyncio.sleep(0)
+
+    async def _few_candidates(self, wanted: Filter) -> list[str] | None:
+        """Return the paths that the indexes have for a filter, or None if a scan is better."""
+        if wanted.attributes:
             name = next(iter(wanted.attributes))
-            return [self._with_attribute(name, wanted.attributes[name])]
-        prefixes: list[str] = []
-        for status in wanted.statuses:
-            if status is Status.QUEUED and wanted.queue:
-                for ready in await self.ready_queues():
-                    may_have_any_queue = ready.need in {Need.CODE, Need.ANY_NODE}
-                    if may_have_any_queue or ready.queue == wanted.queue:
-                        prefixes.append(self.in_ready_queue(ready))
-            else:
-                prefixes.append(self.with_status(status))
-        return prefixes
+            prefixes = [self._with_attribute(name, wanted.attributes[name])]
+        elif Status.DONE in wanted.statuses:
+            return None
+        else:
+            prefixes = [self.with_status(status) for status in wanted.statuses]
+        candidates: dict[str, None] = {}
+        for prefix in prefixes:
+            async for paths in self._paths_under(prefix):
+                candidates |= dict.fromkeys(filter(wanted.matches_path, paths))
+                if len(candidates) > _MAX_SINGLE_READS:
+                    return None
+        return list(candidates)
 
-    async def count(self, status: Status, *, limit: int) -> Counter[str]:
-        counts: Counter[str] = Counter()
-        async for paths in self._paths_under(self.with_status(status), min(limit, PAGE)):
-            left = limit - counts.total()
-            counts.update(path.partition("/")[0] for path in paths[:left])
-            if len(paths) >= left:
-                break
-        return counts
+    async def _read(self, paths: Sequence[str]) -> list[RunRecord]:
+        entries = await asyncio.gather(*(self._store.get(self._keys.record(path)) for path in paths))
+        return decode_readable({entry.key: entry.value for entry in entries if entry is not None})
 
-    async def _paths_under(self, prefix: str, page_size: int = PAGE) -> AsyncIterator[list[str]]:
-        async for entries in pages(self._store, prefix, size=page_size):
+    async def _paths_under(self, prefix: str) -> AsyncIterator[list[str]]:
+        async for entries in pages(self._store, prefix, size=PAGE):
             yield [path_in_index(entry.key) for entry in entries]
             await asyncio.sleep(0)  # An embedded engine never yields, and the node has calls to serve.
+
+    async def count(self, wanted: Filter) -> Counts:
+        counts: Counts = Counter()
+        if wanted.needs_records:
+            async for runs in self._matches(wanted):
+                counts.update((run.name, run.status) for run in runs)
+            return counts
+        for status in wanted.statuses:
+            async for paths in self._paths_under(self.with_status(status)):
+                counts.update((path.partition("/")[0], status) for path in paths if wanted.matches_path(path))
+        return counts
+
+    async def count_by_queue(self) -> Counts:
+        counts: Counts = Counter()
+        async for runs in self._matches(Filter(statuses=(Status.QUEUED, Status.RUNNING))):
+            counts.update((run.routing.queue, run.status) for run in runs)
+        return counts
+
+    async def errors(self, wanted: Filter) -> list[ErrorGroup]:
+        groups: dict[tuple[str, str, str], ErrorGroup] = {}
+        async for runs in self._matches(wanted):
+            for run in runs:
+                error = error_of(run)
+                if error is None:
+                    continue
+                key = (run.name, run.status.value, short_type_name(error.type_name))
+                group = groups.setdefault(key, ErrorGroup(*key, 0, error.message, False, 0))
+                group.count += 1
+                group.has_other_messages |= error.message != group.message
+                group.message = min(group.message, error.message)
+                group.latest = max(group.latest, run.outcome.ended or run.request.created)
+        return list(groups.values())
+
+    async def successes(self, latest: int) -> dict[str, Successes]:
+        counts: Counter[str] = Counter()
+        latest_paths: dict[str, list[str]] = {}
+        async for paths in self._paths_under(self.with_status(Status.DONE)):
+            for path in paths:
+                task = path.partition("/")[0]
+                counts[task] += 1
+                if counts[task] <= latest:
+                    latest_paths.setdefault(task, []).append(path)
+        return {
+            task: Successes(count, False, await self._read(latest_paths[task]))
+            for task, count in counts.items()
+        }
 
     async def tally(self, batch: str) -> Tally:
         total = Tally(0, 0)

@@ -7,17 +7,21 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Mapping
 
 from ..cluster.clock import ClusterClock
-from ..ports.run_table import HasRunTable, RowFilter, RunTable, Tally, TimedKey
+from ..ports.run_table import ErrorGroup, HasRunTable, RowFilter, RunTable, Tally, TimedKey
 from ..ports.store import Check, Commit, Put, Store
 from .columns import describe_run
 from .encoding import decode_readable
+from .filters import Filter
 from .keys import RunKeys
+from .queues import DEFAULT, TICKS
 from .ready_queues import ReadyQueue
 from .state import RunRecord, Status, encode
-from .storage import FIRST_PAGE, PAGE, Assignment, Filter, RunStorage, Slot, TimedRun
+from .storage import FIRST_PAGE, PAGE, Assignment, Counts, RunStorage, Slot, Successes, TimedRun
 from .store_storage import StoreStorage
 
 __all__ = ["TableStorage", "open_storage"]
+
+_EXACT_BELOW = 10_000
 
 
 def open_storage(engine: object, store: Store, app: str) -> RunStorage:
@@ -82,20 +86,58 @@ class TableStorage:
         rows = await self.table.slots(self._app, queue)
         return {path_in(row.key): Slot(row.queue_key, path_in(row.lender or "")) for row in rows}
 
-    async def find(self, wanted: Filter) -> AsyncGenerator[list[RunRecord], None]:
-        task = wanted.workflow.partition("@")[0]
-        for status in wanted.statuses:
-            conditions = RowFilter(self._app, status, task, wanted.queue, wanted.attributes, wanted.search)
-            after = None
-            while True:
-                rows = await self.table.find(conditions, after=after, limit=PAGE)
-                yield decode_readable({row.key: row.value for row in rows})
-                if len(rows) < PAGE:
-                    break
-                after = rows[-1]
+    def _conditions(self, wanted: Filter) -> RowFilter:
+        queues = []
+        if wanted.queue:
+            queues.append(wanted.queue)
+        if wanted.queue == DEFAULT:
+            queues += ["", TICKS.name]
+        return RowFilter(
+            app=self._app,
+            statuses=wanted.statuses,
+            task=wanted.task,
+            version=wanted.version,
+            queues=queues,
+            error_type=wanted.error_type,
+            error_text=wanted.error_text,
+            arguments=wanted.arguments,
+            attributes=wanted.attributes,
+            since=wanted.since,
+            until=wanted.until,
+            search=wanted.search,
+            before=TimedKey(self._keys.records + wanted.after.path, wanted.after.created),
+        )
 
-    async def count(self, status: Status, *, limit: int) -> Counter[str]:
-        return Counter(await self.table.count(self._app, status, limit=limit))
+    async def find(self, wanted: Filter, page_size: int = PAGE) -> AsyncGenerator[list[RunRecord], None]:
+        conditions = self._conditions(wanted)
+        while True:
+            rows = await self.table.find(conditions, limit=page_size)
+            yield decode_readable({row.key: row.value for row in rows})
+            if len(rows) < page_size:
+                return
+            conditions = conditions._replace(before=TimedKey(rows[-1].key, rows[-1].created))
+            page_size = PAGE
+
+    async def count(self, wanted: Filter) -> Counts:
+        rows = await self.table.count(self._conditions(wanted))
+        return Counter({(task, Status(status)): count for task, status, count in rows})
+
+    async def count_by_queue(self) -> Counts:
+        conditions = self._conditions(Filter(statuses=(Status.QUEUED, Status.RUNNING)))
+        rows = await self.table.count(conditions, by_queue=True)
+        return Counter({(queue, Status(status)): count for queue, status, count in rows})
+
+    async def errors(self, wanted: Filter) -> list[ErrorGroup]:
+        return await self.table.errors(self._conditions(wanted))
+
+    async def successes(self, latest: int) -> dict[str, Successes]:
+        counts = await self.table.count_roughly(self._app, Status.DONE, exact_below=_EXACT_BELOW)
+        by_task = {task: Successes(count, count >= _EXACT_BELOW, []) for task, count in counts.items()}
+        rows = await self.table.latest(self._app, Status.DONE, per_task=latest)
+        for run in decode_readable({row.key: row.value for row in rows}):
+            if run.name in by_task:
+                by_task[run.name].latest.append(run)
+        return by_task
 
     async def tally(self, batch: str) -> Tally:
         return await self.table.tally(self._app, batch)

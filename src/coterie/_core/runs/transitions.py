@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from ..errors import Cancelled
 from ..ports.context import Carrier
 from .causes import Cause
+from .options import MAX_ATTRIBUTES
 from .state import (
     FOREVER_S,
     ON_TIMER,
@@ -91,6 +92,7 @@ __all__ = [
     "wake",
     "with_arguments",
     "with_journal",
+    "with_origin",
     "with_payloads",
     "with_takeovers",
     "with_unread",
@@ -100,6 +102,7 @@ __all__ = [
 
 Transition: TypeAlias = Callable[[RunRecord], RunRecord]
 
+_MAX_LAST_ERROR = 500
 _NO_WAIT = Wait()
 
 
@@ -206,8 +209,10 @@ def claim(run: RunRecord, *, owner: str, node: str, now: float) -> RunRecord:
         has_slot=run.ownership.has_slot or run.needs_slot,
     )
     progress = run.progress
-    if not progress.began and run.outcome.cause is None:
-        progress = replace(progress, began=now)
+    if run.outcome.cause is None:
+        progress = replace(progress, claimed=now)
+        if not progress.began:
+            progress = replace(progress, began=now, waited_s=max(0.0, now - run.wait.queued_at))
     return replace(run, status=status, wait=_NO_WAIT, ownership=ownership, progress=progress)
 
 
@@ -276,7 +281,7 @@ def back_off(
         status=_next_status("back_off", run),
         wait=Wait(wake_at=until),
         ownership=ownership,
-        progress=replace(run.progress, attempts=next_attempt),
+        progress=replace(run.progress, attempts=next_attempt, last_error=error[:_MAX_LAST_ERROR]),
         outcome=replace(run.outcome, error=error),
     )
 
@@ -353,7 +358,13 @@ def reopen(run: RunRecord, *, now: float, arguments: bytes, journal: bytes, dead
         queued,
         request=replace(run.request, arguments=arguments, deadline=deadline, expires=0),
         ownership=replace(queued.ownership, entries_at_limit=0),
-        progress=replace(run.progress, journal=journal, attempts=1, retries=run.progress.retries + 1),
+        progress=replace(
+            run.progress,
+            journal=journal,
+            attempts=1,
+            retries=run.progress.retries + 1,
+            last_error=str(run.outcome.cause)[:_MAX_LAST_ERROR],
+        ),
         outcome=RunOutcome(),
     )
 
@@ -376,6 +387,15 @@ def terminate(run: RunRecord, *, now: float, cause: Cause, journal: bytes) -> Ru
 
 
 # Bookkeeping that accompanies a transition, and is the same in every state.
+
+
+def with_origin(run: RunRecord, *, started_by: str, inherited: Mapping[str, str]) -> RunRecord:
+    """Record which run has started a new one, and add attributes as far as there is room for them."""
+    attributes = dict(run.request.attributes)
+    for name, value in inherited.items():
+        if len(attributes) < MAX_ATTRIBUTES:
+            attributes.setdefault(name, value)
+    return replace(run, request=replace(run.request, started_by=started_by, attributes=attributes))
 
 
 def with_journal(run: RunRecord, journal: bytes) -> RunRecord:

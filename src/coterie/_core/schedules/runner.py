@@ -20,6 +20,7 @@ from ..errors import Conflict, CoterieError
 from ..kernel.runtime import Runtime
 from ..maps.draft import Draft
 from ..ports.store import ABSENT, ChangeBatch, version_of
+from ..runs.client import Runs
 from ..storage.reading import follow
 from .policy import Decided, ScheduleRecord, TickRecord, Wait, decide, read_record
 from .schedule import Schedule
@@ -57,6 +58,7 @@ class ScheduleRunner:
         self._schedule = schedule
         self._runtime = runtime
         self._clock = runtime.bindings[ClusterClock]
+        self._may_tick = runtime.bindings[Runs].controls.schedules_may_tick
         self._boottime = runtime.ports.clock.boottime
         self._key = schedule.key(runtime.app.name)
         self._longest_sleep_s = longest_sleep_s
@@ -84,6 +86,9 @@ class ScheduleRunner:
         try:
             await self._changed.wait()
             while True:
+                await (
+                    self._may_tick.wait()
+                )  # Ticks during a pause are missed, as if no node had been running.
                 self._changed.clear()
                 try:
                     await self._step()

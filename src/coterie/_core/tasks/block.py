@@ -15,6 +15,7 @@ from ..ports.usage import Usage
 from ..processes import WorkerProgram, Workers
 from ..replay.definition import Definitions
 from ..runs.client import Runs
+from ..runs.filters import Filter
 from ..runs.keys import RunKeys
 from ..runs.queues import OwnDeclarations
 from ..runs.search import due_runs
@@ -95,5 +96,5 @@ class WorkflowBlock(Block):
             paths.extend(run.path for run in await runs.storage.queued(ready, limit=1))
         for owner in await runs.storage.owners():
             paths.extend(run.path for run in (await runs.storage.owned_by(owner))[:1])
-        retrying = await runs.storage.count(Status.RETRYING, limit=1)
-        return [f"the run {path}" for path in paths] + [f"the retry of {task}" for task in retrying]
+        retrying = await runs.storage.count(Filter(statuses=(Status.RETRYING,)))
+        return [f"the run {path}" for path in paths] + [f"the retry of {task}" for task, _ in retrying]

@@ -12,9 +12,11 @@ from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
 from ..ports.context import RunInfo
 from ..replay.commands import Coro
+from ..runs.filters import RunFilter
 from ..runs.queues import Queue
 from .outputs import Output
 from .queries import Query
+from .run_sets import RunSet
 from .signals import Signal
 from .task import Task
 from .updates import Update
@@ -277,3 +279,10 @@ class WorkflowDeclarations(Declarations):
         queue, if it has the threads or processes for them.
         """
         return self.declare("queue", Queue(name, concurrency, per_key, per_s, per_node))
+
+    def runs(self, **conditions: Unpack[RunFilter]) -> RunSet:
+        """Select runs, in order to find, count, retry, cancel or delete them. `RunFilter` has the keywords.
+
+        await app.runs(error="KeyError", arguments={"customer": 42}, since="2h").retry()
+        """
+        return self.presence.adopt(RunSet(conditions))

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from ..runs.delays import Delay
+from ..runs.filters import Cursor
 from ..runs.state import RunRecord, Status
 from ..telemetry.logs import redact
 
@@ -38,6 +39,14 @@ class RunStatus:
     """By signal name, how many signals the run had not received when it ended."""
     attempt: int = 1
     """The number of the current, next or final attempt of a task, or of the step that `error` is about."""
+    task: str = ""
+    """The name of the task or workflow."""
+    last_error: str = ""
+    """The error of the last failed attempt that was followed by another, even if that has succeeded."""
+    next_attempt: datetime | None = None
+    """When a retrying task is queued again."""
+    cursor: str = ""
+    """The value for `after` with which `find` returns the runs that follow this one."""
 
     @classmethod
     def of(cls, run: RunRecord, delay: Delay | None = None) -> RunStatus:
@@ -47,6 +56,9 @@ class RunStatus:
         if delay is not None:
             error = delay.reason
             attempt = delay.attempt
+        next_attempt = None
+        if run.status is Status.RETRYING:
+            next_attempt = datetime.fromtimestamp(run.wait.wake_at, UTC)
         return cls(
             id=run.id,
             version=run.version,
@@ -58,4 +70,8 @@ class RunStatus:
             error=redact(error),
             attempt=attempt,
             unread=run.outcome.unread,
+            task=run.name,
+            last_error=redact(run.progress.last_error),
+            next_attempt=next_attempt,
+            cursor=Cursor.of(run).encode(),
         )

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import cached_property, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, cast
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, Unpack, cast
 
 from msgspec.structs import asdict
 
@@ -16,7 +16,6 @@ from ..concurrency.synchronous import Presence, Synchronous, counts_as_async, sy
 from ..effects import (
     RecordedStep,
     begin_messages,
-    recorded,
 )
 from ..errors import InvalidArgument, NotRunning, Parked, TooLarge
 from ..kernel.authorization import Authorize
@@ -26,15 +25,15 @@ from ..replay.body import body_here
 from ..replay.commands import Coro, digest
 from ..replay.definition import Definitions, WorkflowDefinition
 from ..runs.client import Runs
+from ..runs.filters import RunFilter
 from ..runs.mailbox import SignalMessage
-from ..runs.options import RunOptions, check_attributes
+from ..runs.options import RunOptions
 from ..runs.queues import Queue
-from ..runs.search import find_runs
 from ..runs.starting import Start, draft_start, start_run
 from ..runs.state import RunRecord, Status, checked_id
-from ..runs.storage import Filter
 from .handle import Handle, HandleCodec, defer_as_caller
 from .other_runs import RunTemplate, StartsRuns
+from .run_sets import find_statuses
 from .signals import Signal
 from .status import RunStatus
 from .updates import message_of
@@ -48,7 +47,6 @@ Ts = TypeVarTuple("Ts")
 
 _MAX_CONCURRENT_STARTS = 100
 """How many runs `start_many` starts concurrently."""
-_MAX_FOUND = 10_000
 _MAX_STAGED_BYTES = 32_000
 """The limit on the arguments of a start within a transaction.
 
@@ -292,32 +290,22 @@ class Workflow(WorkflowDefinition[P, R], StartsRuns, Synchronous):
         return Handle(self, id)
 
     async def find(
-        self, *statuses: Status | str, attributes: Mapping[str, str] = {}, limit: int = 100
+        self, *statuses: Status | str, limit: int = 100, after: str = "", **conditions: Unpack[RunFilter]
     ) -> list[RunStatus]:
         """Return up to `limit` runs (1 to 10,000) of all versions: `await checkout.find("parked", "failed")`.
 
-        A run matches if it has one of the `statuses` (by default any) and all of the `attributes`. Without
-        attributes, the runs are grouped by status, and finished runs are listed most recent first. The caller
-        sees only the runs whose handles it may use.
+        This is like `app.runs(task=...).find()`, but the caller sees only the runs whose handles it may use.
         """
-        if unknown := [each for each in statuses if each not in tuple(Status)]:
-            raise InvalidArgument(f"{unknown[0]!r} is no status", hint=f"there are: {', '.join(Status)}")
-        if type(limit) is not int or not 1 <= limit <= _MAX_FOUND:
-            raise InvalidArgument(f"limit must be between 1 and {_MAX_FOUND:,}, not {limit!r}")
-        check_attributes(attributes)
+        if "task" in conditions or (statuses and "status" in conditions):
+            raise InvalidArgument("this call names the task or the status twice", hint="use app.runs(...)")
+        conditions["task"] = self.base
+        conditions.setdefault("status", statuses)
         runs = self.runs()
 
         def may(run: RunRecord) -> bool:
             return runs.may_access(self.name, run.id, principal_in(run.request.context))
 
-        chosen = tuple(map(Status, statuses or Status))
-        wanted = Filter(statuses=chosen, workflow=self.base, attributes=attributes)
-
-        async def read() -> list[RunStatus]:
-            records = await find_runs(runs, wanted, limit=limit, may=may)
-            return [RunStatus.of(run) for run in records]
-
-        return await recorded(f"find {self.base}", read, list[RunStatus], wanted, limit)
+        return await find_statuses(runs, conditions, limit=limit, after=after, may=may)
 
     def to_start(
         self,

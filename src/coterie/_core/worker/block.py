@@ -48,7 +48,7 @@ class WorkerBlock(Block):
         self.runtime.workflows = tuple(names)
 
     async def prepare(self) -> None:
-        self.worker.prepare()
+        await self.worker.prepare()
 
     async def run(self) -> None:
         self.worker.run()

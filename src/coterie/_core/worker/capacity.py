@@ -12,11 +12,11 @@ from typing import NamedTuple
 from ..cluster.node_requests import NodeRequest
 from ..concurrency.threads import SPARE_THREADS, ProgramThreads
 from ..errors import InvalidConfiguration
-from ..kernel.runtime import Runtime
 from ..ports.usage import Usage
 from ..replay.definition import Definitions
+from ..runs.client import Runs
 from ..runs.external_pool import ExternalPool
-from ..runs.queues import DEFAULT, Queue, run_queues_of, served_as
+from ..runs.queues import DEFAULT, Queue, served_as
 from ..runs.ready_queues import ASYNC, EXTERNAL, THREADS, WORKERS, Need, ReadyQueue, pool_for
 from ..runs.state import RunRecord
 from ..telemetry.recent import RecentCount
@@ -33,6 +33,8 @@ _MAX_RUNS_PER_QUEUE = 1000
 _MAX_SIGNAL_WATCHES = 32
 """The most runs that wait for a signal in memory. Thousands of watches would overload any engine."""
 _RATE_S = 30.0
+_WITHOUT_QUEUE = "~default"
+"""The tasks without a queue take up room here too, because an operator may limit the default queue."""
 
 
 class Pace(NamedTuple):
@@ -49,7 +51,8 @@ PACE = NodeRequest[list[str], list[Pace]]("queues.pace")
 class Capacity:
     """The load and the remaining room of a node that works on the `active` runs."""
 
-    def __init__(self, active: Sized, runtime: Runtime) -> None:
+    def __init__(self, active: Sized, runs: Runs) -> None:
+        runtime = runs.runtime
         self.is_leaving: bool = False
         """Whether the node is shutting down, and therefore starts nothing new."""
         self.signal_watches: int = 0
@@ -59,13 +62,14 @@ class Capacity:
         self.releases: int = 0
         """How often a run has freed its room in a pool or a queue."""
         self._active = active
+        self._runs = runs
         self._config = runtime.config
         self._definitions = runtime.bindings[Definitions]
-        self._queues = run_queues_of(runtime.app)
+        self._queues = runs.queues
         self._used: Counter[str] = Counter()
         """How many runs take up room on this node, by pool or queue."""
         self._awaited: Counter[str] = Counter()
-        """By the path of an `async` task, how many other runs the task is waiting for."""
+        """By the path of a task, how many other runs the task is waiting for."""
         self._time = runtime.ports.clock.monotonic
         self._created_at = self._time()
         self._last_activity: dict[str, float] = {}
@@ -90,6 +94,10 @@ class Capacity:
             return True
         return queue in (self.external.queues or ())
 
+    def is_paused(self, queue: str) -> bool:
+        """Return whether an operator has paused `queue`."""
+        return self._runs.controls.current.is_paused(queue)
+
     def pool_serves(self, pool: str, queue: str) -> bool:
         """Return whether a pool takes runs from a queue that the node serves."""
         return pool != EXTERNAL or self.external.queues is None or queue in self.external.queues
@@ -104,6 +112,10 @@ class Capacity:
                 return room
             case Need.CODE if ready.workflow in self._definitions:
                 return room
+            case _ if self.is_paused(ready.queue):
+                return 0
+            case Need.ROOM if ready.pool and not ready.queue and self.serves(""):
+                return int(min(room, self.free(ready.pool), self.free(_WITHOUT_QUEUE)))
             case Need.ROOM if self.serves(ready.queue):
                 return int(min(room, self.free(ready.pool)))
             case Need.SLOT if self.serves(ready.queue) and ready.queue in self._queues:
@@ -113,6 +125,9 @@ class Capacity:
 
     def fits(self, run: RunRecord, besides: Sequence[RunRecord] = ()) -> bool:
         """Return whether the node has room for a run, in addition to the runs in `besides`."""
+        runs_no_code = run.is_being_undone and not run.progress.began
+        if self.is_paused(run.routing.queue) and not runs_no_code:
+            return False
         reserved: list[str] = []
         for other in besides:
             reserved += self.needs(other)
@@ -130,6 +145,8 @@ class Capacity:
         pool = pool_for(self._definitions[run.workflow].pool, run.routing.queue)
         if pool:
             names.append(pool)
+        if pool and not run.routing.queue:
+            names.append(_WITHOUT_QUEUE)
         # A run with a borrowed slot uses the room of the lender, which is waiting for it.
         if run.routing.queue and not run.ownership.lender:
             names.append(run.routing.queue)
@@ -149,12 +166,31 @@ class Capacity:
             return self._config.worker_count
         if name == EXTERNAL:
             return self.external.size
-        queue = self._queues.get(name)
-        if queue is not None and queue.per_node is not None:
+        if name == _WITHOUT_QUEUE:
+            return self._limit_without_queue()
+        if name not in self._queues:
+            return math.inf
+        queue = self._runs.queue_in_force(name)
+        if queue.per_node is not None:
             return queue.per_node
-        if queue is not None and queue.concurrency is None:
+        if queue.concurrency is None:
             return _MAX_RUNS_PER_QUEUE
         return math.inf
+
+    def _limit_without_queue(self) -> float:
+        """Tasks without a queue have no slots to count, so the nodes divide a `concurrency` among them."""
+        limits = self._runs.controls.current.limits.get(DEFAULT)
+        if limits is None:
+            return math.inf
+        per_node = limits.per_node or math.inf
+        if limits.concurrency is None:
+            return per_node
+        me = self._runs.runtime.id
+        nodes = sorted({me, *self._runs.hints.nodes_serving(ReadyQueue(Need.ROOM), "")})
+        share, remainder = divmod(limits.concurrency, len(nodes))
+        if nodes.index(me) < remainder:
+            share += 1
+        return min(share, per_node)
 
     @property
     def is_crowded(self) -> bool:
@@ -194,21 +230,22 @@ class Capacity:
 
     @contextmanager
     def lending(self, run: RunRecord) -> Generator[None, None, None]:
-        """Free the room of an `async` task while it waits for another run, which may need that room."""
-        if ASYNC not in self.needs(run):
+        """Free the room of a task while it waits for another run, which may need that room."""
+        lent = [name for name in self.needs(run) if name in {ASYNC, _WITHOUT_QUEUE}]
+        if not lent:
             yield
             return
         path = run.path
         self._awaited[path] += 1
         if self._awaited[path] == 1:
-            self.release([ASYNC])
+            self.release(lent)
         try:
             yield
         finally:
             self._awaited[path] -= 1
             if not self._awaited[path]:
                 del self._awaited[path]
-                self.acquire([ASYNC])
+                self.acquire(lent)
 
     # Reports.
 

@@ -13,6 +13,7 @@ from ..ports.usage import Usage
 from ..replay.definition import Definitions
 from ..runs.causes import Cause
 from ..runs.client import Runs
+from ..runs.filters import Filter
 from ..runs.queues import DEFAULT, Queue
 from ..runs.search import waiting_since
 from ..runs.state import RunRecord, Status
@@ -22,7 +23,6 @@ from ..telemetry import Counter, Family, Key, Meter, gauges
 __all__ = ["BacklogSampler", "RunMetrics"]
 
 _SAMPLE_S = 30.0
-_MAX_PARKED = 1000
 _MAX_QUEUED = 10_000
 
 
@@ -85,7 +85,7 @@ class BacklogSampler:
 
     async def _sample(self) -> None:
         runs = self._runs
-        parked = await runs.storage.count(Status.PARKED, limit=_MAX_PARKED)
+        parked = await runs.storage.count(Filter(statuses=(Status.PARKED,)))
         self._parked[()] = parked.total()
         declared = runs.runtime.app.declared(Queue)
         waiting = {name: await waiting_since(runs, name, _MAX_QUEUED) for name in declared}
@@ -94,16 +94,15 @@ class BacklogSampler:
         for name, since in waiting.items():
             self._queued[name,] = min(len(since), _MAX_QUEUED)
             self._lag_s[name,] = max(0.0, now - min(since, default=now))
-        for name, queue in declared.items():
+        for name in declared:
+            queue = runs.queue_in_force(name)
             if queue.concurrency is not None:
                 taken = await runs.storage.slots(name)
                 self.slots[name] = Usage("workflow_queue", name, len(taken), queue.concurrency)
 
     def collect(self) -> Iterable[Family]:
         """Yield the latest samples."""
-        yield gauges(
-            "coterie_workflows_parked", "Parked runs of the whole app, up to 1,000.", (), self._parked
-        )
+        yield gauges("coterie_workflows_parked", "Parked runs of the whole app.", (), self._parked)
         yield gauges(
             "coterie_workflows_queued",
             "Runs of the whole app that wait in a queue, up to 10,000.",

@@ -60,6 +60,12 @@ class OwnedRun:
         self._backoffs: dict[str, asyncio.Future[None]] = {}
         """The tasks that wait out the backoffs of steps, by the key of their `Delay`."""
 
+    @property
+    def must_stop(self) -> bool:
+        """Whether no further step may begin. A task that has been claimed ignores a pause."""
+        is_paused = self.definition.has_body and self.capacity.is_paused(self.writer.run.routing.queue)
+        return is_paused or self.capacity.is_leaving
+
     async def pause(self, seconds: float) -> None:
         """Save the run and sleep in memory. Raises `RunSuspended` if the node is shutting down."""
         await self.writer.save()

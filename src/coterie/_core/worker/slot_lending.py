@@ -94,7 +94,7 @@ class SlotLender:
         runs = self._runs
         if stored.run.status is not Status.QUEUED or ReadyQueue.of(stored.run).need is not Need.SLOT:
             return False
-        slots = Slots(runs, queue)
+        slots = Slots(runs, runs.queue_in_force(queue.name))
         if not await slots.may_lend(runs.clock.time(), lender, stored.run):
             return False
         borrower = transitions.borrow_slot(stored.run, lender=lender)

@@ -133,7 +133,7 @@ class StepExecutor:
     async def _prepare_attempt(self, step: OpenStep, previous: Again | None) -> Execution:
         """Store what has to precede the step's effects, and return the execution for the attempt."""
         writer = self.writer
-        if self._owned.capacity.is_leaving:
+        if self._owned.must_stop:
             raise RunSuspended
         if self._owned.must_save or not step.kind.records_itself:
             await writer.save()

@@ -87,6 +87,7 @@ class StoreFetcher:
         self._last_served: dict[ReadyQueue, int] = {}
         """By ready queue, the sequence number of the last round in which this node served the queue."""
         self._found_nothing_at: dict[ReadyQueue, float] = {}
+        self._search_at = 0.0
         self._rounds = itertools.count(1)
         self._woken = asyncio.Event()
 
@@ -97,6 +98,10 @@ class StoreFetcher:
         for ready in sorted(self._blocked):
             self._check_at[ready] = 0.0
         self._blocked.clear()
+        self._woken.set()
+
+    def recheck(self) -> None:
+        self._search_at = 0.0
         self._woken.set()
 
     def offer(self, ready: ReadyQueue, workflow: str, first: str) -> None:
@@ -135,19 +140,19 @@ class StoreFetcher:
 
     async def run(self) -> NoReturn:
         """Claim queued runs, forever."""
-        search_at = 0.0
+        self._search_at = 0.0
         while True:
             self._woken.clear()
-            if self._time() >= search_at:
+            if self._time() >= self._search_at:
+                self._search_at = self._time() + POLL_S * self._runs.hints.timekeeping.rounds
                 await self._search()
-                search_at = self._time() + POLL_S * self._runs.hints.timekeeping.rounds
             # Queues compete for threads and workers, so the one that was served longest ago goes first.
             for ready in sorted(self._check_at, key=lambda each: self._last_served.get(each, 0)):
                 if self._check_at[ready] <= self._time() and self._room_in(ready) > 0:
                     del self._check_at[ready]  # Before the read, so that no later hint is lost.
                     await self._serve(ready)
             check_times = [at for ready, at in self._check_at.items() if self._room_in(ready) > 0]
-            await wait_at_most(self._woken, min([search_at, *check_times]) - self._time())
+            await wait_at_most(self._woken, min([self._search_at, *check_times]) - self._time())
 
     def _room_in(self, ready: ReadyQueue) -> int:
         return min(PAGE, self._capacity.room_in(ready))
@@ -207,7 +212,7 @@ class StoreFetcher:
 
     async def _fetch_with_slots(self, ready: ReadyQueue) -> bool:
         clock = self._runs.clock
-        slots = Slots(self._runs, self._runs.queues[ready.queue])
+        slots = Slots(self._runs, self._runs.queue_in_force(ready.queue))
         per_commit = min(
             _MAX_CLAIMS_PER_COMMIT, (self._store.guarantees.max_commit_keys - 2) // _KEYS_PER_RUN
         )
@@ -248,7 +253,7 @@ class StoreFetcher:
         runs = self._runs
         prefix = self._storage.in_ready_queue(ready)
         nodes = runs.hints.nodes_serving(ready, "")
-        if runs.queues[ready.queue].has_limits or len(nodes) <= 1:
+        if runs.queue_in_force(ready.queue).has_limits or len(nodes) <= 1:
             return await slots.next(prefix, runs.clock.time(), most)
         indexes = await slots.next(prefix, runs.clock.time(), min(PAGE, most * len(nodes)))
         if not indexes:

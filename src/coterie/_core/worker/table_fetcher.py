@@ -113,6 +113,9 @@ class TableFetcher:
         if self._could_claim():
             self._schedule_claim(0.0)
 
+    def recheck(self) -> None:
+        self._schedule_claim(0.0)
+
     def offer(self, ready: ReadyQueue, workflow: str, first: str) -> None:
         self._learn(ready.group(workflow))
         self._schedule_claim(0.0)
@@ -126,12 +129,8 @@ class TableFetcher:
 
     def on_slot_freed(self, queue: str) -> None:
         ready = ReadyQueue(Need.SLOT, queue)
-        declared = self._runs.queues.get(queue)
-        if (
-            declared is not None
-            and declared.has_limits
-            and (ready in self._unclaimed or self._capacity.is_leaving)
-        ):
+        declared = self._runs.queue_in_force(queue)
+        if declared.has_limits and (ready in self._unclaimed or self._capacity.is_leaving):
             self._runs.hints.offer_to_all(ready)
         elif self._sent is not None:  # That claim may not have seen the slot.
             self._schedule_claim(0.0)
@@ -242,7 +241,7 @@ class TableFetcher:
     def _claim_from(self, ready: ReadyQueue, room: int) -> QueueClaim:
         claim = QueueClaim(pools=self._groups_in(ready), most=room)
         if ready.need is Need.SLOT:
-            queue = self._runs.queues[ready.queue]
+            queue = self._runs.queue_in_force(ready.queue)
             claim.queue = queue.name
             claim.state_key = self._runs.keys.queue_state(queue.name)
             claim.concurrency = queue.concurrency

@@ -11,13 +11,16 @@ from typing import NoReturn, Protocol, cast
 
 from ..cluster.membership import MembershipBlock
 from ..concurrency.background import Background, cancel_and_wait
+from ..ports.context import CURRENT
 from ..replay.definition import Definitions
+from ..runs import transitions
 from ..runs.client import Runs
 from ..runs.hints import RUN_CHANGED, RUN_READY, TIMER_SET
 from ..runs.ready_queues import ReadyQueue
 from ..runs.state import RunRecord
 from ..runs.store_storage import StoreStorage
 from ..runs.table_storage import TableStorage
+from ..tasks.running_step import RunningStep
 from .active_runs import ActiveRuns
 from .capacity import PACE, Capacity
 from .claimer import Claimer
@@ -46,6 +49,10 @@ class Fetcher(Protocol):
         """React to the node having room again."""
         ...
 
+    def recheck(self) -> None:
+        """Look at all queues again, because their limits have changed."""
+        ...
+
     def offer(self, ready: ReadyQueue, workflow: str, first: str) -> None:
         """Implement `LocalWorker.check_queue`."""
         ...
@@ -56,11 +63,12 @@ class Worker:
 
     def __init__(self, runs: Runs) -> None:
         self._runtime = runs.runtime
+        self._controls = runs.controls
         self._background = Background(runs.entropy.random)
         self._fetching = Background(runs.entropy.random)
         """Runs the fetcher, which a shutdown stops last."""
         self.active: ActiveRuns = ActiveRuns()
-        self.capacity: Capacity = Capacity(self.active.executors, runs.runtime)
+        self.capacity: Capacity = Capacity(self.active.executors, runs)
         self.metrics: RunMetrics = RunMetrics(runs)
         self._scheduler = Scheduler(runs)
         self._rescuer = Rescuer(runs, self.active)
@@ -96,7 +104,7 @@ class Worker:
 
     # The lifecycle of the node.
 
-    def prepare(self) -> None:
+    async def prepare(self) -> None:
         """Register the handlers through which this node learns of work."""
         runtime = self._runtime
         runtime.inbox.on_hint(TIMER_SET, self._on_timer_set)
@@ -107,10 +115,14 @@ class Worker:
         membership = runtime.block(MembershipBlock)
         membership.followers.append(self._rescuer.on_member_event)
         membership.followers.append(self._scheduler.on_member_event)
+        if runtime.ports.connected is None:  # A node that starts without its engine learns this by the watch.
+            await self._controls.load()
+        self._controls.on_change = self._fetcher.recheck
 
     def run(self) -> None:
         """Start the background loops that find work."""
         self._claimer.context = copy_context()  # A lifespan may have set context variables.
+        self._background.run("the controls of the queues", self._controls.follow)
         self._fetching.run("runs that are ready", self._fetcher.run)
         self._background.run("the timers of runs", self._scheduler.run)
         self._background.run("runs without a node", self._rescuer.run)
@@ -166,6 +178,16 @@ class Worker:
 
     def count_start(self, run: RunRecord) -> None:
         self.metrics.count(run, "started")
+
+    def with_origin(self, run: RunRecord) -> RunRecord:
+        call = CURRENT.get(None)
+        if call is None or not isinstance(call.work, RunningStep):
+            return run
+        origin = call.work.run.record
+        inherited: Mapping[str, str] = {}
+        if not call.work.call.is_of_a_task:
+            inherited = origin.request.attributes
+        return transitions.with_origin(run, started_by=origin.path, inherited=inherited)
 
     def lenders(self) -> Mapping[str, str]:
         return self._lender.lenders()

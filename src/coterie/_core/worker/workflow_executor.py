@@ -266,7 +266,7 @@ class WorkflowExecutor:
     async def prepare(self, calls: list[Recorded], to_interrupt: set[str]) -> None:
         """Record that steps are about to begin."""
         for call in calls:
-            if isinstance(call, StepCall) and call.position not in to_interrupt and not self.steps.is_leaving:
+            if isinstance(call, StepCall) and call.position not in to_interrupt and not self._owned.must_stop:
                 self._record_start(call)
         # Save before the calls begin, because changing the run's record later would make their commits fail.
         if not self._driver.is_alone:

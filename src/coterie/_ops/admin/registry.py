@@ -34,11 +34,13 @@ from coterie._core.kernel.runtime import Runtime
 
 __all__ = [
     "PROGRESS",
+    "TRAIL",
     "Cli",
     "Columns",
     "Endpoint",
     "Parameter",
     "Preview",
+    "Trail",
     "action",
     "endpoint_of",
     "endpoints",
@@ -54,6 +56,19 @@ F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 PROGRESS: ContextVar[Callable[[str], None]] = ContextVar("coterie.admin.progress", default=lambda _: None)
 """The callback through which a long action reports progress to its caller."""
+
+
+@dataclass
+class Trail:
+    """What an action on many runs leaves for its caller, even if it fails or is interrupted."""
+
+    count: int | None = None
+    """How many runs it has changed, for the audit line."""
+    after: str = ""
+    """The value of `--after` with which the same command continues. Empty if there is no need."""
+
+
+TRAIL: ContextVar[Trail] = ContextVar("coterie.admin.trail")
 
 
 @dataclass(frozen=True)
@@ -81,6 +96,8 @@ class Cli:
     """Whether the string must be JSON. If so, `-` reads it from standard input."""
     audited: bool = False
     """Whether the audit log shows the value. Common names, such as `key` and `id`, are always shown."""
+    data: bool = False
+    """Whether giving a value reveals the app's stored values or arguments, which only operators may see."""
 
 
 @dataclass(frozen=True)
@@ -97,18 +114,30 @@ class Parameter:
 
 
 def parameters_of(function: Callable[..., object]) -> list[Parameter]:
-    """Return the named parameters of a function, except for the first."""
+    """Return the named parameters of a function, except for the first.
+
+    `**options: Unpack[...]` adds an option for each `Annotated` key, whose default is its type's empty value.
+    """
     types, found = get_type_hints(function, include_extras=True), []
     for each in list(inspect.signature(function).parameters.values())[1:]:
-        if each.kind is each.VAR_KEYWORD:
-            continue
         tp = types[each.name]
-        notes = get_args(tp)[1:] if get_origin(tp) is Annotated else ()
-        cli = next((note for note in notes if isinstance(note, Cli)), Cli())
-        flag = cli.flag or "--" + each.name.rstrip("_").replace("_", "-")
-        default = msgspec.NODEFAULT if each.default is each.empty else each.default
-        found.append(Parameter(each.name, tp, default, flag if each.kind is each.KEYWORD_ONLY else "", cli))
+        if each.kind is not each.VAR_KEYWORD:
+            default = msgspec.NODEFAULT if each.default is each.empty else each.default
+            found.append(_parameter(each.name, tp, default, is_option=each.kind is each.KEYWORD_ONLY))
+        elif get_origin(tp) is Unpack:
+            for name, annotated in get_type_hints(get_args(tp)[0], include_extras=True).items():
+                empty = get_args(annotated)[0]()
+                found.append(_parameter(name, annotated, empty, is_option=True))
     return found
+
+
+def _parameter(name: str, tp: Any, default: object, *, is_option: bool) -> Parameter:
+    notes = get_args(tp)[1:] if get_origin(tp) is Annotated else ()
+    cli = next((note for note in notes if isinstance(note, Cli)), Cli())
+    flag = ""
+    if is_option:
+        flag = cli.flag or "--" + name.rstrip("_").replace("_", "-")
+    return Parameter(name, tp, default, flag, cli)
 
 
 @dataclass(frozen=True)
@@ -128,6 +157,8 @@ class Preview(msgspec.Struct, frozen=True):
     title: str
     consequence: str
     command: str
+    count: int | None = None
+    """See `Endpoint.count`."""
 
 
 @dataclass(frozen=True)
@@ -139,8 +170,6 @@ class Endpoint:
     """The command, such as `locks list`, with any options needed to match the console's behavior."""
     data: bool = False
     """Whether the result contains the app's stored values or arguments, which only operators may see."""
-    data_if: str = ""
-    """The parameter that requests such app data, if the result includes the data only on request."""
     title: str = ""
     """The confirmation question that the console asks before an action."""
     consequence: str = ""
@@ -156,6 +185,8 @@ class Endpoint:
     """Returns whether a result makes the command exit with 1."""
     question: Callable[[Runtime, SimpleNamespace], Awaitable[str]] | None = None
     """Returns the confirmation prompt for the given arguments, if any. `--yes` skips the prompt."""
+    count: Callable[[Runtime, SimpleNamespace], Awaitable[int]] | None = None
+    """Returns how many runs the action would touch with the given arguments."""
     danger: str = ""
     """Why the command refuses to run without `--force`."""
 
@@ -172,7 +203,7 @@ class Endpoint:
     @functools.cached_property
     def arguments(self) -> type[msgspec.Struct]:
         """A Struct type with a field for each of the function's parameters."""
-        fields = [(each.name, each.type, each.default) for each in parameters_of(self.function)]
+        fields = [(each.name, each.type, each.default) for each in self._parameters]
         name = self.function.__name__.title().replace("_", "") + "Arguments"
         return msgspec.defstruct(
             name, fields, kw_only=True, forbid_unknown_fields=True, rename=lambda each: each.rstrip("_")
@@ -183,10 +214,18 @@ class Endpoint:
         """The type that the function returns."""
         return get_type_hints(self.function)["return"]
 
+    def reveals_data(self, arguments: Mapping[str, Any]) -> bool:
+        """Return whether a call with these arguments, or its preview, needs permission to see app data."""
+        return self.data or any(each.cli.data and arguments.get(each.name) for each in self._parameters)
+
+    @functools.cached_property
+    def _parameters(self) -> list[Parameter]:
+        return parameters_of(self.function)
+
     def preview(self, target: str, arguments: Mapping[str, Any]) -> Preview:
         """Describe the action, and give the equivalent command line for the application `target`."""
         options, positional = self.command.removeprefix(self.words).split(), list[str]()
-        for each in parameters_of(self.function):
+        for each in self._parameters:
             if (value := arguments[each.name]) == each.default:
                 continue
             if not each.flag:
@@ -267,11 +306,9 @@ class _Printing(TypedDict, total=False):
     failed: Callable[[Any], object]
 
 
-def query(
-    command: str, *, data: bool = False, data_if: str = "", **printing: Unpack[_Printing]
-) -> Callable[[F], F]:
+def query(command: str, *, data: bool = False, **printing: Unpack[_Printing]) -> Callable[[F], F]:
     """Declare a read-only admin function. `Endpoint` explains the parameters."""
-    return _register(command=command, data=data, data_if=data_if, **printing)
+    return _register(command=command, data=data, **printing)
 
 
 def action(
@@ -281,12 +318,13 @@ def action(
     consequence: str,
     done: str = "{result}",
     question: Callable[[Runtime, SimpleNamespace], Awaitable[str]] | None = None,
+    count: Callable[[Runtime, SimpleNamespace], Awaitable[int]] | None = None,
     danger: str = "",
     **printing: Unpack[_Printing],
 ) -> Callable[[F], F]:
     """Declare an admin function that makes changes. `Endpoint` explains the parameters."""
     texts = {"title": title, "consequence": consequence, "done": done, "danger": danger}
-    return _register(command=command, question=question, **texts, **printing)
+    return _register(command=command, question=question, count=count, **texts, **printing)
 
 
 def find_declared(kind: str, name: str, known: Mapping[str, T]) -> T:

@@ -16,8 +16,7 @@ from coterie._core.runs.state import Status
 from coterie._core.tasks.workflow import Workflow
 
 from ..admin import workflow_changes as changes
-from ..admin.values import CliLimit
-from ..admin.workflows import (
+from ..admin.runs import (
     Attributes,
     RunCounts,
     RunDetail,
@@ -34,6 +33,7 @@ from ..admin.workflows import (
     runs_of,
     show_run,
 )
+from ..admin.values import CliLimit
 from .generator import CliProgram, Generated, command, view
 from .output import OutputRow, advise, echo, json_line, moment, pick, print_json, print_rows, visible
 from .workflow_timeline import lines

@@ -19,10 +19,10 @@ from coterie._core.locks.inspection import scan_queues
 from coterie._core.node.extensions import Extension, extensions_of
 from coterie._core.node.status import FACTS
 from coterie._core.runs.client import Runs
+from coterie._core.runs.filters import Filter
 from coterie._core.runs.queues import DEFAULT, served_as
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import PENDING, Status
-from coterie._core.runs.storage import Filter
 from coterie._core.runs.table_storage import TableStorage
 from coterie._core.schedules import Schedule, Schedules
 from coterie._core.schedules.inspection import schedule_states

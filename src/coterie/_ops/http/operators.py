@@ -115,7 +115,7 @@ class Console:
         body = await read_body(exchange.receive, exchange.headers, self._config.max_body_bytes)
         exchange.guard.called(self._config.max_timeout_s)
         arguments, reason = _decode(endpoint, body)
-        if arguments.get(endpoint.data_if):
+        if endpoint.reveals_data(arguments):
             self._access.authorize(exchange, "manage", "the cluster")
         who = "console:localhost" if exchange.principal is None else str(exchange.principal)
         result: object
@@ -182,7 +182,7 @@ class Console:
         """Run a query, sharing one execution among all callers that ask at about the same time."""
         loop = asyncio.get_running_loop()
         key = hashlib.sha256(msgspec.json.encode((endpoint.function.__name__, arguments))).digest()
-        is_data = endpoint.data or arguments.get(endpoint.data_if)
+        is_data = endpoint.reveals_data(arguments)
         if is_data and self._config.has_principals and self._reads.get((who, key), 0) <= loop.time():
             self._log(endpoint, arguments, who, "allowed")
             if len(self._reads) >= _MAX_READS:

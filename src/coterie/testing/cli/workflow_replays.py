@@ -9,12 +9,12 @@ from typing import Annotated
 import click
 
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.runs.filters import Filter
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import PENDING, Status
-from coterie._core.runs.storage import Filter
 from coterie._ops.admin.registry import Cli
+from coterie._ops.admin.runs import Attributes, Paths, Statuses, WorkflowName, runs_of
 from coterie._ops.admin.values import CliLimit
-from coterie._ops.admin.workflows import Attributes, Paths, Statuses, WorkflowName, runs_of
 from coterie._ops.cli.generator import CliProgram, command
 from coterie._ops.cli.options import as_json, engine_options
 from coterie._ops.cli.output import echo, print_json, print_line, visible

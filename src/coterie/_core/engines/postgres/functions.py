@@ -12,7 +12,7 @@ from .store_functions import BEGIN, STORE, STORE_TABLES
 
 __all__ = ["FORMAT", "SCHEMA"]
 
-FORMAT = 8
+FORMAT = 9
 """The format version of the tables and functions. A schema with another version is rejected."""
 
 _TABLES = """

@@ -26,8 +26,8 @@ CREATE TABLE @.run_rows (
   version bigint NOT NULL, lease bigint NOT NULL,
   sort_at float8, created float8, began float8, ended float8, wake_at float8, due_at float8, deadline float8,
   task_version int NOT NULL, rank int, attempts int, inputs int, failed_inputs int, has_slot boolean,
-  key text COLLATE "C" PRIMARY KEY, app text COLLATE "C" NOT NULL, task text NOT NULL, id text NOT NULL,
-  status text COLLATE "C" NOT NULL, ready text COLLATE "C", queue text COLLATE "C",
+  key text COLLATE "C" PRIMARY KEY, app text COLLATE "C" NOT NULL, task text COLLATE "C" NOT NULL,
+  id text NOT NULL, status text COLLATE "C" NOT NULL, ready text COLLATE "C", queue text COLLATE "C",
   queue_key text COLLATE "C", lender text COLLATE "C", owner text COLLATE "C", batch text COLLATE "C",
   error_type text, error_message text, attributes jsonb, arguments jsonb,
   note bytea NOT NULL DEFAULT '', record bytea NOT NULL
@@ -38,7 +38,8 @@ CREATE INDEX run_rows_ready ON @.run_rows (app, ready, rank, queue_key, sort_at)
 CREATE INDEX run_rows_due ON @.run_rows (app, due_at, key) WHERE due_at IS NOT NULL;
 CREATE INDEX run_rows_owner ON @.run_rows (app, owner) WHERE owner IS NOT NULL;
 CREATE INDEX run_rows_slot ON @.run_rows (app, queue, queue_key) WHERE has_slot;
-CREATE INDEX run_rows_status ON @.run_rows (status, app, sort_at) WHERE sort_at IS NOT NULL;
+CREATE INDEX run_rows_status ON @.run_rows (status, app, task, created) INCLUDE (queue, ended)
+  WHERE created IS NOT NULL;
 CREATE INDEX run_rows_lease ON @.run_rows (lease) WHERE lease <> 0;
 CREATE INDEX run_rows_batch ON @.run_rows (app, batch) WHERE batch IS NOT NULL;
 CREATE INDEX run_rows_attributes ON @.run_rows USING gin (attributes jsonb_path_ops)
@@ -53,7 +54,7 @@ CREATE VIEW @.runs AS SELECT app, task, task_version AS version, id, queue, stat
     to_timestamp(created) AS created_at, to_timestamp(wake_at) AS wakes_at,
     to_timestamp(began) AS began_at, to_timestamp(ended) AS ended_at,
     attempts, error_type, error_message, attributes, arguments
-  FROM (SELECT * FROM @.run_rows WHERE sort_at IS NOT NULL) AS run_rows;
+  FROM (SELECT * FROM @.run_rows WHERE created IS NOT NULL) AS run_rows;
 """
 
 _NAMES = RunColumns.__struct_fields__

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import math
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from functools import partial
+from typing import Any
 
 import msgspec
 
@@ -14,6 +15,7 @@ from ...errors import CoterieError, Outcome
 from ...ports.run_table import (
     Claim,
     ClaimResult,
+    ErrorGroup,
     OldTransaction,
     OwnedRow,
     QueuedRow,
@@ -29,6 +31,7 @@ from ...ports.store import Entry
 from .database import PostgresDatabase
 from .operations import ClaimOperation
 from .poller import Poller
+from .run_search import COUNT_UP_TO, LATEST, SAMPLE, Search
 from .store import PostgresStore
 
 __all__ = ["PostgresRunTable"]
@@ -44,7 +47,7 @@ WHERE starts_with(g, $2) ORDER BY rank, sort_at LIMIT $3
 """
 _COUNT_QUEUED = """
 SELECT count(*) FROM (SELECT FROM @.run_rows
-  WHERE status = 'queued' AND app = $1 AND sort_at > $3 AND starts_with(ready, $2) LIMIT $4) AS recent
+  WHERE status = 'queued' AND app = $1 AND created > $3 AND starts_with(ready, $2) LIMIT $4) AS recent
 """
 _IN_GROUP = """
 SELECT rank, queue_key, sort_at, key FROM @.run_rows
@@ -58,16 +61,6 @@ ORDER BY due_at, key LIMIT $4
 _OWNERS = "SELECT DISTINCT owner FROM @.run_rows WHERE app = $1 AND owner IS NOT NULL"
 _OWNED = "SELECT key, note, error_type IS NOT NULL FROM @.run_rows WHERE app = $1 AND owner = $2 ORDER BY key"
 _SLOTS = "SELECT key, queue_key, lender FROM @.run_rows WHERE app = $1 AND queue = $2 AND has_slot"
-_FIND = """
-SELECT key, sort_at, note || record FROM {schema}.run_rows
-WHERE app = $1 AND status = $2 AND sort_at >= $3 AND (sort_at, key) > ($3, $4)
-  AND $6 IN ('', task) AND $7 IN ('', queue) AND strpos(key, $8) > 0 AND {attributes}
-ORDER BY sort_at, key LIMIT $5
-"""
-_COUNT = """
-SELECT task, count(*) FROM (SELECT task FROM @.run_rows WHERE app = $1 AND status = $2 AND sort_at IS NOT NULL
-  ORDER BY sort_at LIMIT $3) AS first GROUP BY task
-"""
 _TALLY = """
 SELECT coalesce(sum(inputs), 0), coalesce(sum(failed_inputs), 0) FROM @.run_rows WHERE app = $1 AND batch = $2
 """
@@ -107,6 +100,7 @@ class PostgresRunTable:
         self._database = database
         self._store = store
         self._poller = poller
+        self._searching = asyncio.Lock()
 
     def describe_with(self, describe: Callable[[str, bytes], RunColumns]) -> None:
         self._store.describe_run = describe
@@ -167,24 +161,36 @@ class PostgresRunTable:
     async def slots(self, app: str, queue: str) -> list[SlotRow]:
         return [SlotRow(*row) for row in await self._database.query(_SLOTS, app, queue)]
 
-    async def find(self, wanted: RowFilter, *, after: RunRow | None, limit: int) -> list[RunRow]:
-        texts = [wanted.task, wanted.queue, wanted.in_key]
-        if any("\0" in text for text in (*texts, *wanted.attributes, *wanted.attributes.values())):
-            return []  # PostgreSQL rejects NUL, and no run has one there.
-        condition = "true"
-        if wanted.attributes:
-            condition = "attributes @> $9::text::jsonb"
-            texts.append(msgspec.json.encode(dict(wanted.attributes)).decode())
-        if after is None:
-            after = RunRow("", -math.inf, b"")
-        statement = _FIND.format(schema=self._database.config.schema, attributes=condition)
-        rows = await self._database.fetch(
-            statement, wanted.app, wanted.status, after.sort_at, after.key, limit, *texts
-        )
-        return [RunRow(*row) for row in rows]
+    async def find(self, wanted: RowFilter, *, limit: int) -> list[RunRow]:
+        search = Search(wanted)
+        return [RunRow(*row) for row in await self._search(search.find(limit), *search.values)]
 
-    async def count(self, app: str, status: str, *, limit: int) -> dict[str, int]:
-        return dict(await self._database.query(_COUNT, app, status, limit))
+    async def count(self, wanted: RowFilter, *, by_queue: bool = False) -> list[tuple[str, str, int]]:
+        search = Search(wanted)
+        if by_queue:
+            return await self._search(search.count_by_queue(), *search.values)
+        return await self._search(search.count(), *search.values)
+
+    async def count_roughly(self, app: str, status: str, *, exact_below: int) -> dict[str, int]:
+        counts = dict(await self._search(COUNT_UP_TO, app, [status], exact_below))
+        if exact_below in counts.values():
+            for task, estimate in await self._search(SAMPLE, app, status):
+                if counts.get(task) == exact_below:
+                    counts[task] = max(exact_below, estimate)
+        return counts
+
+    async def errors(self, wanted: RowFilter) -> list[ErrorGroup]:
+        search = Search(wanted)
+        return [ErrorGroup(*row) for row in await self._search(search.errors(), *search.values)]
+
+    async def latest(self, app: str, status: str, *, per_task: int) -> list[RunRow]:
+        return [RunRow(*row) for row in await self._search(LATEST, app, [status], per_task)]
+
+    async def _search(self, statement: str, *values: object) -> list[Any]:
+        """Run one search at a time, so that slow ones leave the other connections to the node's work."""
+        statement = statement.replace("@.", f"{self._database.config.schema}.")  # `@>` is an operator.
+        async with self._searching:
+            return await self._database.fetch(statement, *values)
 
     async def tally(self, app: str, batch: str) -> Tally:
         [row] = await self._database.query(_TALLY, app, batch)

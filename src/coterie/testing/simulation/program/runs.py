@@ -12,10 +12,10 @@ from coterie._core.node import App
 from coterie._core.ports.context import current
 from coterie._core.replay.compatibility import replay
 from coterie._core.runs.client import Runs
+from coterie._core.runs.filters import Filter
 from coterie._core.runs.history import read_history
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import PENDING, RunRecord, Status
-from coterie._core.runs.storage import Filter
 from coterie._core.tasks.recovery import retry
 from coterie._core.tasks.workflow import Workflow
 from coterie.errors import CoterieError

@@ -1,29 +1,35 @@
-"""Admin queries on workflow runs: counts, what each run is waiting for, and an operator's options."""
+"""Admin queries on runs: counts, what each run is waiting for, and an operator's options."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Annotated, Any
+from statistics import median
+from typing import Annotated, Any, TypedDict, Unpack, cast
 
 import msgspec
 
 from coterie._core.effects import TRIES, read_tries
 from coterie._core.errors import Conflict, CoterieError, NotFound
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.run_table import ErrorGroup
 from coterie._core.replay.compatibility import Replayed, replay
+from coterie._core.replay.definition import Definitions
 from coterie._core.runs.answers import read_answers
 from coterie._core.runs.client import Runs, StillEnding
-from coterie._core.runs.columns import visible_arguments
+from coterie._core.runs.columns import error_of, visible_arguments
+from coterie._core.runs.controls import Controls
 from coterie._core.runs.delays import Delay, read_delay
+from coterie._core.runs.filters import Cursor, Filter, RunFilter
 from coterie._core.runs.history import last_step_at, read_history
 from coterie._core.runs.journal import read_detail, read_journal
 from coterie._core.runs.output_log import last_items
 from coterie._core.runs.payloads import blob_prefix
-from coterie._core.runs.queues import Queue
-from coterie._core.runs.search import find_runs, waiting_since
+from coterie._core.runs.queues import served_as
+from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.state import FOREVER_S, RunRecord, Status
-from coterie._core.runs.storage import Filter
+from coterie._core.runs.storage import Successes
 from coterie._core.tasks.batch import progress_of, read_batch
 from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.recovery import check_retry
@@ -37,19 +43,24 @@ from .timeline import TimelineStep, steps_of
 from .values import CliLimit, Limit, shown
 
 __all__ = [
-    "Attributes",
+    "After",
+    "FilterOptions",
     "Paths",
+    "RunCounts",
     "RunDetail",
     "RunList",
+    "RunOverview",
     "RunSummary",
     "RunValues",
-    "Statuses",
+    "TaskFigures",
     "WithArguments",
-    "WorkflowName",
+    "count_runs",
+    "filter_in",
     "list_runs",
     "notes_of",
-    "run_counts",
+    "run_errors",
     "run_output",
+    "run_overview",
     "run_values",
     "runs_of",
     "show_run",
@@ -59,8 +70,10 @@ _SLOW_S = 60.0
 """A running run gets a note if none of its steps has finished for this long."""
 _CONCURRENCY = 50
 _BAR_WIDTH = 20
-_MAX_COUNTED = 1000
-_MAX_WAITING = 10_000
+_TIMED_RUNS = 20
+_MAX_ERROR_GROUPS = 200
+_WITH_ERRORS = (Status.FAILED, Status.PARKED, Status.RETRYING)
+_MAX_BATCHES = 10_000
 _MAX_OUTPUT = 8000
 """How many characters of an output are shown."""
 _MAX_ITEMS = 2 * _MAX_OUTPUT
@@ -72,32 +85,76 @@ _MAX_ARGUMENTS = 200
 
 
 Paths = Annotated[tuple[str, ...], Cli(metavar="RUN")]
-Statuses = Annotated[tuple[Status, ...], Cli("--status", help="Only runs with this status; can be repeated.")]
-WorkflowName = Annotated[
-    str, Cli(metavar="NAME", help="Only runs of this task or workflow, or of a version: checkout@1.")
+WithArguments = Annotated[
+    bool, Cli("--show-arguments", help="Show what each run was started with.", data=True)
 ]
-Attributes = Annotated[
-    dict[str, str] | None,
-    Cli("--with", help="Only runs that were started with this attribute; can be repeated."),
+After = Annotated[
+    str, Cli(metavar="CURSOR", help="Continue after this cursor, from an earlier output.", audited=True)
 ]
-WithArguments = Annotated[bool, Cli("--arguments", help="Show what each run was started with.")]
+
+
+def _condition(help_: str, metavar: str = "", flag: str = "", *, data: bool = False) -> Cli:
+    return Cli(flag, metavar, f"Only runs {help_}.", audited=True, data=data)
+
+
+class FilterOptions(TypedDict, total=False):
+    """`RunFilter` as the options of a command, and as JSON."""
+
+    task: Annotated[str, _condition("of this task or workflow, or of a version: checkout@1", "NAME")]
+    status: Annotated[tuple[Status, ...], _condition("with this status; can be repeated")]
+    queue: Annotated[str, _condition("of this queue; `default` stands for none", "NAME")]
+    error: Annotated[str, _condition("with this type of error, and this text in its message", "TYPE[:TEXT]")]
+    arguments: Annotated[
+        dict[str, str], _condition("with this argument; can be repeated", flag="--argument", data=True)
+    ]
+    attributes: Annotated[
+        dict[str, str], _condition("with this attribute; can be repeated", flag="--attribute")
+    ]
+    since: Annotated[
+        str, _condition("that ended, or if open started, since 2h or 2027-01-31T09:00 UTC", "TIME")
+    ]
+    until: Annotated[str, _condition("that ended, or if open started, before that time", "TIME")]
+    search: Annotated[str, _condition("whose id or task contains this text", "TEXT")]
+
+
+def filter_in(options: Mapping[str, object]) -> RunFilter:
+    """Return the filter among the options of a command."""
+    return cast("RunFilter", {name: options[name] for name in RunFilter.__annotations__ if name in options})
+
+
+class TaskFigures(msgspec.Struct, frozen=True):
+    """The stored runs of one task or workflow."""
+
+    task: str
+    counts: dict[Status, int]
+    done_is_estimate: bool
+    """All other counts are always exact."""
+    waiting_s: float | None
+    """The median of `RunSummary.waiting_s` among the latest 20 successes, like `running_s`."""
+    running_s: float | None
+
+
+class RunOverview(msgspec.Struct, frozen=True):
+    """The figures of all stored runs, and the signals that the app declares."""
+
+    counts: dict[Status, int]
+    done_is_estimate: bool
+    tasks: list[TaskFigures]
+    signals: list[str]
 
 
 class RunCounts(msgspec.Struct, frozen=True):
-    """How many runs have each status, up to `limit`, and the workflows and signals that the app declares."""
+    """The exact numbers of the runs that match a filter. Zeros are left out."""
 
-    counts: dict[Status, int]
-    limit: int
-    workflows: dict[str, dict[Status, int]]
-    """The breakdown of `counts` by workflow."""
-    signals: list[str]
+    total: int
+    tasks: dict[str, dict[Status, int]]
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     """A run such as `checkout/order-7`. Times are in seconds since 1970."""
 
     run: str
-    workflow: str
+    task: str
     version: int
     status: Status
     node: str | None
@@ -105,8 +162,12 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     due: float | None
     """When a scheduled, retrying or waiting run is queued."""
     ended: float | None
-    took_s: float | None
-    """The time from when a node picked up the run until the run finished, or until now."""
+    waiting_s: float | None
+    """How long the run was queued before it first began, or has been so far."""
+    running_s: float | None
+    """How long the last attempt of a task took, or a whole workflow. For a running run, so far."""
+    last_error: str | None
+    """The error of the run, or else of its last failed attempt."""
     attempts: int | None
     """The most attempts of any step. None if the run has not started, is parked, or has a long journal."""
     turn: int
@@ -123,22 +184,8 @@ class RunList(msgspec.Struct, frozen=True):
     """The first runs that match a filter."""
 
     runs: list[RunSummary]
-    more: bool
-
-
-class QueueSummary(msgspec.Struct):
-    """A queue's limits, and the numbers of runs that wait for a slot or hold one."""
-
-    queue: str
-    waiting: int
-    more: bool
-    """Whether `waiting` and `oldest_s` may be higher, because the queue is too long to be read."""
-    oldest_s: float | None
-    running: int | None = None
-    concurrency: int | None = None
-    per_key: int | None = None
-    per_node: int | None = None
-    starts_per_s: float | None = None
+    after: str
+    """The cursor for the next page, or an empty string if this is the last."""
 
 
 class BatchSummary(msgspec.Struct, frozen=True):
@@ -197,78 +244,100 @@ def runs_of(runtime: Runtime) -> Runs:
     return runtime.bindings[Runs]
 
 
-@query("workflows list")
-async def run_counts(runtime: Runtime) -> RunCounts:
-    """Count the runs by status. Counting stops at 1,000 runs for each status."""
-    names = sorted({each.base for each in definitions_of(runtime.app).values()})
-    found = {each: await runs_of(runtime).storage.count(each, limit=_MAX_COUNTED) for each in Status if names}
-    counts = {each: found[each].total() if names else 0 for each in Status}
-    shares = {name: {each: found[each][name] for each in Status} for name in names}
-    return RunCounts(counts, _MAX_COUNTED, shares, sorted(runtime.app.declared(Signal)))
+@query("runs count")
+async def run_overview(runtime: Runtime) -> RunOverview:
+    """Return the counts and the times of each task, from the stored runs."""
+    if not definitions_of(runtime.app):
+        return RunOverview(dict.fromkeys(Status, 0), done_is_estimate=False, tasks=[], signals=[])
+    runs = runs_of(runtime)
+    counts = await runs.storage.count(
+        Filter(statuses=tuple(each for each in Status if each is not Status.DONE))
+    )
+    successes = await runs.storage.successes(_TIMED_RUNS)
+    counts.update({(task, Status.DONE): done.total for task, done in successes.items()})
+    names = {each.base for each in definitions_of(runtime.app).values() if not each.is_built_in}
+    tasks = []
+    for name in sorted(names | {task for task, _ in counts}):
+        done = successes.get(name, Successes(0, is_estimate=False, latest=[]))
+        figures = TaskFigures(
+            task=name,
+            counts={status: counts[name, status] for status in Status},
+            done_is_estimate=done.is_estimate,
+            waiting_s=_median(_waiting_s(runs, run) for run in done.latest),
+            running_s=_median(_running_s(runs, run) for run in done.latest),
+        )
+        tasks.append(figures)
+    return RunOverview(
+        counts={status: sum(task.counts[status] for task in tasks) for status in Status},
+        done_is_estimate=any(task.done_is_estimate for task in tasks),
+        tasks=tasks,
+        signals=sorted(runtime.app.declared(Signal)),
+    )
 
 
-@query("workflows list", data_if="with_arguments")
+def _median(times_s: Iterable[float | None]) -> float | None:
+    known = [each for each in times_s if each is not None]
+    if not known:
+        return None
+    return median(known)
+
+
+@query("runs count")
+async def count_runs(runtime: Runtime, **options: Unpack[FilterOptions]) -> RunCounts:
+    """Count the matching runs exactly, by task and status."""
+    if not definitions_of(runtime.app):
+        return RunCounts(0, {})
+    runs = runs_of(runtime)
+    counts = await runs.storage.count(checked_filter(runs, filter_in(options)))
+    tasks: dict[str, dict[Status, int]] = {}
+    for (task, status), count in sorted(counts.items()):
+        tasks.setdefault(task, {})[status] = count
+    return RunCounts(counts.total(), tasks)
+
+
+@query("runs count")
+async def run_errors(runtime: Runtime, **options: Unpack[FilterOptions]) -> list[ErrorGroup]:
+    """Return the 200 largest groups among the matching runs that have failed, are parked or are retrying.
+
+    The same filter with the `task`, `status` and `error` of a group selects exactly its runs.
+    """
+    if not definitions_of(runtime.app):
+        return []
+    runs = runs_of(runtime)
+    wanted = checked_filter(runs, filter_in(options))
+    statuses = tuple(status for status in wanted.statuses if status in _WITH_ERRORS)
+    groups = await runs.storage.errors(msgspec.structs.replace(wanted, statuses=statuses))
+    groups.sort(key=lambda group: (-group.count, group.task, group.status, group.error))
+    return groups[:_MAX_ERROR_GROUPS]
+
+
+@query("runs list")
 async def list_runs(
     runtime: Runtime,
     *,
-    statuses: Statuses = (),
-    workflow: WorkflowName = "",
-    attributes: Attributes = None,
-    search: str = "",
-    queue: str = "",
     with_arguments: WithArguments = False,
     limit: Limit = 100,
+    after: After = "",
+    **options: Unpack[FilterOptions],
 ) -> RunList:
-    """Return the matching runs. Without `statuses`, return unfinished runs, parked runs first."""
+    """Return a page of the matching runs, the latest start first."""
     if not definitions_of(runtime.app):
-        return RunList([], more=False)
-    runs, statuses = runs_of(runtime), statuses or Filter().statuses
-    wanted = Filter(
-        statuses=statuses, workflow=workflow, attributes=attributes or {}, search=search, queue=queue
-    )
-    records = await find_runs(runs, wanted, limit=limit + 1)
+        return RunList([], after="")
+    runs = runs_of(runtime)
+    records = await find_runs(runs, checked_filter(runs, filter_in(options), after), limit=limit + 1)
     notes, rows = await notes_of(runs, records[:limit]), list[RunSummary]()
     for first in range(0, len(notes), _CONCURRENCY):
         part = records[first : min(first + _CONCURRENCY, limit)]
         rows += await asyncio.gather(
             *(_summary(runs, each, notes[each.path], with_arguments) for each in part)
         )
-    return RunList(rows, len(records) > limit)
+    if len(records) > limit:
+        return RunList(rows, Cursor.of(records[limit - 1]).encode())
+    return RunList(rows, after="")
 
 
 @query(
-    "workflows queues",
-    table=Columns(
-        "queue waiting more oldest_s running concurrency per_key per_node starts_per_s",
-        "The app declares no tasks or workflows.",
-    ),
-    json="queues",
-)
-async def queues(runtime: Runtime) -> list[QueueSummary]:
-    """Show the queues: how many runs wait in each, how long the oldest has waited, and how many are running.
-
-    `(none)` stands for the runs that wait only for a node. At most 10,000 runs of each queue are read.
-
-    Examples:
-        coterie workflows queues shop:app
-    """
-    found, declared = [], definitions_of(runtime.app).values()
-    for queue in runtime.app.declared(Queue).values():
-        runs = runs_of(runtime)
-        summary = await _backlog(runs, queue.name)
-        summary.running = len(await runs.storage.slots(queue.name))
-        summary.concurrency = queue.concurrency
-        summary.per_key = queue.per_key
-        summary.per_node = queue.per_node
-        summary.starts_per_s = None if queue.rate is None else queue.rate.rate
-        found.append(summary)
-    if any(each.queue is None for each in declared):
-        found.append(await _backlog(runs_of(runtime), ""))
-    return found
-
-
-@query(
-    "workflows batches",
+    "runs batches",
     table=Columns("batch started state done failed inputs progress", "No task was mapped over inputs."),
     json="batches",
 )
@@ -276,12 +345,12 @@ async def batches(runtime: Runtime, *, limit: CliLimit = 20) -> list[BatchSummar
     """Show the progress of `task.map` batches, the latest first. At most 10,000 batches are read.
 
     Examples:
-        coterie workflows batches shop:app
+        coterie runs batches shop:app
     """
     if not definitions_of(runtime.app):
         return []
     runs, found = runs_of(runtime), list[BatchSummary]()
-    entries = (await runs.store.scan(runs.keys.batches, limit=_MAX_WAITING)).entries
+    entries = (await runs.store.scan(runs.keys.batches, limit=_MAX_BATCHES)).entries
     records = {each.key.removeprefix(runs.keys.batches): read_batch(each.value) for each in entries}
     for path, record in sorted(records.items(), key=lambda each: -each[1].created)[:limit]:
         done, failed, total = msgspec.structs.astuple(await progress_of(runs, path, record))
@@ -292,13 +361,7 @@ async def batches(runtime: Runtime, *, limit: CliLimit = 20) -> list[BatchSummar
     return found
 
 
-async def _backlog(runs: Runs, queue: str) -> QueueSummary:
-    since = await waiting_since(runs, queue, _MAX_WAITING)
-    oldest_s = max(0.0, runs.clock.time() - min(since)) if since else None
-    return QueueSummary(queue or "(none)", len(since), len(since) >= _MAX_WAITING, oldest_s)
-
-
-@query("workflows show")
+@query("runs show")
 async def show_run(runtime: Runtime, run: str) -> RunDetail:
     """Return a run with its steps. This replays the body to find the next steps, but executes no step."""
     runs, app = runs_of(runtime), runtime.app
@@ -322,7 +385,7 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     )
 
 
-@query("workflows show", data=True)
+@query("runs show", data=True)
 async def run_values(runtime: Runtime, run: str) -> RunValues:
     """Return the arguments of a run, its result, and its answers to queries."""
     runs = runs_of(runtime)
@@ -336,7 +399,7 @@ async def run_values(runtime: Runtime, run: str) -> RunValues:
     return RunValues(*(shown(runs.runtime, _json(each)) for each in values))
 
 
-@query("workflows show", data=True)
+@query("runs show", data=True)
 async def run_output(runtime: Runtime, run: str) -> dict[str, str]:
     """Return the tail of each output of a run, without retracted items. Non-strings are shown as JSON."""
     outputs: dict[str, list[tuple[str, bytes]]] = {}
@@ -404,19 +467,46 @@ def _wake_time(run: RunRecord) -> float | None:
     return run.wait.wake_at
 
 
+def _waiting_s(runs: Runs, run: RunRecord) -> float | None:
+    if run.progress.began:
+        return run.progress.waited_s
+    if run.status is Status.QUEUED:
+        return max(0.0, runs.clock.time() - run.wait.queued_at)
+    return None
+
+
+def _running_s(runs: Runs, run: RunRecord) -> float | None:
+    if not run.progress.began:
+        return None
+    end = run.outcome.ended or runs.clock.time()
+    definition = runs.runtime.bindings[Definitions].get(run.workflow)
+    if definition is not None and definition.has_body:
+        return max(0.0, end - max(run.progress.began, run.request.created))  # A fork inherits `began`.
+    if run.status in {Status.RUNNING, Status.DONE, Status.FAILED}:
+        return max(0.0, end - (run.progress.claimed or run.progress.began))
+    return None
+
+
+def _last_error(run: RunRecord) -> str | None:
+    error = error_of(run)
+    if error is not None:
+        return f"{error.type_name}: {error.message}"
+    return redact(run.progress.last_error) or None
+
+
 async def _summary(runs: Runs, run: RunRecord, note: str, with_arguments: bool = False) -> RunSummary:
     return RunSummary(
         run=run.path,
-        workflow=run.workflow.partition("@")[0],
+        task=run.name,
         version=run.version,
         status=run.status,
         node=run.ownership.node or None,
         started=run.request.created,
         due=_wake_time(run),
         ended=run.outcome.ended or None,
-        took_s=max(0.0, (run.outcome.ended or runs.clock.time()) - run.progress.began)
-        if run.progress.began
-        else None,
+        waiting_s=_waiting_s(runs, run),
+        running_s=_running_s(runs, run),
+        last_error=_last_error(run),
         attempts=await _attempts(runs, run),
         turn=run.progress.generation,
         attributes=dict(run.request.attributes),
@@ -429,7 +519,8 @@ async def _summary(runs: Runs, run: RunRecord, note: str, with_arguments: bool =
 
 async def notes_of(runs: Runs, records: list[RunRecord]) -> dict[str, str]:
     """Return a note for each run that says what the run is waiting for, or why it stopped."""
-    notes = {run.path: _note(runs, run) for run in records}
+    controls = await runs.controls.read()
+    notes = {run.path: _note(runs, run, controls) for run in records}
     now = runs.clock.time()
     slow = [run for run in records if run.status is Status.RUNNING and now - run.progress.began > _SLOW_S]
     for first in range(0, len(slow), _CONCURRENCY):
@@ -441,9 +532,11 @@ async def notes_of(runs: Runs, records: list[RunRecord]) -> dict[str, str]:
     return notes
 
 
-def _note(runs: Runs, run: RunRecord) -> str:
+def _note(runs: Runs, run: RunRecord, controls: Controls) -> str:
     if run.outcome.error:
         return redact(run.outcome.error)
+    if run.status is Status.QUEUED and controls.is_paused(run.routing.queue):
+        return f"waits because the queue {served_as(run.routing.queue)!r} is paused"
     if not run.has_ended and runs.nodes and all(run.workflow not in node.workflows for node in runs.nodes):
         return f"waits for a node with {run.title}: deploy that version, or terminate the run"
     if run.status is Status.QUEUED and run.needs_slot and run.routing.queue not in runs.queues:

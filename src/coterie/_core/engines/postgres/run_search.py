@@ -1,0 +1,128 @@
+"""Builds the statements that find and count runs for operators. No I/O.
+
+The index `run_rows_status` has the runs of each status and task in the order of their start. So a page, or a
+count up to a limit, costs the same however many runs other tasks have. Values are only ever parameters.
+"""
+
+# ruff: noqa: S608 - the statements are put together from constants
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+from ...ports.run_table import RowFilter
+
+__all__ = ["COUNT_UP_TO", "LATEST", "SAMPLE", "Search"]
+
+_SHORT_TYPE = "reverse(split_part(reverse(error_type), '.', 1))"
+
+# The pairs of a status in $2 and a task that have runs. This skips from one to the next in the index.
+_PAIRS = """
+WITH RECURSIVE pairs(p_status, p_task) AS (
+  SELECT status COLLATE "C", '' COLLATE "C" FROM unnest($2::text[]) status
+  UNION ALL SELECT p_status, (SELECT task FROM @.run_rows
+      WHERE status = p_status AND app = $1 AND task > p_task AND created IS NOT NULL ORDER BY task LIMIT 1)
+    FROM pairs WHERE p_task IS NOT NULL)
+"""
+_OF_PAIR = "FROM @.run_rows WHERE status = p_status AND app = $1 AND task = p_task AND created IS NOT NULL"
+
+COUNT_UP_TO = f"""{_PAIRS}
+SELECT p_task, (SELECT count(*) FROM (SELECT {_OF_PAIR} ORDER BY created LIMIT $3) first)
+FROM pairs WHERE p_task <> ''
+"""
+LATEST = f"""{_PAIRS}
+SELECT key, created, value FROM pairs,
+  LATERAL (SELECT key, created, note || record AS value {_OF_PAIR} ORDER BY created DESC LIMIT $3) latest
+"""
+# Reads about 16 MB, however large the table is.
+SAMPLE = """
+WITH size AS (SELECT least(1, 16e6 / (pg_relation_size('@.run_rows') + 1))::float8 AS share)
+SELECT task, (count(*) / (SELECT share FROM size))::bigint
+FROM @.run_rows TABLESAMPLE SYSTEM ((SELECT 100 * share FROM size)) REPEATABLE (0)
+WHERE app = $1 AND status = $2 GROUP BY task
+"""
+
+
+class Search:
+    """The statements for one filter. They all take `values`."""
+
+    def __init__(self, wanted: RowFilter) -> None:
+        self.values: list[object] = [wanted.app, list(wanted.statuses)]
+        self._wanted = wanted
+        self._conditions = ["created IS NOT NULL"]
+        if wanted.task:
+            self._add("task = {}", wanted.task)
+        if wanted.version is not None:
+            self._add("task_version = {}", wanted.version)
+        if wanted.queues:
+            self._add("coalesce(queue, '') = ANY ({}::text[])", list(wanted.queues))
+        if wanted.error_type:
+            self._add(_SHORT_TYPE + " = {}", wanted.error_type)
+        if wanted.error_text:
+            self._add("strpos(error_message, {}) > 0", wanted.error_text)
+        for name, text in wanted.arguments.items():
+            self._add("arguments #>> {}::text[] = {}", name.split("."), text)
+        if wanted.attributes:
+            self._add("attributes @> {}::text::jsonb", msgspec.json.encode(dict(wanted.attributes)).decode())
+        if wanted.search:
+            self._add("strpos(substr(key, length($1) + 6), {}) > 0", wanted.search)  # After `<app>/run/`.
+        self._add_times()
+
+    def _add_times(self) -> None:
+        wanted = self._wanted
+        if wanted.since != -math.inf:
+            self._add("coalesce(ended, created) >= {}", wanted.since)
+        if wanted.until != math.inf:
+            self._add("coalesce(ended, created) < {}", wanted.until)
+        if wanted.before.time != math.inf:
+            self._add(
+                "created <= {0} AND (created < {0} OR key < {1})", wanted.before.time, wanted.before.key
+            )
+
+    def _add(self, condition: str, *values: object) -> None:
+        first = len(self.values) + 1
+        self.values += values
+        self._conditions.append(condition.format(*(f"${first + number}" for number in range(len(values)))))
+
+    @property
+    def _matches(self) -> str:
+        conditions = " AND ".join(self._conditions)
+        return f"FROM @.run_rows WHERE app = $1 AND status = ANY ($2::text[]) AND {conditions}"
+
+    def find(self, limit: int) -> str:
+        """Return the statement for the first `limit` rows."""
+        first = f"ORDER BY created DESC, key DESC LIMIT {limit:d}"
+        wanted = self._wanted
+        if wanted.arguments or wanted.attributes or wanted.search:
+            # Few rows match, so reading the table in the order of the index would only be slower.
+            keys = f"SELECT key {self._matches} {first}"
+        else:
+            # The times come from the index alone, and say which few rows have to be read from the table.
+            conditions = " AND ".join(self._conditions)
+            keys = f"""{_PAIRS},
+            times AS (SELECT p_status, p_task, created AS p_created FROM pairs,
+                LATERAL (SELECT created {_OF_PAIR} AND {conditions}
+                  ORDER BY created DESC LIMIT {limit:d}) latest
+              ORDER BY created DESC FETCH FIRST {limit:d} ROWS WITH TIES)
+            SELECT key FROM (SELECT DISTINCT * FROM times) times,
+              LATERAL (SELECT key, created {_OF_PAIR} AND created = p_created AND {conditions} {first}) found
+            {first}"""
+        return f"SELECT key, created, note || record FROM @.run_rows WHERE key = ANY (ARRAY({keys})) {first}"
+
+    def count(self) -> str:
+        """Return the statement that counts the rows by task and status."""
+        return f"SELECT task, status, count(*) {self._matches} GROUP BY task, status"
+
+    def count_by_queue(self) -> str:
+        """Return the statement that counts the rows by queue and status."""
+        return f"SELECT coalesce(queue, ''), status, count(*) {self._matches} GROUP BY queue, status"
+
+    def errors(self) -> str:
+        """Return the statement for the rows of `ErrorGroup`."""
+        return f"""
+        SELECT task, status, {_SHORT_TYPE}, count(*), min(error_message COLLATE "C"),
+          min(error_message COLLATE "C") <> max(error_message COLLATE "C"), max(coalesce(ended, created))
+        {self._matches} AND error_type IS NOT NULL GROUP BY 1, 2, 3
+        """

@@ -1,0 +1,315 @@
+"""Admin actions on runs, which are either named or selected by a filter."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from types import SimpleNamespace
+from typing import Annotated, Any, TypeVar, Unpack
+
+import msgspec
+
+from coterie._core.errors import InvalidArgument, NotFound, most_similar
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.runs.client import Runs
+from coterie._core.runs.control import terminate
+from coterie._core.runs.filters import Filter, is_empty
+from coterie._core.runs.fork import fork
+from coterie._core.runs.mailbox import send_signal
+from coterie._core.runs.state import PENDING, Status
+from coterie._core.tasks.bulk import CANCEL, DELETE, BulkChange, ChangedRuns, RunChange, in_place, retrying
+from coterie._core.tasks.signals import Signal
+from coterie._core.tasks.updates import Update
+
+from .registry import PROGRESS, TRAIL, Cli, Trail, action
+from .runs import After, FilterOptions, Paths, filter_in, runs_of
+from .text import counted
+from .values import Json
+
+__all__ = [
+    "cancel_runs",
+    "delete_runs",
+    "fork_runs",
+    "retry_runs",
+    "signal_runs",
+    "terminate_runs",
+]
+
+F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+
+
+class Selection(FilterOptions, total=False):
+    """The options by which an action chooses runs, unless they are named."""
+
+    all_: Annotated[bool, Cli(help="All runs that the command applies to.", audited=True)]
+    after: After
+    limit: Annotated[int, msgspec.Meta(ge=0), Cli(help="Stop after this many runs.", audited=True)]
+
+
+_TERMINATE = RunChange("terminate them, and undo nothing", (Status.PARKED,), in_place(terminate))
+
+
+def _forking(step: str, id_: str, paths: Paths) -> RunChange:
+    """Return the change that forks runs at a step."""
+    if id_ and len(paths) != 1:
+        raise InvalidArgument("--id is for one run", hint="leave it out: each new run gets an id of its own")
+
+    async def act(runs: Runs, path: str) -> str:
+        run = await runs.read(path)
+        return await fork(runs, path, step, id_ or f"{run.id}.{step or 'fork'}")
+
+    verb = "start a new run for each, from the beginning, which repeats all effects"
+    if step:
+        verb = f"start a new run for each, which begins with what was done before {step!r}"
+    return RunChange(verb, (Status.PARKED, Status.FAILED), act)
+
+
+def _signalling(app: Declarations, name: str, value: str) -> RunChange:
+    """Return the change that sends a signal to runs. `value` is the signal's value in JSON."""
+    signals = app.declared(Signal)
+    declared = signals.get(name)
+    if declared is None:
+        near = most_similar(name, signals)
+        there = f"did you mean {near}?" if near else f"there are: {', '.join(signals) or 'none'}"
+        raise NotFound(f"the app {app.name!r} declares no signal {name!r}", hint=there)
+    if isinstance(declared, Update):
+        raise InvalidArgument(f"{name!r} has an answer", hint="send it from code: `await run.update(...)`")
+    message = declared.message(declared.codec.decode_json(value))
+
+    async def act(runs: Runs, path: str) -> str:
+        await send_signal(runs, path, message)
+        return path
+
+    return RunChange(
+        f"send them the signal {name!r}",
+        (Status.WAITING,),
+        act,
+        lambda run: not run.has_ended and (run.status not in PENDING or name in run.wait.signals),
+    )
+
+
+def _select(runs: Runs, change: RunChange, paths: Paths, options: Mapping[str, Any]) -> Filter | None:
+    """Return the filter for a change, or None if the runs are named. Exactly one of the two is needed."""
+    given = filter_in(options)
+    has_filter = not is_empty(given) or options.get("all_")
+    hint = "for instance checkout/order-7, or --task checkout, or --all"
+    if paths and (has_filter or options.get("after") or options.get("limit")):
+        raise InvalidArgument("name runs, or choose them by a filter, and not both", hint=hint)
+    if paths:
+        return None
+    if not has_filter:
+        raise InvalidArgument("which runs?", hint=hint)
+    return change.select(runs, given, options.get("after", ""))
+
+
+async def _change_runs(runtime: Runtime, change: RunChange, paths: Paths, options: Selection) -> ChangedRuns:
+    runs = runs_of(runtime)
+    wanted = _select(runs, change, paths, options)
+    bulk = BulkChange(runs, change)
+    outcome = bulk.outcome
+    try:
+        if wanted is None:
+            await bulk.apply_to_paths(paths)
+        else:
+            bulk.on_progress = lambda: PROGRESS.get()(
+                f"{outcome.total:,} runs so far (--after {outcome.after})"
+            )
+            await bulk.apply_to_matches(wanted, limit=options.get("limit") or None)
+    finally:
+        trail = TRAIL.get(Trail())
+        trail.count = len(outcome.changed)
+        trail.after = outcome.after
+    return outcome
+
+
+def _action(
+    verb: str,
+    change_of: Callable[[Runtime, SimpleNamespace], RunChange],
+    *,
+    title: str,
+    consequence: str,
+    done: str,
+) -> Callable[[F], F]:
+    """Declare `coterie runs VERB`, which asks for confirmation if a filter selects the runs."""
+
+    async def count(runtime: Runtime, given: SimpleNamespace) -> int:
+        runs = runs_of(runtime)
+        change = change_of(runtime, given)
+        wanted = _select(runs, change, given.paths, vars(given))
+        if wanted is None:
+            return len(set(given.paths))
+        matches = await change.count(runs, wanted)
+        return min(matches, vars(given).get("limit") or matches)
+
+    async def question(runtime: Runtime, given: SimpleNamespace) -> str:
+        change = change_of(runtime, given)
+        if given.paths and change is not DELETE:
+            return ""
+        found = await count(runtime, given)
+        if not found:
+            return ""
+        return f"this finds {counted(found, 'run')}. It will {change.description}"
+
+    return action(
+        f"runs {verb} --yes",
+        title=title,
+        consequence=consequence,
+        done=f"{done} {{result}}.",
+        question=question,
+        count=count,
+        json=verb,
+        failed=lambda outcome: outcome.refused,
+    )
+
+
+def _declare(
+    verb: str, change: RunChange, done: str, consequence: str, doc: str
+) -> Callable[..., Awaitable[ChangedRuns]]:
+    """Declare and return the action `VERB_runs`, whose only parameters select the runs."""
+
+    async def act(
+        runtime: Runtime,
+        paths: Paths = (),
+        **options: Unpack[Selection],
+    ) -> ChangedRuns:
+        return await _change_runs(runtime, change, paths, options)
+
+    act.__name__, act.__doc__ = f"{verb}_runs", doc
+    title = f"{verb.title()} {{paths}}?"
+    return _action(verb, lambda *_: change, title=title, consequence=consequence, done=done)(act)
+
+
+cancel_runs: Callable[..., Awaitable[ChangedRuns]] = _declare(
+    "cancel",
+    CANCEL,
+    "Cancelled",
+    "Each run stops. Its steps that have an undo are undone, the newest one first.",
+    """Cancel runs: a node undoes their completed steps. Finished runs are left unchanged.
+
+    Examples:
+        coterie runs cancel shop:app checkout/order-7
+        coterie runs cancel shop:app --attribute customer=ada
+    """,
+)
+delete_runs: Callable[..., Awaitable[ChangedRuns]] = _declare(
+    "delete",
+    DELETE,
+    "Deleted",
+    "Each run is gone for good. That frees its id, so a repeated start with that id runs again.",
+    """Delete finished runs. That frees their ids, so a repeated start with such an id runs again.
+
+    A run is refused while the run that started it is open. So are the chunks of a batch.
+
+    Examples:
+        coterie runs delete shop:app checkout/order-7
+        coterie runs delete shop:app --status failed --error KeyError --until 1d
+    """,
+)
+terminate_runs: Callable[..., Awaitable[ChangedRuns]] = _declare(
+    "terminate",
+    _TERMINATE,
+    "Terminated",
+    "Each run ends at once. Nothing that it has done is undone.",
+    """End runs without undoing anything: the last resort for runs that can neither finish nor be cancelled.
+
+    Needs no node. By default, a filter selects parked runs.
+
+    Examples:
+        coterie runs terminate shop:app checkout/order-7
+        coterie runs terminate shop:app --task checkout@1 --status queued   # its code is gone
+    """,
+)
+
+
+@_action(
+    "retry",
+    lambda _, given: retrying(restart=given.restart, accept_changes=given.accept_changes),
+    title="Retry {paths}?",
+    consequence="Each run continues where it stopped. Only a restart, repeatable code and plain Celery tasks "
+    "repeat their effects. Fix the cause first.",
+    done="Retried",
+)
+async def retry_runs(
+    runtime: Runtime,
+    paths: Paths = (),
+    *,
+    restart: bool = False,
+    accept_changes: bool = False,
+    **options: Unpack[Selection],
+) -> ChangedRuns:
+    """Continue failed, parked or retrying runs now. Fix the cause first.
+
+    No finished step, committed transaction or sent message is repeated, except by code with repeatable=True
+    and by plain Celery tasks. A run that was cancelled or has undone steps is refused: fork it instead.
+
+    Options:
+        --restart: Start the task or the unfinished steps over, which repeats their effects so far.
+        --accept-changes: Accept new arguments of recorded steps, and removed fields.
+
+    Examples:
+        coterie runs retry shop:app checkout/order-7
+        coterie runs retry shop:app --error KeyError --argument customer=42 --since 2h --yes
+        coterie runs retry shop:app --task checkout --accept-changes   # after fixing a typo
+    """
+    change = retrying(restart=restart, accept_changes=accept_changes)
+    return await _change_runs(runtime, change, paths, options)
+
+
+@_action(
+    "fork",
+    lambda _, given: _forking(given.from_step, given.id_, given.paths),
+    title="Fork {paths}?",
+    consequence="A new run executes the steps again, from the chosen step or else from the beginning. "
+    "The original stays as it is.",
+    done="Started",
+)
+async def fork_runs(
+    runtime: Runtime,
+    paths: Paths = (),
+    *,
+    from_step: str = "",
+    id_: str = "",
+    **options: Unpack[Selection],
+) -> ChangedRuns:
+    """Start new runs that reuse the results of other runs up to a step. The originals are unchanged.
+
+    A new run never undoes the steps that it reused. A filter selects parked and failed runs by default.
+
+    Options:
+        --from-step STEP: The name or number of the step at which the new run begins; by default the first.
+        --id: The id of the new run; by default the old id followed by the step.
+
+    Examples:
+        coterie runs fork shop:app checkout/order-7
+        coterie runs fork shop:app checkout/order-7 --from-step charge
+        coterie runs fork shop:app checkout/order-7 --from-step 3 --id order-7-again
+        coterie runs fork shop:app --task checkout --status done --from-step mail
+    """
+    change = _forking(from_step, id_, paths)
+    return await _change_runs(runtime, change, paths, options)
+
+
+@_action(
+    "signal",
+    lambda runtime, given: _signalling(runtime.app, given.name, given.value),
+    title="Send the signal {name} to {paths}?",
+    consequence="A run that waits for this signal continues. A signal cannot be taken back.",
+    done="Signalled",
+)
+async def signal_runs(
+    runtime: Runtime,
+    name: str,
+    value: Json,
+    paths: Paths = (),
+    **options: Unpack[Selection],
+) -> ChangedRuns:
+    """Send the signal NAME to runs. VALUE is JSON; `-` reads it from standard input.
+
+    A filter selects the runs that are currently waiting for the signal.
+
+    Examples:
+        coterie runs signal shop:app approved true expense/trip-to-rome
+        coterie runs signal shop:app approved true --attribute customer=ada   # those that wait for it
+    """
+    change = _signalling(runtime.app, name, value)
+    return await _change_runs(runtime, change, paths, options)
