@@ -485,7 +485,7 @@ def invite(program: str, settings: dict[str, str], ready: dict[str, Any]) -> Non
         "A parked run and a dead letter will need you soon. Or try, in another terminal:",
         f"  export {exports}",
         f"  coterie doctor {program}     # or logs errors",
-        f"  coterie workflows {program}",
+        f"  coterie runs {program}",
         f"""  curl -N {third["http"]}/Shop/follow --json '{{"sku": "tea"}}'""",
         f"  kill -9 {second['pid']}     # it comes back",
         "Ctrl-C ends it.",

@@ -53,4 +53,5 @@ db: DjangoTables = DjangoTables(app)
 app.lifespan(keep_async_connections)
 app.presence.around.append(managed)
 app.presence.imports[TARGET] = str(Path(__file__).with_name("setup.py"))
+app.presence.launcher = "python manage.py"
 app.presence.check_engine = _refuse_in_tests

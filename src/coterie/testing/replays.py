@@ -1,6 +1,6 @@
 """Exports workflow runs to a readable JSON file, and replays them against the current code.
 
-`coterie workflows export` writes these files, and tests replay them with `replay_workflows`.
+`coterie runs export` writes these files, and tests replay them with `replay_workflows`.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ def read_runs(app: App, file: str | PathLike[str]) -> tuple[RecordedRun, ...]:
         found = msgspec.json.decode(Path(file).read_bytes(), type=RecordedRuns)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidArgument(
-            f"{file} holds no recorded runs: {error}", hint="coterie workflows export writes such files"
+            f"{file} holds no recorded runs: {error}", hint="coterie runs export writes such files"
         ) from error
     if found.coterie_runs != _FORMAT:
         raise InvalidArgument(
@@ -219,7 +219,7 @@ async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:
         async def test_open_runs_survive_this_version() -> None:
             await replay_workflows(app, "tests/runs.json")
 
-    `coterie workflows export` writes the files. Each run is replayed as far as it was recorded. Raises
+    `coterie runs export` writes the files. Each run is replayed as far as it was recorded. Raises
     `AssertionError`, which names each run that could not continue with this code, the step at which it
     diverged, and what was recorded there.
     """

@@ -48,7 +48,7 @@ def test_the_check_rejects_a_removed_field_and_accepts_an_added_one(old: Any, ne
     (removal,) = compare(release(old), release(new))
     assert removal.verdict == "breaks"
     assert "`fax`" in removal.reason
-    assert "retry TARGET --workflow greet --accept-changes" in removal.reason
+    assert "retry TARGET --task greet --accept-changes" in removal.reason
     assert "version=" in removal.reason
     (addition,) = compare(release(new), release(old))
     assert addition.verdict == "compatible"
@@ -85,10 +85,7 @@ async def test_the_doctor_names_the_field_and_a_command_that_helps(cluster: Clus
     await asyncio.sleep(300)
     (finding,) = await findings_about_runs(cluster)
     assert "'fax'" in finding.summary
-    assert (
-        finding.command
-        == "coterie workflows retry TARGET --workflow=greet@1 --status queued --accept-changes"
-    )
+    assert finding.command == "coterie runs retry TARGET --task=greet@1 --status queued --accept-changes"
     outcome = await retry_runs(node.runtime, workflow="greet@1", statuses=("queued",), accept_changes=True)
     assert outcome.changed == ["greet/1"]
     await asyncio.sleep(300)

@@ -83,7 +83,7 @@ class TickRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How many ticks this entry represents. Greater than 1 only for missed ticks."""
     error: str = ""
     run: str = ""
-    """The name of the tick's run, in the form that `coterie workflows show` accepts."""
+    """The name of the tick's run, in the form that `coterie runs show` accepts."""
 
     @property
     def is_active(self) -> bool:

@@ -20,6 +20,8 @@ class About(msgspec.Struct, frozen=True):
     app: str
     target: str
     """The `TARGET` argument that names this app on the command line."""
+    launcher: str
+    """If not empty, commands begin with these words and have no target: `python manage.py coterie runs`."""
     version: str
     node: str
     time: float
@@ -36,4 +38,6 @@ async def about(runtime: Runtime) -> About:
     """Describe the app without contacting the engine or any other node."""
     app, now = runtime.app, runtime.ports.clock.time()
     kinds = {kind for kind, _ in app.state(Inventory)} | ({"lock"} if app.state(NamedLocks) else set())
-    return About(app.name, app.presence.target, __version__, runtime.name, now, sorted(kinds))
+    return About(
+        app.name, app.presence.target, app.presence.launcher, __version__, runtime.name, now, sorted(kinds)
+    )

@@ -22,7 +22,7 @@ import pkgutil
 import shlex
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Annotated, Any, TypedDict, TypeVar, Unpack, get_args, get_origin, get_type_hints
@@ -66,6 +66,8 @@ class Trail:
     """How many runs it has changed, for the audit line."""
     after: str = ""
     """The value of `--after` with which the same command continues. Empty if there is no need."""
+    times: dict[str, str] = field(default_factory=dict)
+    """`since` and `until` as points in time, because `2h` would select other runs by then."""
 
 
 TRAIL: ContextVar[Trail] = ContextVar("coterie.admin.trail")
@@ -224,9 +226,16 @@ class Endpoint:
 
     def preview(self, target: str, arguments: Mapping[str, Any]) -> Preview:
         """Describe the action, and give the equivalent command line for the application `target`."""
-        options, positional = self.command.removeprefix(self.words).split(), list[str]()
+        line = self.command_line(target, arguments, self.command.removeprefix(self.words).split())
+        return Preview(_fill(self.title, arguments), _fill(self.consequence, arguments), line)
+
+    def command_line(self, target: str, arguments: Mapping[str, Any], flags: Iterable[str] = ()) -> str:
+        """Return the command with these arguments and further `flags`, quoted for a shell."""
+        options = list(flags)
+        positional: list[str] = []
         for each in self._parameters:
-            if (value := arguments[each.name]) == each.default:
+            value = arguments.get(each.name, each.default)
+            if value == each.default:
                 continue
             if not each.flag:
                 positional += _words(value)
@@ -237,8 +246,7 @@ class Endpoint:
         # An untrusted key or id must not be parsed as an option.
         like_option = any(word.startswith("-") for word in positional)
         words = [*options, "--", *positional] if like_option else [*positional, *options]
-        line = shlex.join(["coterie", *self.words.split(), target, *words])
-        return Preview(_fill(self.title, arguments), _fill(self.consequence, arguments), line)
+        return shlex.join(["coterie", *self.words.split(), target, *words])
 
     def report(self, arguments: Mapping[str, Any], result: object) -> str:
         """Return a sentence that says what the action did."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Annotated, Any, TypeVar, Unpack
 
@@ -107,16 +109,21 @@ async def _change_runs(runtime: Runtime, change: RunChange, paths: Paths, option
     wanted = _select(runs, change, paths, options)
     bulk = BulkChange(runs, change)
     outcome = bulk.outcome
+    outcome.after = options.get("after", "")
+    trail = TRAIL.get(Trail())
     try:
         if wanted is None:
             await bulk.apply_to_paths(paths)
         else:
+            for name in ("since", "until"):
+                if options.get(name):
+                    with suppress(ValueError, OverflowError, OSError):  # Before the year 1.
+                        trail.times[name] = datetime.fromtimestamp(getattr(wanted, name), UTC).isoformat()
             bulk.on_progress = lambda: PROGRESS.get()(
                 f"{outcome.total:,} runs so far (--after {outcome.after})"
             )
             await bulk.apply_to_matches(wanted, limit=options.get("limit") or None)
     finally:
-        trail = TRAIL.get(Trail())
         trail.count = len(outcome.changed)
         trail.after = outcome.after
     return outcome

@@ -112,7 +112,7 @@ def login(program: CliProgram, name: str, *, roles: Roles = (), url: str = "") -
     async def create_link(runtime: Runtime) -> str:
         base = url or next((each.http for each in runtime.block(MembershipBlock).members if each.http), "")
         if not base:
-            raise no_node(program.app, program.config, program.target)
+            raise no_node(program.app, program.config)
         return f"{base.rstrip('/')}/login#{await ApiKeys(runtime, 'login link').create(who, 600)}"
 
     link = program.run(create_link)

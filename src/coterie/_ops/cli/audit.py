@@ -12,6 +12,9 @@ from typing import Any
 
 from coterie._core.telemetry.audit import AUDIT_LOGGER, log_line, outcome_of
 from coterie._core.telemetry.log_output import LogFormatter
+from coterie._core.telemetry.logs import redact
+
+from ..admin.registry import TRAIL, Trail
 
 __all__ = ["audited"]
 
@@ -28,22 +31,30 @@ def audited(
 ) -> Iterator[None]:
     """Log the command `words` and its outcome when the block exits. `also` names extra arguments to show."""
     failure: BaseException | None = None
+    trail = Trail()
+    token = TRAIL.set(trail)
     try:
         yield
     except BaseException as error:
         failure = error
         raise
     finally:
+        TRAIL.reset(token)
         if not arguments.get("dry_run"):
-            shown = (
-                f"{name}={_text(value)}"
-                for name, value in arguments.items()
-                if value and name in {*_SHOWN, *also}
-            )
+            shown = []
+            if trail.count is not None:  # It comes first, because a long line is cut.
+                shown.append(f"count={trail.count}")
+            for name, value in arguments.items():
+                if value and name in also:
+                    shown.append(f"{name.rstrip('_')}={redact(_text(value))}")
+                elif value and name in _SHOWN:
+                    shown.append(f"{name}={_text(value)}")
             log_line(_logger(log_format), _operator(), words, " ".join((app, *shown)), outcome_of(failure))
 
 
 def _text(value: object) -> str:
+    if isinstance(value, Mapping):
+        return ",".join(f"{name}={each}" for name, each in value.items())
     return ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-import shlex
 import shutil
 import sys
 import textwrap
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Literal
 
 import click
@@ -58,7 +57,7 @@ def diagnose(
         found = program.run(_examine)
     except OUTAGES as error:
         found = Diagnosis.of(Facts(time.time(), [], {}, unreachable=error.message))
-    findings = list(_findings_to_show(found.findings, ignore, shlex.quote(program.target)))
+    findings = list(_findings_to_show(found.findings, ignore, program.app.presence.suggest))
     if program.json:
         print_json(msgspec.structs.replace(found, findings=findings))
     else:
@@ -67,17 +66,19 @@ def diagnose(
         sys.exit(1)
 
 
-def _findings_to_show(findings: Iterable[Finding], ignore: tuple[str, ...], target: str) -> Iterator[Finding]:
+def _findings_to_show(
+    findings: Iterable[Finding], ignore: tuple[str, ...], suggest: Callable[[str], str]
+) -> Iterator[Finding]:
     """Yield the findings with TARGET filled into their commands.
 
     Replace an ignored finding by its symptoms.
     """
     for each in findings:
-        symptoms = tuple(_findings_to_show(each.symptoms, ignore, target))
+        symptoms = tuple(_findings_to_show(each.symptoms, ignore, suggest))
         if each.check in ignore:
             yield from symptoms
         else:
-            helps = each.command.replace("TARGET", target, 1)
+            helps = suggest(each.command)
             yield msgspec.structs.replace(each, command=helps, symptoms=symptoms)
 
 

@@ -15,7 +15,7 @@ from coterie._core.telemetry.logs import ErrorGroup
 from ..admin.logs import LevelDuration, errors, log_levels, set_log_level
 from ..admin.registry import Cli
 from .generator import CliProgram, command
-from .output import OutputRow, echo, moment, note, pick, print_json, print_rows, span, visible
+from .output import OutputRow, echo, moment, note, pick, print_json, print_rows, span, suggested, visible
 
 __all__ = ["log_level", "recent_errors"]
 
@@ -40,7 +40,7 @@ def recent_errors(
         coterie logs errors shop:app 5d41402a        # one group, with its traceback and traces
         coterie logs errors shop:app --since 7d --json
     """
-    found, target = program.ask(partial(errors, since_s=since)), program.target
+    found = program.ask(partial(errors, since_s=since))
     if found.silent:
         note(f"the errors of {', '.join(found.silent)} are missing: no answer")
     if found.dropped:
@@ -48,7 +48,7 @@ def recent_errors(
     groups = [each for each in found.groups if id_ in {"", each.id, *each.requests, *each.traces}]
     if id_ and not groups:
         raise NotFound(
-            f"no error of the last {span(since)} has the id {id_!r}", hint=f"coterie logs errors {target}"
+            f"no error of the last {span(since)} has the id {id_!r}", hint="coterie logs errors TARGET"
         )
     if program.json:
         print_json(msgspec.structs.replace(found, groups=groups))
@@ -57,7 +57,7 @@ def recent_errors(
             _show(group)
     elif groups:
         print_rows(map(_row, groups))
-        echo("For a traceback: " + click.style(f"coterie logs errors {target} {groups[0].id}", fg="cyan"))
+        echo("For a traceback: " + suggested(f"coterie logs errors TARGET {groups[0].id}"))
     else:
         echo(f"No errors in the last {span(since)}.")
 
@@ -100,7 +100,7 @@ def log_level(program: CliProgram, levels: str = "", *, for_s: LevelDuration = 9
         coterie logs level shop:app reset
     """
     if node and not levels:
-        hint = f"coterie logs level {program.target} debug --node {node}"
+        hint = f"coterie logs level TARGET debug --node {node}"
         raise InvalidArgument("--node needs the levels to set", hint=hint)
     found = program.ask(
         partial(set_log_level, levels=levels, for_s=for_s, node=node) if levels else log_levels

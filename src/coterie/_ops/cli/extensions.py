@@ -19,6 +19,7 @@ from coterie._core.node.app import App
 from coterie._core.node.extensions import Extension
 from coterie._core.node.target import load_app
 
+from .output import SUGGEST
 from .program import program_error
 from .target import is_surely_target, named_program
 
@@ -40,7 +41,7 @@ def load_program(target: str) -> App:
         raise failures.pop(target)
     where = target.partition(":")[0]
     try:
-        return load_app(target)
+        app = load_app(target)
     except CoterieError:
         raise
     except SystemExit as error:
@@ -53,6 +54,8 @@ def load_program(target: str) -> App:
         if told is None:
             raise
         raise told from error
+    SUGGEST.set(app.presence.suggest)
+    return app
 
 
 def program_extensions(context: click.Context) -> tuple[type[Extension], ...] | None:

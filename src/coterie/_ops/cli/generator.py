@@ -10,10 +10,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import math
 import re
+import signal
 import sys
+import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
@@ -32,13 +35,15 @@ from coterie._core.errors import InvalidArgument, InvalidConfiguration
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.node import App, NodeConfig
 from coterie._core.node.settings import Setting
+from coterie._core.ports import mask_url
 
-from ..admin.registry import PROGRESS, Cli, Columns, Endpoint, Parameter, endpoint_of, parameters_of
+from ..admin.registry import PROGRESS, TRAIL, Cli, Columns, Endpoint, Parameter, endpoint_of, parameters_of
+from ..admin.text import counted
 from . import options
 from .audit import audited
 from .extensions import installed_extensions
 from .options import CommandWithExamples, load, no_node, read_json, seconds, with_runtime
-from .output import echo, pick, print_json, print_rows, visible
+from .output import echo, note, pick, print_json, print_rows, suggested, visible
 
 __all__ = [
     "CliProgram",
@@ -105,10 +110,20 @@ class CliProgram(Terminal):
 
         async def if_any(runtime: Runtime) -> T:
             if not members_of(runtime):
-                raise no_node(self.app, self.config, self.target)
+                raise no_node(self.app, self.config)
             return await body(runtime)
 
         return self.run(if_any)
+
+    def suggest(self, function: object, /, *extra: str, **arguments: object) -> str:
+        """Return the command of a query or an action, on the same engine as this one, ready to print."""
+        flags = list(extra)
+        for setting in self.settings:
+            if setting.source.startswith("command line") and not setting.option.secret:
+                flags += [setting.option.flag, mask_url(str(setting.value))]
+        if self.json:
+            flags.append("--json")
+        return suggested(endpoint_of(function).command_line("TARGET", arguments, flags))
 
 
 class Generated(CommandWithExamples):
@@ -155,14 +170,15 @@ def generate(
     """Generate the command for an admin query or action."""
 
     def run(program: CliProgram, *, yes: bool = False, force: bool = False, **arguments: Any) -> None:
-        given, question = SimpleNamespace(target=program.target, **arguments), endpoint.question
+        given = SimpleNamespace(target=program.target, **arguments)
         if endpoint.danger and not force:
             raise InvalidArgument(endpoint.danger.format_map(arguments), hint="if you are sure, add --force")
-        # The connection is closed while the user answers the prompt.
-        if question and not yes and (asked := program.run(lambda runtime: question(runtime, given))):
-            confirm(program, asked)
+        _announce(program, endpoint, given, yes=yes)
         PROGRESS.set(_progress())
-        given.result = program.run(lambda runtime: endpoint.function(runtime, **arguments), empty=empty)
+        if endpoint.count:
+            given.result = _run_resumable(program, endpoint, arguments)
+        else:
+            given.result = program.run(lambda runtime: endpoint.function(runtime, **arguments), empty=empty)
         if program.json and callable(endpoint.json):
             print_json(endpoint.json(given))
         elif program.json:
@@ -189,6 +205,50 @@ def generate(
         consent,
         acts=endpoint.acts,
     )
+
+
+def _announce(program: CliProgram, endpoint: Endpoint, given: SimpleNamespace, *, yes: bool) -> None:
+    """Ask the action's question, if it has one. Even with --yes, say how many runs it will touch."""
+    question = endpoint.question
+    if question is None or (yes and endpoint.count is None):
+        return
+    # The connection is closed while the user answers the prompt.
+    asked = program.run(lambda runtime: question(runtime, given))
+    if asked and yes:
+        note(asked)
+    elif asked:
+        confirm(program, asked)
+
+
+def _run_resumable(program: CliProgram, endpoint: Endpoint, arguments: dict[str, Any]) -> object:
+    """Run an action on many runs. If it stops before the last one, print the command that continues it."""
+
+    async def act(runtime: Runtime) -> object:
+        loop = asyncio.get_running_loop()
+        acting = asyncio.ensure_future(endpoint.function(runtime, **arguments))
+        gets_signals = threading.current_thread() is threading.main_thread()
+        if gets_signals:
+            loop.add_signal_handler(signal.SIGTERM, acting.cancel)
+        try:
+            return await acting
+        except asyncio.CancelledError as error:  # `fail` prints the notes of other errors.
+            for line in getattr(error, "__notes__", ()):
+                note(line)
+            raise
+        finally:
+            if gets_signals:
+                loop.remove_signal_handler(signal.SIGTERM)
+
+    try:
+        return program.run(act)
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None
+    finally:
+        trail = TRAIL.get()
+        if trail.after:
+            rest = {**arguments, **trail.times, "after": trail.after}
+            echo(f"Stopped after changing {counted(trail.count or 0, 'run')}. To continue:", err=True)
+            echo(f"  {program.suggest(endpoint.function, '--yes', **rest)}", err=True)
 
 
 def print_result(table: Columns, result: Any) -> None:

@@ -14,7 +14,7 @@ from coterie._core.node.extensions import Extension
 
 from .extensions import WORDS, installed_commands, installed_extensions, program_extensions
 from .options import Group
-from .output import fail, tolerate_console, usage_error
+from .output import SUGGEST, fail, tolerate_console, usage_error
 from .program import ProgramError, program_error
 
 __all__ = ["EXIT_CODES", "main", "run_group"]
@@ -90,7 +90,7 @@ _EXAMPLES = """Examples:
   coterie init
   coterie run examples/shop.py
   coterie up examples/shop.py --nodes 3
-  coterie workflows list examples/shop.py --status failed
+  coterie runs list examples/shop.py --status failed
   coterie status examples/shop.py --json
 """
 
@@ -119,6 +119,7 @@ def run_group(group: click.Group, name: str, words: list[str], target: str = "")
     """Run the command of `group` that `words` name, print its error if it fails, and exit accordingly."""
     as_json = "--json" in words
     tolerate_console()
+    SUGGEST.set(str)  # An earlier command in this process may have loaded another application.
     try:
         group.main(words, prog_name=name, standalone_mode=False, obj=target)
     except click.exceptions.Exit as error:

@@ -14,14 +14,14 @@ import click
 from coterie._core.node.extensions import Extension
 
 from ..admin.registry import endpoints
-from . import api_keys, config, data, doctor, errors, key, locks, maps, schedules, status, workflows
+from . import api_keys, config, data, doctor, errors, key, locks, maps, queues, runs, schedules, status
 from .extensions import installed_commands
 from .generator import Generated, generate
 from .options import Group, ListGroup, epilog
 
 __all__ = ["commands"]
 
-_MODULES = (api_keys, config, data, doctor, errors, key, locks, maps, schedules, status, workflows)
+_MODULES = (api_keys, config, data, doctor, errors, key, locks, maps, queues, runs, schedules, status)
 _GROUPS = {
     "config": "Show the settings of a node.",
     "data": "Move the data of an app to another engine.\n\n"
@@ -30,12 +30,13 @@ _GROUPS = {
     "locks": "Show the holders and waiters of locks, and release a lock by force.",
     "logs": "Show the errors of all nodes, and change what they log.",
     "maps": "Read, write and watch the entries of maps.\n\nValues are JSON of the map's type.",
+    "queues": "Show the queues of runs, pause them, and change their limits.",
+    "runs": "Find and count the runs of tasks and workflows, and retry, cancel or delete them.\n\n"
+    "The commands that change runs take names of runs, or a filter.",
     "schedules": "Show what is scheduled, pause it, and start runs for past ticks.",
     "security": "Manage keys and logins.",
     "security api-keys": "Create, list and revoke the keys that programs use to call over HTTP.\n\n"
     "Nodes accept them if coterie.toml has api_keys = true in [gateway].",
-    "workflows": "Show the runs of tasks and workflows, and cancel, retry or fork them.\n\n"
-    "The commands that change runs take names of runs, or a filter.",
 }
 
 

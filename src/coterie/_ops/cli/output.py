@@ -8,7 +8,8 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
 from enum import Enum
 from typing import Any, TypeAlias
 
@@ -26,6 +27,7 @@ from ..admin.text import moment, span
 from .program import ProgramError
 
 __all__ = [
+    "SUGGEST",
     "Cell",
     "OutputRow",
     "advise",
@@ -45,6 +47,7 @@ __all__ = [
     "print_table",
     "prints_unicode",
     "span",
+    "suggested",
     "tolerate_console",
     "usage_error",
     "visible",
@@ -54,6 +57,9 @@ Cell: TypeAlias = tuple[str, str] | str
 """A table cell: a string, or a pair of a string and its rich style."""
 OutputRow: TypeAlias = Mapping[str, object]
 """The values of a table row, by column name. See `print_rows`."""
+
+SUGGEST: ContextVar[Callable[[str], str]] = ContextVar("coterie.cli.suggest", default=str)
+"""`Presence.suggest` of the application that the command has loaded."""
 
 _STATES = {
     "green": {"done", "holds", "on", "ready", "serving", "up"},
@@ -93,9 +99,14 @@ def note(text: str) -> None:
     echo(click.style("note:  ", fg="yellow") + visible(text), err=True)
 
 
+def suggested(command: str) -> str:
+    """Return a command such as `coterie run TARGET` in colour, and as the app's operators type it."""
+    return click.style(visible(SUGGEST.get()(command)), fg="cyan")
+
+
 def advise(text: str, *, err: bool = False) -> None:
     """Print a suggestion for what to try next."""
-    echo(click.style("try:   ", fg="cyan") + _visible_lines(text), err=err)
+    echo(click.style("try:   ", fg="cyan") + _visible_lines(SUGGEST.get()(text)), err=err)
 
 
 def visible(text: str) -> str:
@@ -303,7 +314,7 @@ def _error_facts(error: CoterieError) -> dict[str, Any]:
     facts: dict[str, Any] = {
         "code": error.name if isinstance(error, DeclaredFailure) else error.code,
         "message": error.message,
-        "hint": error.hint,
+        "hint": error.hint and SUGGEST.get()(error.hint),
         "outcome": error.outcome.value,
     }
     if isinstance(error, RemoteError) and error.type_name:

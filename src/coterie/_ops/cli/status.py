@@ -34,7 +34,7 @@ def show_status(program: CliProgram) -> None:
         for line in block_lines(statuses):
             echo(line)
     else:
-        told = no_node(program.app, program.config, program.target)
+        told = no_node(program.app, program.config)
         echo(told.message)
         advise(str(told.hint))
 

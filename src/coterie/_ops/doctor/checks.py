@@ -118,14 +118,14 @@ CHECKS = DoctorChecks({
         "fenced writes are then refused.",
     ),
     "runs_failing": DoctorCheck(
-        "warning", "workflows", "coterie workflows list TARGET --status=failed --workflow={name}",
+        "warning", "workflows", "coterie runs list TARGET --status=failed --task={name}",
         "The app does not declare this error. These runs are undone, and stay failed until you correct the "
         "cause and retry them.",
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
         failures=("workflow", "runs of"), logger="coterie.workflows",
     ),
     "inputs_failing": DoctorCheck(
-        "warning", "workflows", "coterie workflows batches TARGET",
+        "warning", "workflows", "coterie runs batches TARGET",
         "Inputs in those chunks have failed with an error that the app does not declare. The batch continues "
         "without them: correct the cause, and map them again.",
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
@@ -187,7 +187,7 @@ CHECKS = DoctorChecks({
         "certificate directory, and check whatever should renew it.",
     ),
     "parked_workflows": DoctorCheck(
-        "warning", "workflows", "coterie workflows retry TARGET {0}",
+        "warning", "workflows", "coterie runs retry TARGET {0}",
         "A parked run neither continues nor undoes its steps until you retry it.",
     ),
     "queue_unserved": DoctorCheck(
@@ -195,30 +195,30 @@ CHECKS = DoctorChecks({
         "They wait until a node serves their queue. Each running node was started with --queues for others.",
     ),
     "runs_not_taken": DoctorCheck(
-        "warning", "workflows", "coterie workflows show TARGET {0}",
+        "warning", "workflows", "coterie runs show TARGET {0}",
         "They wait until a node has this version of the task or workflow, accepts their arguments and has "
         "room. Start one that does, or cancel them.",
         causes=_WAITING,
     ),
     "removed_field": DoctorCheck(
         "warning", "workflows",
-        "coterie workflows retry TARGET --workflow={name} --status queued --accept-changes",
+        "coterie runs retry TARGET --task={name} --status queued --accept-changes",
         "They wait for a node that knows this field. If you have removed it, the command drops it from their "
         "arguments. If a newer release has added it, deploy that release instead.",
     ),
     "queue_stalled": DoctorCheck(
-        "warning", "workflows", "coterie workflows queues TARGET",
+        "warning", "workflows", "coterie queues TARGET",
         "The runs that hold its slots hang, sleep or are very long. Cancel them, or give it more slots.",
         causes=_WAITING,
     ),
     "backlog": DoctorCheck(
-        "warning", "workflows", "coterie workflows queues TARGET",
+        "warning", "workflows", "coterie queues TARGET",
         "Tasks arrive faster than they end. Add nodes, raise `threads` or `workers`, or move bulk work into "
         "a queue of its own.",
         causes=_WAITING,
     ),
     "backlog_growing": DoctorCheck(
-        "warning", "workflows", "coterie workflows queues TARGET",
+        "warning", "workflows", "coterie queues TARGET",
         "Each new run waits longer than the one before. Raise the limits of the queue, add nodes, or start "
         "fewer runs.",
         causes=_WAITING,

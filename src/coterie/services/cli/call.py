@@ -84,7 +84,7 @@ async def _call(program: CliProgram, method: MethodSpec, arguments: Any, timeout
                 print_line(reply)
         except Unavailable as error:
             if error.outcome is Outcome.NOT_APPLIED and not await connection.status():
-                raise no_node(app, config, program.target) from error
+                raise no_node(app, config) from error
             raise
 
 

@@ -1,19 +1,19 @@
-"""The `coterie workflows export` and `replay` commands, which test new code against recorded runs."""
+"""The `coterie runs export` and `replay` commands, which test new code against recorded runs."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from typing import Annotated
+from typing import Annotated, Unpack
 
 import click
 
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.runs.filters import Filter
-from coterie._core.runs.search import find_runs
+from coterie._core.runs.filters import is_empty
+from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.state import PENDING, Status
 from coterie._ops.admin.registry import Cli
-from coterie._ops.admin.runs import Attributes, Paths, Statuses, WorkflowName, runs_of
+from coterie._ops.admin.runs import FilterOptions, Paths, filter_in, runs_of
 from coterie._ops.admin.values import CliLimit
 from coterie._ops.cli.generator import CliProgram, command
 from coterie._ops.cli.options import as_json, engine_options
@@ -28,32 +28,31 @@ _UNPARKED = (Status.DONE, Status.FAILED, Status.CANCELLED, *PENDING, Status.RUNN
 """The statuses that are exported by default. Parked runs are excluded: the code already fails on them."""
 
 
-@command("workflows export", (engine_options,), acts=True)
+@command("runs export", (engine_options,), acts=True)
 def export(
     program: CliProgram,
     paths: Paths = (),
     *,
-    statuses: Statuses = (),
-    workflow: WorkflowName = "",
-    attributes: Attributes = None,
     limit: CliLimit = 100,
+    **options: Unpack[FilterOptions],
 ) -> None:
-    """Print the recorded steps of runs as JSON, for `coterie workflows replay` and for tests.
+    """Print the recorded steps of runs as JSON, for `coterie runs replay` and for tests.
 
-    Without RUNs, this exports the latest finished runs first and then unfinished ones, but no parked runs.
+    Without RUNs, this exports the newest runs that match the filter, and by default no parked runs.
     The output contains the runs' arguments and step results in plain text, even with a payload codec.
 
     Examples:
-        coterie workflows export shop:app checkout/order-7 checkout/order-8 > tests/runs.json
-        coterie workflows export shop:app --workflow checkout --limit 50 > tests/runs.json
+        coterie runs export shop:app checkout/order-7 checkout/order-8 > tests/runs.json
+        coterie runs export shop:app --task checkout --limit 50 > tests/runs.json
     """
-    if paths and (statuses or workflow or attributes):
+    given = filter_in(options)
+    if paths and not is_empty(given):
         raise InvalidArgument("name runs, or choose them by a filter, and not both")
 
     async def body(runtime: Runtime) -> RecordedRuns:
         runs, chosen = runs_of(runtime), paths
         if not paths:
-            wanted = Filter(statuses=statuses or _UNPARKED, workflow=workflow, attributes=attributes or {})
+            wanted = checked_filter(runs, {**given, "status": given.get("status") or _UNPARKED})
             chosen = tuple(run.path for run in await find_runs(runs, wanted, limit=limit))
         return RecordedRuns(
             app=runtime.app.name, runs=tuple([await record_run(runs, path) for path in chosen])
@@ -62,7 +61,7 @@ def export(
     print_line(program.run(body).to_json().encode())
 
 
-@command("workflows replay", (as_json,))
+@command("runs replay", (as_json,))
 def replay(program: CliProgram, files: Annotated[tuple[str, ...], Cli(metavar="FILE")]) -> None:
     """Show whether the code of TARGET could continue the runs in FILE. No step is executed.
 
@@ -70,7 +69,7 @@ def replay(program: CliProgram, files: Annotated[tuple[str, ...], Cli(metavar="F
     old one.
 
     Examples:
-        coterie workflows replay shop:app tests/runs.json
+        coterie runs replay shop:app tests/runs.json
     """
     app = program.app
 

@@ -108,7 +108,7 @@ def _workflows(old: App, new: App) -> Iterator[DeclarationChange]:
         version = name if "@" in name else f"{name}@1"
         reason = (
             "its runs under way need it: first release a version that starts none, and remove it when the "
-            f"last one has ended: `coterie workflows TARGET --workflow {version}` lists them"
+            f"last one has ended: `coterie runs TARGET --task {version}` lists them"
         )
         yield DeclarationChange(
             Compatibility.TWO_STEPS, f"the {old.declared(Workflow)[name].kind} {name!r}", reason
@@ -132,7 +132,7 @@ def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> It
         reason = (
             f"the new version cannot go on with runs of the old one: the field `{removed}` is gone from its "
             f"arguments; {beside}. If nothing else has changed, you can instead drop the field after the "
-            f"upgrade: `coterie workflows retry TARGET --workflow {old.base} --accept-changes`"
+            f"upgrade: `coterie runs retry TARGET --task {old.base} --accept-changes`"
         )
         yield DeclarationChange(Compatibility.BREAKS, what, reason)
     elif problem:

@@ -23,7 +23,7 @@ from test_process_docs import ROOT, commands, plain
 *PAGES, PRODUCTION = (page.read_text() for page in sorted((ROOT / "docs/tutorial").glob("*.md")))
 DEVELOPMENT = "".join(PAGES)
 SERVER = "tickets:secret@localhost:5432/tickets"
-LOOKS = ("coterie status", "coterie workflows", "coterie doctor", ".result()")
+LOOKS = ("coterie status", "coterie runs", "coterie doctor", ".result()")
 """These change nothing. They are repeated until the nodes have caught up, since a reader types slowly."""
 QUICKER = " --faults aimed --time 8s --shrink 0 --jobs 1"
 """The whole search of `coterie sim` takes minutes. These faults are the ones that find the planted bug."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import shlex
 import sys
 import threading
 from collections.abc import Callable, Generator
@@ -51,6 +53,9 @@ def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call
             join()
 
 
+_COMMAND = re.compile(r"(^|`|: )(coterie(?: [a-z-]+)+)( TARGET\b)?")
+
+
 class Presence:
     """The nodes and connections of one app in this process. If there are none, `use` calls `connect`."""
 
@@ -75,7 +80,9 @@ class Presence:
         self.check_engine: Callable[[], None] = lambda: None
         """Raises while this app must not access a configured engine, as in the tests of a Django project."""
         self.target: str = "TARGET"
-        """How the app was named on the command line, for use in the commands that the console suggests."""
+        """How the app was named on the command line, for `suggest`."""
+        self.launcher: str = ""
+        """The words before `coterie` that make a target needless, such as `python manage.py`."""
         self._lock = threading.Lock()
         self._connection = ExitStack()
         self._users = 0
@@ -85,6 +92,24 @@ class Presence:
         """Call the `loaders`. The command line does so; a web server does not."""
         for load in self.loaders:
             load()
+
+    def suggest(self, text: str) -> str:
+        """Return `text` with its commands, such as `coterie run TARGET`, as this app's operators type them.
+
+        A command is either the start of the text, or follows a backtick or a colon.
+        """
+
+        def rewrite(found: re.Match[str]) -> str:
+            before, command, target = found.groups()
+            if self.launcher:
+                return f"{before}{self.launcher} {command}"
+            if target:
+                return f"{before}{command} {shlex.quote(self.target)}"
+            return found[0]
+
+        if text.startswith("coterie "):  # Its arguments may be untrusted, and must keep their quoting.
+            return _COMMAND.sub(rewrite, text, count=1)
+        return _COMMAND.sub(rewrite, text)
 
     def adopt(self, handle: T) -> T:
         """Bind the `.sync` of `handle`, if it has one, to this app, and return `handle`."""

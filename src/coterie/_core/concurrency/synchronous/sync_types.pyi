@@ -13,7 +13,7 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
+from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, Unpack, overload
 
 from coterie._core.codec.values import Codec
 from coterie._core.kernel.settings.config import NodeConfig
@@ -24,10 +24,12 @@ from coterie._core.maps.fencing import Fencing
 from coterie._core.maps.strong_map import MapChange
 from coterie._core.maps.values import Item
 from coterie._core.node.status import NodeStatus
+from coterie._core.runs.filters import RunFilter
 from coterie._core.runs.queues import Queue
-from coterie._core.runs.state import Status
+from coterie._core.runs.state import RunRecord, Status
 from coterie._core.schedules.policy import SchedulePolicy, TickRecord, Unparking
 from coterie._core.tasks.batch import Progress
+from coterie._core.tasks.bulk import ChangedRuns
 from coterie._core.tasks.handle import Handle
 from coterie._core.tasks.other_runs import RunTemplate
 from coterie._core.tasks.outputs import Output, OutputItem
@@ -123,7 +125,7 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
     def handle(self, id: str) -> BlockingHandle[_R]:
         """Return the handle of an existing run."""
     def find(
-        self, *statuses: Status | str, attributes: Mapping[str, str] = ..., limit: int = 100
+        self, *statuses: Status | str, limit: int = 100, after: str = "", **conditions: Unpack[RunFilter]
     ) -> list[RunStatus]:
         """Return up to `limit` runs (1 to 10,000) of all versions: `await checkout.find("parked", "failed")`."""
 
@@ -131,6 +133,8 @@ class BlockingTask(BlockingWorkflow[_P, _R]):
     @property
     def function(self) -> Callable[_P, Any]:
         """The undecorated function. Calling it involves no node, which suits unit tests."""
+    def notify_cancelled(self, run: RunRecord, arguments: bytes) -> None:
+        """Tell the program that executes an external task that its run ends as cancelled. May be repeated."""
     def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Call the function once on this node, on the loop, a thread or a worker process. Store nothing."""
     def map(
@@ -256,6 +260,20 @@ class BlockingStoredSchedule(BlockingSchedule):
     @property
     def arguments(self) -> dict[str, Any]:
         """The arguments of the schedule's runs, by name."""
+
+class BlockingRunSet(_Form):
+    def find(self, *, limit: int = 100, after: str = "") -> list[RunStatus]:
+        """Return up to `limit` runs (1 to 10,000), the latest start first."""
+    def count(self) -> int:
+        """Return the exact number of runs."""
+    def retry(
+        self, *, restart: bool = False, accept_changes: bool = False, all: bool = False, after: str = ""
+    ) -> ChangedRuns:
+        """Call `Handle.retry` for the runs. Without a `status`, these are failed, parked and retrying."""
+    def cancel(self, *, all: bool = False, after: str = "") -> ChangedRuns:
+        """Call `Handle.cancel` for the open runs."""
+    def delete(self, *, all: bool = False, after: str = "") -> ChangedRuns:
+        """Delete the finished runs. This frees their ids, so a repeated start with such an id runs again."""
 
 class BlockingReadWriteLock(_Form):
     @property

@@ -1,4 +1,4 @@
-"""`coterie workflows`, without a node: what it shows of runs, and what becomes of them later."""
+"""`coterie runs`, without a node: what it shows of runs, and what becomes of them later."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
     assert "KeyError" in parked["note"]
     listed = run("list", target)
     assert "buy/13  parked  flows-1" in listed
-    assert f"coterie workflows retry {target} buy/13" in listed
+    assert f"coterie runs retry {target} buy/13" in listed
     ended = run(target, "--json", "--status", "done", "--status", "failed")["runs"]
     assert {each["run"]: each["status"] for each in ended} == {"buy/5": "done", "buy/500": "failed"}
     failed = run("show", target, "buy/500", "--json")
@@ -118,7 +118,7 @@ def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
     shown = run("show", target, "buy/13")
     assert "parked, and waits for you: the body raised KeyError" in shown
     assert "cannot continue it: it has not changed" in shown
-    assert "undo charge:\n    coterie workflows cancel" in shown
+    assert "undo charge:\n    coterie runs cancel" in shown
 
     Path("mended").touch()
     assert "cannot continue" not in run("show", target, "buy/13"), "it plays the body in this program"
@@ -127,7 +127,7 @@ def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
     assert "has undone its step 'charge'" in run("retry", target, "buy/500", fails=1)
     shown = run("show", target, "buy/500")
     assert "A retry would be refused: the run buy/500 has undone its step 'charge'" in shown
-    assert f"coterie workflows fork {target} buy/500" in shown
+    assert f"coterie runs fork {target} buy/500" in shown
     assert run("fork", target, "buy/500") == "buy/500.fork has started\n"
     assert {each["status"] for each in run(target, "--json")["runs"]} == {"queued"}
     Path("limit-lifted").touch()
@@ -145,7 +145,7 @@ def test_the_run_list_mentions_failures_that_it_omits(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 500, 501)
     assert "2 failed, 1 done" in (told := run(target))
-    assert f"coterie workflows {target} --status failed" in told
+    assert f"coterie runs {target} --status failed" in told
     assert "cents=" not in run(target, "--status", "failed")
     assert "cents=500" in run(target, "--status", "failed", "--arguments")
     run("fork", target, "buy/500")  # No node takes it.
@@ -242,12 +242,12 @@ def test_a_bulk_change_by_filter_needs_confirmation(run: Run, monkeypatch: pytes
     assert run("retry", target, "--with", "customer=bob", "--yes") == "There are no such runs.\n"
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("click.confirm", lambda text, abort: print(f"{text} asked, {abort}"))
-    told = run("retry", target, "--with", "customer=ada", "--workflow", "buy")
+    told = run("retry", target, "--with", "customer=ada", "--task", "buy")
     assert "This finds 1,000 runs or more: buy/0000, buy/0001, buy/0002 and others." in told
     assert "asked, True" in told
     assert "... and 1,081 more" in told
     assert run("retry", target, "--all", "--yes", "--json")["retry"]["changed"] == []
-    cancelled = run("cancel", target, "--workflow", "buy@1", "--yes", "--json")["cancel"]
+    cancelled = run("cancel", target, "--task", "buy@1", "--yes", "--json")["cancel"]
     assert cancelled["changed"] == [f"buy/{number:04}" for number in range(1101)]
 
 
