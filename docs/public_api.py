@@ -27,6 +27,7 @@ INTERNAL = {
     "NodeStatus": "facts",
     "Operation": "call",
     "Retry": "applied_to",
+    "RunSet": "__init__",
     "RunStatus": "of",
     "Schedule": "__init__ label run starts_runs key first_record call_for draft_tick read refreshed wait_for",
     "Schedules": "definition_of records failing prefix_for",

@@ -3,7 +3,7 @@
     coterie run examples/booking.py
     coterie services call examples/booking.py Agency.book '{"trip": "rome", "days": 3}'
     coterie services call examples/booking.py Agency.follow '{"trip": "rome"}'
-    coterie runs examples/booking.py                       trips that are under way
+    coterie runs examples/booking.py                       the latest trips
     coterie sim examples/booking.py --universes 200        nobody pays without a trip, whatever happens
 
 A trip is a workflow. If something is sold out, or the bank declines, all that was booked is given back.

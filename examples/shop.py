@@ -4,7 +4,7 @@
     coterie up examples/shop.py --nodes 3                   three nodes on this machine
     coterie services call examples/shop.py Shop.restock '{"sku": "tea", "quantity": 10}'
     coterie maps scan examples/shop.py stock
-    coterie runs examples/shop.py                           orders that are under way
+    coterie runs examples/shop.py                           the latest orders
     coterie topics examples/shop.py                         orders that wait to be shipped
     coterie sim examples/shop.py --universes 200            its promises, held to in 200 universes of faults
 

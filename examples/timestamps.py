@@ -5,7 +5,7 @@
     export LEDGER_KEY=$(cat records.key)
     coterie run examples/timestamps.py
     coterie services call examples/timestamps.py Books.write '{"record": "sold: 1 bicycle"}'
-    coterie runs examples/timestamps.py              checkpoints that wait for a block
+    coterie runs examples/timestamps.py              checkpoints, and what they wait for
 
 A calendar puts many digests into one transaction, which takes hours. It sees only the digest, and need not be
 trusted: `verify` asks a Bitcoin node. This was tested with btcd in regtest, and with no public calendar.

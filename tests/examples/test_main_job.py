@@ -89,9 +89,9 @@ def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
             return json.loads(ask(f"{console}api/{name} --json '{json.dumps(arguments)}'"))
 
         assert ask(follow)
-        while not (api("run_counts")["counts"]["parked"] and api("topics")[0]["dead_letters"]):
+        while not (api("run_overview")["counts"]["parked"] and api("topics")[0]["dead_letters"]):
             time.sleep(0.5)
-        assert api("retry_runs", statuses=["parked"])["result"]["changed"]
+        assert api("retry_runs", status=["parked"])["result"]["changed"]
         assert api("replay_dead_letters", name="paid", all=True)["result"]
         os.kill(int(kill.split()[2]), signal.SIGKILL)
         assert "shop-2 died" in job.stdout.readline()

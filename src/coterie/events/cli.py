@@ -14,7 +14,17 @@ from coterie._ops.admin.registry import Cli, find_declared
 from coterie._ops.admin.text import counted, moment, span
 from coterie._ops.admin.values import Json, json_of
 from coterie._ops.cli.generator import CliProgram, command, confirm, view
-from coterie._ops.cli.output import Cell, echo, json_line, pick, print_json, print_rows, print_table, visible
+from coterie._ops.cli.output import (
+    Cell,
+    echo,
+    json_line,
+    pick,
+    print_json,
+    print_rows,
+    print_table,
+    suggested,
+    visible,
+)
 from coterie.errors import InvalidArgument
 
 from . import Event, Subscription, Topic, View
@@ -239,9 +249,8 @@ def dead_letters_(found: DeadLetterPage, given: SimpleNamespace) -> None:
         )
         if found.more:
             echo("There are more: raise --limit.")
-        echo(
-            f"\nOnce the cause is fixed: coterie topics dead-letters replay {given.target} {given.name} --all"
-        )
+        replay = suggested(f"coterie topics dead-letters replay TARGET {given.name} --all")
+        echo(f"\nOnce the cause is fixed: {replay}")
 
 
 def _fields(letter: DeadLetterSummary) -> dict[str, str]:

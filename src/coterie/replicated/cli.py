@@ -17,7 +17,7 @@ from coterie._core.node.connection import connect
 from coterie._ops.admin.registry import find_declared
 from coterie._ops.admin.text import span
 from coterie._ops.cli.generator import CliProgram, command
-from coterie._ops.cli.output import Cell, echo, note, on_terminal, print_json, print_rows, visible
+from coterie._ops.cli.output import Cell, echo, note, on_terminal, print_json, print_rows, suggested, visible
 from coterie.errors import Unavailable
 
 from .admin import MapHealth, Replication, replication
@@ -48,7 +48,7 @@ def list_copies(program: CliProgram, name: str | None = None) -> None:
         coterie maps copies shop.py carts                # each copy of one map
         coterie maps copies shop.py --json | jq .healthy
     """
-    app, config, target = program.app, program.config, program.target
+    app, config = program.app, program.config
     try:
         found, far = program.run(lambda runtime: asyncio.gather(replication(runtime), known_edges(runtime)))
     except Unavailable as error:
@@ -69,7 +69,7 @@ def list_copies(program: CliProgram, name: str | None = None) -> None:
     if far := [each for each in far if name in {None, *(part.partition("=")[0] for part in each.sync)}]:
         print_edges(far[:_MAX_EDGES])
         if len(far) > _MAX_EDGES:
-            echo(f"and {len(far) - _MAX_EDGES:,} more: coterie maps edges {target}")
+            echo(f"and {len(far) - _MAX_EDGES:,} more: {suggested('coterie maps edges TARGET')}")
     summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
     echo(f"{summary}\n{visible(found.detail)}".rstrip())
 

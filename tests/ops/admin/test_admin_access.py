@@ -127,7 +127,7 @@ async def test_actions_and_reads_of_data_are_logged_without_their_values(
         assert [(each["action"], each["target"], each["outcome"], each.get("reason")) for each in lines] == [
             ("maps put", "desk stock tea ...", "ok", "recount"),
             ("maps scan", "desk stock", "allowed", None),
-            ("workflows list", "desk --arguments", "allowed", None),
+            ("runs list", "desk --show-arguments", "allowed", None),
             ("maps put", "desk absent tea ...", "failed", None),
         ]
 

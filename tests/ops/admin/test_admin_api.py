@@ -61,7 +61,7 @@ async def test_values_are_shown_as_the_payload_codec_decodes_them() -> None:
             await api.until("dead_letters", lambda found: found["dead_letters"], name="sealed"),
             await api("scan_map", name="cards"),
             await api("run_values", run="pay/1"),
-            await api("list_runs", statuses=["done"], with_arguments=True),
+            await api("list_runs", status=["done"], with_arguments=True),
         ]
         assert all("4111-1111" in json.dumps(each) for each in shown)
 
@@ -100,10 +100,10 @@ async def test_the_admin_api_controls_runs_singly_and_in_bulk() -> None:
         forked = await api("fork_runs", paths=["ask/one", "ask/none"], from_step="is_fixed")
         assert forked["message"].startswith("Started 1 run; 1 refused")
         await api("cancel_runs", paths=["ask/two", "ask/three", *forked["result"]["changed"]])
-        await api.until("run_counts", lambda found: found["counts"]["cancelled"] == 3)
-        retried = await api("retry_runs", statuses=["cancelled"])
+        await api.until("run_overview", lambda found: found["counts"]["cancelled"] == 3)
+        retried = await api("retry_runs", status=["cancelled"])
         assert retried["message"].startswith("Retried 0 runs; 3 refused")
-        assert (await api("fork_runs", statuses=["cancelled"]))["message"] == "Started 3 runs."
+        assert (await api("fork_runs", status=["cancelled"]))["message"] == "Started 3 runs."
 
 
 async def test_locks() -> None:

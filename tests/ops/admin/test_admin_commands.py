@@ -22,7 +22,7 @@ COMMANDS = commands(installed_extensions())
 SAMPLES = {
     "value": '"it\'s $(x)"',
     "kind": "election",
-    "statuses": ("parked", "waiting"),
+    "status": ("parked", "waiting"),
     "attributes": {"a": "b c"},
 }
 
@@ -44,6 +44,7 @@ def sample(tp: types.Type, text: str) -> object:
         return tp.values[0]
     return {
         types.StrType: text,
+        types.DictType: {"order.customer": text},
         types.BoolType: True,
         types.IntType: 7,
         types.FloatType: 7.0,

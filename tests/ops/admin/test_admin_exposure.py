@@ -53,7 +53,7 @@ async def test_the_errors_of_runs_are_shown_without_secrets() -> None:
         with suppress(RefusedError):
             await run.result()
         detail = await show_run(node.runtime, run.path)
-        for shown in (detail, await list_runs(node.runtime, statuses=(detail.status,))):
+        for shown in (detail, await list_runs(node.runtime, status=(detail.status,))):
             assert "bank.example" in repr(shown)
             assert "hunter2" not in repr(shown)
     finally:

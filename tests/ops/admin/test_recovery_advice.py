@@ -149,9 +149,9 @@ async def test_fork_is_advised_with_the_reason_if_retry_would_refuse(cluster: Cl
 
 
 @on_cluster(app)
-async def test_a_refusal_names_the_option_that_overrides_it(cluster: Cluster) -> None:
+async def test_a_refusal_names_the_command_that_helps(cluster: Cluster) -> None:
     shown = await start_and_show(cluster, "cleaning")
-    assert "accept_changes" in shown.retry_refusal
+    assert "`fork` from the failed step" in shown.retry_refusal
 
 
 @on_cluster(app)
@@ -197,19 +197,23 @@ async def test_a_bulk_retry_skips_a_run_that_has_failed_again_meanwhile(cluster:
     runtime = cluster.nodes[0].runtime
     storage = runs_of(runtime).storage
     find = storage.find
-    run = await failing_task.start()
+    runs = [await failing_task.options(id=id_).start() for id_ in "abc"]
 
-    async def find_after_each_failure(_storage: Any, wanted: Filter) -> AsyncGenerator[list[RunRecord], None]:
-        for _ in range(3):
+    async def wait_for_failures() -> None:
+        for run in runs:
             with suppress(CoterieError):
                 await run.result()
-            async for page in find(wanted):
-                yield page
+
+    async def find_after_each_failure(_storage: Any, wanted: Filter) -> AsyncGenerator[list[RunRecord], None]:
+        await wait_for_failures()
+        async for page in find(wanted, 1):
+            yield page
+            await wait_for_failures()
 
     with patch.object(type(storage), "find", find_after_each_failure):
         outcome = await retry_runs(runtime, all_=True)
-    assert outcome.changed == [run.path]
-    assert calls["mail"] == 2
+    assert sorted(outcome.changed) == [run.path for run in runs]
+    assert calls["mail"] == 2 * len(runs)
 
 
 @on_cluster(app)

@@ -11,7 +11,8 @@ from virtual import on_cluster
 
 from coterie import App, Retry, gather, sleep, step
 from coterie._ops.admin.about import about
-from coterie._ops.admin.runs import RunSummary, list_runs, queues, run_counts, show_run
+from coterie._ops.admin.queues import list_queues
+from coterie._ops.admin.runs import RunSummary, list_runs, run_overview, show_run
 from coterie.testing import Cluster
 
 app = App("office")
@@ -50,8 +51,7 @@ async def parent() -> None:
 
 async def listed(cluster: Cluster, queue: str = "") -> dict[str, RunSummary]:
     runtime = cluster.nodes[0].runtime
-    all_statuses = tuple((await run_counts(runtime)).counts)
-    found = await list_runs(runtime, statuses=all_statuses, queue=queue, with_arguments=True)
+    found = await list_runs(runtime, queue=queue, with_arguments=True)
     return {each.run: each for each in found.runs}
 
 
@@ -64,25 +64,27 @@ async def test_a_queue_shows_its_oldest_run_even_if_that_is_not_the_next_one(clu
     await asyncio.sleep(100)
     await load.options(id="new", key="a").start(1)
     await load.options(id="elsewhere", queue=light, key="a").run(7)
-    full, idle, _ = await queues(cluster.nodes[0].runtime)
-    assert (full.queue, full.waiting, full.running, full.more) == ("heavy", 2, 2, False)
+    _, full, idle = (await list_queues(cluster.nodes[0].runtime)).queues
+    assert (full.queue, full.waiting, full.running) == ("heavy", 2, 2)
     assert full.oldest_s == pytest.approx(107, abs=6)
-    assert (idle.waiting, idle.oldest_s, idle.running, idle.per_key, idle.starts_per_s) == (0, None, 0, 3, 5)
+    assert (idle.waiting, idle.oldest_s, idle.running) == (0, None, 0)
+    assert (idle.in_code.per_key, idle.in_code.per_s) == (3, 5)
     assert list(await listed(cluster, "light")) == ["load/elsewhere"]
-    assert (await listed(cluster, "heavy"))["load/new"].took_s is None
-    counts = (await run_counts(cluster.nodes[0].runtime)).workflows
+    assert (await listed(cluster, "heavy"))["load/new"].running_s is None
+    counts = {each.task: each.counts for each in (await run_overview(cluster.nodes[0].runtime)).tasks}
     assert [counts["load"][each] for each in ("queued", "running", "done")] == [2, 2, 1]
     assert not any(counts["send"].values())
 
 
 @on_cluster(app)
-async def test_a_queue_that_is_too_long_to_read_says_so(cluster: Cluster) -> None:
+async def test_a_queue_that_is_too_long_to_read_is_still_counted_exactly(cluster: Cluster) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coterie._ops.admin.runs._MAX_WAITING", 3)
+        patch.setattr("coterie._ops.admin.queues._FRONT", 3)
         for _ in range(7):
             await load.start(1000)
-        full, *_ = await queues(cluster.nodes[0].runtime)
-    assert (full.waiting, full.more) == (3, True)
+        await asyncio.sleep(10)
+        _, full, _ = (await list_queues(cluster.nodes[0].runtime)).queues
+    assert (full.waiting, full.running) == (5, 2)
 
 
 @on_cluster(app)
@@ -93,7 +95,7 @@ async def test_attempts_are_shown_while_they_last_and_the_error_keeps_its_type(c
     assert (running.status, running.attempts) == ("running", 2)
     await asyncio.sleep(300)
     failed = (await listed(cluster))["send/1"]
-    assert (failed.status, failed.attempts, failed.took_s) == ("failed", 3, pytest.approx(300, abs=5))
+    assert (failed.status, failed.attempts, failed.running_s) == ("failed", 3, pytest.approx(300, abs=5))
     assert failed.note == (await run.status()).error == "KeyError: 'SMTP_HOST'"
     assert (await show_run(cluster.nodes[0].runtime, "send/1")).story == "has failed: KeyError: 'SMTP_HOST'"
 
@@ -119,7 +121,7 @@ async def test_listed_arguments_are_truncated_masked_and_only_shown_on_request(c
     assert found["plain"] == 'text="hi", day="2026-01-02", price="1.10"'
     assert "hunter2" not in str(found["url"])
     assert (len(found["long"] or ""), found["huge"]) == (201, None)
-    unasked = await list_runs(cluster.nodes[0].runtime, statuses=("done",))
+    unasked = await list_runs(cluster.nodes[0].runtime, status=("done",))
     assert [each.arguments for each in unasked.runs] == [None] * 4
 
 

@@ -158,7 +158,7 @@ def test_a_schedule_is_paused_resumed_and_backfilled_without_a_node(run: Run, tm
     for _ in range(2):
         ran = run("schedules", "backfill", program, "report", *week)
         assert ran.stdout == "report has a run for each of these 7 ticks\n", ran.stderr
-    assert run("workflows", program).stdout.count("report/2025-12-0") == 7
+    assert run("runs", program).stdout.count("report/2025-12-0") == 7
     ran = run("schedules", "backfill", program, "sweep", *week)
     assert (ran.returncode, "declare the function with @app.workflow" in ran.stderr) == (2, True)
     ran = run("schedules", "pause", program, "reprot")

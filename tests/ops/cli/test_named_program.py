@@ -53,7 +53,7 @@ def test_commands_work_without_their_target(run: Run) -> None:
         ("locks --json", "named.py"),
         ("schedules email", "named.py"),  # No module of Python itself is a program.
         ("schedules letter:7", "named.py"),
-        ("workflows cancel checkout/1 checkout/2", "named.py"),
+        ("runs cancel checkout/1 checkout/2", "named.py"),
         ("maps get stock other.py", "named.py"),
         ("locks release --force -- -x", "named.py"),
         ("data copy redis://127.0.0.1:1/0", "named.py"),
@@ -63,8 +63,8 @@ def test_commands_work_without_their_target(run: Run) -> None:
         ("maps get --json stock stock tea", "stock"),
         ("schedules named", "named"),
         ("schedules absent.py", "absent.py"),
-        ("workflows cancel absent:app checkout/1", "absent:app"),
-        ("workflows cancel stock:api checkout/1", "stock:api"),
+        ("runs cancel absent:app checkout/1", "absent:app"),
+        ("runs cancel stock:api checkout/1", "stock:api"),
     ],
 )
 def test_which_program_is_chosen(run: Run, line: str, chosen: str) -> None:
@@ -75,7 +75,7 @@ def test_which_program_is_chosen(run: Run, line: str, chosen: str) -> None:
 @pytest.mark.parametrize(
     ("line", "error"),
     [
-        ("workflows cancel stock checkout/1", "not clear which program"),
+        ("runs cancel stock checkout/1", "not clear which program"),
         ("schedules stock", "not clear which program"),
         ("security login stock:api", "not clear which program"),
         ("security login absent:app", "missing argument 'NAME'"),

@@ -72,7 +72,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 
     def run(*words: str, fails: int = 0) -> Any:
         """Return what a command prints: as JSON, if that was asked for, or else as text."""
-        code, out, err = coterie("workflows", *words)
+        code, out, err = coterie("runs", *words)
         assert code == fails, err
         return json.loads(out) if "--json" in words else out + err
 
@@ -100,11 +100,11 @@ def settle(*cents: int) -> None:
 def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13, 500)
-    (parked,) = run(target, "--json")["runs"]
+    _, parked, _ = run(target, "--json")["runs"]
     assert (parked["run"], parked["status"], parked["version"]) == ("buy/13", "parked", 1)
     assert "KeyError" in parked["note"]
     listed = run("list", target)
-    assert "buy/13  parked  flows-1" in listed
+    assert "buy/13   parked  flows-1" in listed
     assert f"coterie runs retry {target} buy/13" in listed
     ended = run(target, "--json", "--status", "done", "--status", "failed")["runs"]
     assert {each["run"]: each["status"] for each in ended} == {"buy/5": "done", "buy/500": "failed"}
@@ -122,37 +122,38 @@ def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
 
     Path("mended").touch()
     assert "cannot continue" not in run("show", target, "buy/13"), "it plays the body in this program"
-    retried = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}}
+    retried = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}, "after": ""}
     assert run("retry", target, "buy/13", "buy/5", "--json") == {"retry": retried}
     assert "has undone its step 'charge'" in run("retry", target, "buy/500", fails=1)
     shown = run("show", target, "buy/500")
     assert "A retry would be refused: the run buy/500 has undone its step 'charge'" in shown
     assert f"coterie runs fork {target} buy/500" in shown
     assert run("fork", target, "buy/500") == "buy/500.fork has started\n"
-    assert {each["status"] for each in run(target, "--json")["runs"]} == {"queued"}
+    assert {each["status"] for each in run(target, "--json")["runs"] if not each["ended"]} == {"queued"}
     Path("limit-lifted").touch()
     settle()
     assert run("show", target, "buy/13", "--json")["result"] == "receipt 13"
     assert run("show", target, "buy/500.fork", "--json")["result"] == "receipt 500"
-    assert run(target).startswith("No such run is waiting, running or parked.\n")
+    assert all(each["ended"] for each in run(target, "--json")["runs"])
     assert [each["run"] for each in run(target, "--status", "failed", "--json")["runs"]] == ["buy/500"]
     assert run(target, "--status", "parked") == "There are no such runs.\n"
     assert run("cancel", target, "buy/5") == "buy/5 was left as it is\n"
 
 
 @pytest.mark.slow
-def test_the_run_list_mentions_failures_that_it_omits(run: Run) -> None:
+def test_failures_are_counted_and_arguments_are_shown_on_request(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 500, 501)
-    assert "2 failed, 1 done" in (told := run(target))
-    assert f"coterie runs {target} --status failed" in told
+    counts = run("count", target, "--json")["counts"]
+    assert (counts["failed"], counts["done"]) == (2, 1)
+    assert f"coterie runs list {target} --task buy --status failed --error Declined" in run("count", target)
     assert "cents=" not in run(target, "--status", "failed")
-    assert "cents=500" in run(target, "--status", "failed", "--arguments")
+    assert "cents=500" in run(target, "--status", "failed", "--show-arguments")
     run("fork", target, "buy/500")  # No node takes it.
-    (waiting,) = run("queues", target, "--json")["queues"]
-    assert (waiting["queue"], waiting["waiting"]) == ("(none)", 1)
+    (waiting,) = coterie("queues", target, "--json").json["queues"]
+    assert (waiting["queue"], waiting["waiting"]) == ("default", 1)
     assert waiting["oldest_s"] < 86400
-    assert "(none)  1" in run("queues", target)
+    assert "default  1" in coterie("queues", target).stdout
 
 
 def test_a_task_that_waits_for_a_thread_counts_as_waiting(run: Run) -> None:
@@ -167,14 +168,17 @@ def test_a_task_that_waits_for_a_thread_counts_as_waiting(run: Run) -> None:
 
     Path(".coterie").mkdir()
     asyncio.run(start())
-    assert [each["waiting"] for each in run("queues", "only_a_task.py", "--json")["queues"]] == [1]
+    assert [each["waiting"] for each in coterie("queues", "only_a_task.py", "--json").json["queues"]] == [1]
 
 
 @pytest.mark.slow
 def test_a_run_is_terminated_without_a_node(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13)
-    assert run("terminate", target, "--all", "--yes") == "buy/13 was terminated\n"
+    assert run("terminate", target, "--all", "--yes").splitlines() == [
+        "buy/13 was terminated",
+        "note:  this finds 1 run. It will terminate them, and undo nothing",
+    ]
     assert "buy/13 was terminated without being undone" in run("show", target, "buy/13")
     assert [step["step"] for step in run("show", target, "buy/13", "--json")["steps"]] == ["charge"]
     assert run("terminate", target, "buy/5") == "buy/5 was left as it is\n"
@@ -238,17 +242,17 @@ def test_a_bulk_change_by_filter_needs_confirmation(run: Run, monkeypatch: pytes
     assert "which runs?" in run("retry", target, fails=2)
     assert "not both" in run("retry", target, "buy/1", "--all", fails=2)
     assert "add --yes" in run("retry", target, "--all", fails=2)
-    assert "'ada' has no value" in run("retry", target, "--with", "ada", fails=2)
-    assert run("retry", target, "--with", "customer=bob", "--yes") == "There are no such runs.\n"
+    assert "'ada' has no value" in run("retry", target, "--attribute", "ada", fails=2)
+    assert run("retry", target, "--attribute", "customer=bob", "--yes") == "There are no such runs.\n"
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("click.confirm", lambda text, abort: print(f"{text} asked, {abort}"))
-    told = run("retry", target, "--with", "customer=ada", "--task", "buy")
-    assert "This finds 1,000 runs or more: buy/0000, buy/0001, buy/0002 and others." in told
+    told = run("retry", target, "--attribute", "customer=ada", "--task", "buy")
+    assert "This finds 1,101 runs." in told
     assert "asked, True" in told
     assert "... and 1,081 more" in told
     assert run("retry", target, "--all", "--yes", "--json")["retry"]["changed"] == []
     cancelled = run("cancel", target, "--task", "buy@1", "--yes", "--json")["cancel"]
-    assert cancelled["changed"] == [f"buy/{number:04}" for number in range(1101)]
+    assert cancelled["changed"] == [f"buy/{number:04}" for number in reversed(range(1101))]
 
 
 def test_a_failure_on_one_run_does_not_stop_a_bulk_action(run: Run) -> None:

@@ -86,7 +86,7 @@ async def test_the_doctor_names_the_field_and_a_command_that_helps(cluster: Clus
     (finding,) = await findings_about_runs(cluster)
     assert "'fax'" in finding.summary
     assert finding.command == "coterie runs retry TARGET --task=greet@1 --status queued --accept-changes"
-    outcome = await retry_runs(node.runtime, workflow="greet@1", statuses=("queued",), accept_changes=True)
+    outcome = await retry_runs(node.runtime, task="greet@1", status=("queued",), accept_changes=True)
     assert outcome.changed == ["greet/1"]
     await asyncio.sleep(300)
     assert not await findings_about_runs(cluster)

@@ -123,7 +123,7 @@ async def test_runs_fail_only_by_errors_that_are_not_declared() -> None:
         await repeat(1, invoice, False)
         [finding] = (await found(cluster)).values()
         assert (finding.check, "KeyError: 'SMTP_HOST'" in finding.summary) == ("runs_failing", True)
-        assert finding.command.endswith("--status=failed --workflow=invoice")
+        assert finding.command.endswith("--status=failed --task=invoice")
 
 
 @pytest.mark.parametrize("queued", [False, True])

@@ -7,6 +7,7 @@ so a claim costs no more than before.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import NoReturn
@@ -23,6 +24,8 @@ from .queues import Queue, served_as
 from .state import encode
 
 __all__ = ["Controls", "Limits", "QueueControls"]
+
+_log = logging.getLogger("coterie.workflows")
 
 
 class Limits(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -109,8 +112,13 @@ class QueueControls:
         raise Conflict("the controls of the queues changed during each attempt to change them")
 
     async def load(self) -> None:
-        """Set `current` for the first time."""
-        self._set(await self.read())
+        """Set `current` for the first time, and warn if anything is paused."""
+        controls = await self.read()
+        self._set(controls)
+        if controls.all_paused:
+            _log.warning("all runs and schedules are paused, until the command `queues resume --all`")
+        for queue in controls.paused:
+            _log.warning("the queue %r is paused, until the command `queues resume`", queue)
 
     async def follow(self) -> NoReturn:
         """Keep `current` up to date."""

@@ -32,7 +32,7 @@ RUNS: WorkKind = WorkKind(
     labels=("workflow",),
     count=("coterie_workflows_total", "Runs that ended or were parked on the node."),
     errors=("coterie_workflow_errors_total", "Runs that failed or were parked."),
-    duration=("coterie_workflow_duration_seconds", "Time from a run's start to its end."),
+    duration=("coterie_workflow_duration_seconds", "Running time of a workflow, or a task's last attempt."),
     buckets_s=(0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1200, 3600, 21_600, 86_400, 604_800, 2_592_000),
 )
 

@@ -120,6 +120,13 @@ class ChangedRuns(msgspec.Struct):
         return text
 
 
+def _note_doubts(raised: BaseException, paths: Sequence[str], errors: Sequence[BaseException | None]) -> None:
+    """Name the runs whose change has failed, because the cursor is already past them."""
+    in_doubt = [path for path, error in zip(paths, errors, strict=True) if error is not None]
+    if in_doubt:
+        raised.add_note(f"These runs may not have been changed, so check them: {' '.join(in_doubt)}")
+
+
 class BulkChange:
     """One action. `outcome` is accurate even if a method raises, or is cancelled."""
 
@@ -157,14 +164,13 @@ class BulkChange:
         changing = asyncio.gather(*map(self._apply_to_one, paths), return_exceptions=True)
         try:
             errors = await asyncio.shield(changing)
-        except asyncio.CancelledError:
-            await changing
+        except asyncio.CancelledError as cancelled:
+            _note_doubts(cancelled, paths, await changing)
             raise
-        in_doubt = {path: error for path, error in zip(paths, errors, strict=True) if error is not None}
-        if in_doubt:
-            error = next(iter(in_doubt.values()))
-            error.add_note(f"These runs may not have been changed, so check them: {' '.join(in_doubt)}")
-            raise error
+        for error in errors:
+            if error is not None:
+                _note_doubts(error, paths, errors)
+                raise error
         self.on_progress()
 
     async def _apply_to_one(self, path: str) -> None:

@@ -35,7 +35,8 @@ class RunMetrics:
             "Runs of workflows: started, adopted, and how they ended.",
             ("workflow", "event"),
         )
-        self.meters: dict[str, Meter] = {name: Meter(RUNS) for name in runs.runtime.bindings[Definitions]}
+        self._definitions = runs.runtime.bindings[Definitions]
+        self.meters: dict[str, Meter] = {name: Meter(RUNS) for name in self._definitions}
         self._runs = runs
 
     def count(self, run: RunRecord, event: str) -> None:
@@ -50,19 +51,20 @@ class RunMetrics:
             meter.count += 1
         if run.status in {Status.FAILED, Status.PARKED}:
             meter.errors += 1
-        cause = run.outcome.cause
-        if run.status is Status.FAILED and cause is not None and not self._runs.errors.declares(cause.code):
-            self._record_failure(RUNS.name, run, cause)
-        elif run.outcome.failed_inputs and last_step_error is not None:
-            self._record_failure("batch", run, last_step_error)
-        if run.has_ended:  # The duration may compare the wall clocks of two nodes.
-            meter.ended(max(0.0, run.outcome.ended - run.request.created))
+        # A stored chunk has the number of its failed inputs, but not whether their errors are declared.
+        if run.outcome.failed_inputs and last_step_error is not None:
+            outage = any(last_step_error.code == error.code for error in (*OUTAGES, TimedOut))
+            self._runs.runtime.failures.add("batch", run.workflow, meter, str(last_step_error), outage=outage)
+        if run.has_ended:
+            meter.ended(self._running_s(run))
 
-    def _record_failure(self, kind: str, run: RunRecord, cause: Cause) -> None:
-        outage = any(cause.code == error.code for error in (*OUTAGES, TimedOut))
-        self._runs.runtime.failures.add(
-            kind, run.workflow, self.meters[run.workflow], str(cause), outage=outage
-        )
+    def _running_s(self, run: RunRecord) -> float:
+        if not run.progress.began:
+            return 0.0
+        began = run.progress.claimed or run.progress.began
+        if self._definitions[run.workflow].has_body:
+            began = max(run.progress.began, run.request.created)  # A fork inherits `began`.
+        return max(0.0, run.outcome.ended - began)  # This may compare the wall clocks of two nodes.
 
 
 class BacklogSampler:

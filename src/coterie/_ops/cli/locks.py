@@ -8,7 +8,7 @@ import click
 
 from ..admin.locks import Holder, Locks, locks, release_lock
 from .generator import view
-from .output import echo, pick, print_rows
+from .output import echo, pick, print_rows, suggested
 
 __all__ = ["list_locks", "release"]
 
@@ -30,7 +30,8 @@ def list_locks(found: Locks, _: SimpleNamespace) -> None:
     for deadlock in found.deadlocks:
         echo(click.style("deadlock: ", fg="red", bold=True) + deadlock)
     if found.deadlocks:
-        echo("They end when a wait's time is over; or end one: coterie locks release TARGET NAME --force")
+        command = suggested("coterie locks release TARGET NAME --force")
+        echo(f"They end when a wait's time is over; or end one: {command}")
 
 
 @view(release_lock)

@@ -13,7 +13,7 @@ from coterie._core.kernel.runtime import Runtime
 
 from ..admin.schedules import ScheduleSummary, TickSummary, find_schedule, schedules
 from .generator import CliProgram, command
-from .output import OutputRow, echo, moment, pick, print_json, print_rows, span
+from .output import OutputRow, echo, moment, pick, print_json, print_rows, span, suggested
 
 __all__ = ["backfill", "list_schedules"]
 
@@ -107,7 +107,7 @@ def _show_one(schedule: ScheduleSummary, now: float) -> None:
     for run in schedule.history:
         if run.outcome == "parked":
             unpark = f"coterie schedules unpark TARGET {schedule.name} {run.tick}"
-            echo(f"parked: {moment(run.tick)}; see `{unpark}`")
+            echo(f"parked: {moment(run.tick)}; see `{suggested(unpark)}`")
     if not schedule.history:
         echo("No tick was due yet." if schedule.scheduled else "No node of the app has run yet.")
         return

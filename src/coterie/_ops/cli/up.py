@@ -97,7 +97,7 @@ def command(
     if lost:
         raise Unavailable(
             f"{len(lost)} of {nodes} nodes did not stay up: {', '.join(child.name for child in lost)}",
-            hint=f"run one alone to see more: coterie run {target}",
+            hint=f"run one alone to see more: coterie run {target if reload else 'TARGET'}",
             outcome=Outcome.NOT_APPLIED,
         )
 

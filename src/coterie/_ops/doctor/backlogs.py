@@ -10,6 +10,7 @@ from typing import NamedTuple
 from coterie._core.errors import CorruptData, InvalidArgument, NotFound
 from coterie._core.replay.definition import Definitions
 from coterie._core.runs.client import Runs
+from coterie._core.runs.controls import Controls
 from coterie._core.runs.queues import Queue
 from coterie._core.runs.ready_queues import ASYNC, EXTERNAL, THREADS, WORKERS, Need, ReadyQueue
 from coterie._core.runs.search import due_runs
@@ -40,23 +41,27 @@ class Backlog(NamedTuple):
     """A message that names a field in the arguments of `first` which this program does not have."""
 
 
-async def backlogs(runs: Runs, now: float, limit: int) -> list[Backlog]:
+async def backlogs(runs: Runs, controls: Controls, now: float, limit: int) -> list[Backlog]:
     """Return the backlogs among the first `limit` runs of each queue, each pool and the overdue timers."""
     names = [*runs.runtime.app.declared(Queue), ASYNC, EXTERNAL, THREADS, WORKERS]
     responses = await PACE.ask_all(runs.runtime, names)
-    found = await _summarize(runs, "", await due_runs(runs, now, limit), [], now)
+    found = await _summarize(runs, controls, "", await due_runs(runs, now, limit), [], now=now)
     for ready in await runs.storage.ready_queues():
         name = ready.encode()
         if name in names:
             paces = [response[names.index(name)] for response in responses.answered.values()]
-            found += await _summarize(runs, name, await runs.storage.queued(ready, limit), paces, now)
+            found += await _summarize(
+                runs, controls, name, await runs.storage.queued(ready, limit), paces, now=now
+            )
         elif ready.need is Need.CODE or ready == ReadyQueue(Need.ROOM):
-            found += await _summarize(runs, "", await runs.storage.queued(ready, limit), [], now)
+            found += await _summarize(
+                runs, controls, "", await runs.storage.queued(ready, limit), [], now=now
+            )
     return found
 
 
 async def _summarize(
-    runs: Runs, queue: str, waiting: list[TimedRun], paces: list[Pace], now: float
+    runs: Runs, controls: Controls, queue: str, waiting: list[TimedRun], paces: list[Pace], *, now: float
 ) -> list[Backlog]:
     by_workflow = defaultdict[str, list[TimedRun]](list)
     for each in waiting:
@@ -65,8 +70,10 @@ async def _summarize(
     still_s = min((pace.idle_s for pace in paces), default=0.0)
     begun_per_s = sum(pace.begun_per_s for pace in paces)
     declared = runs.queues.get(queue)
-    if declared is not None and declared.rate is not None:
-        still_s -= 1 / declared.rate.rate
+    if declared is not None:
+        rate = controls.applied_to(declared).rate
+        if rate is not None:
+            still_s -= 1 / rate.rate
     found = []
     for of_workflow in by_workflow.values():
         oldest = min(of_workflow, key=attrgetter("time"))
@@ -74,7 +81,7 @@ async def _summarize(
             run = await runs.read(oldest.path)
         except (NotFound, CorruptData):
             continue
-        if run.status not in PENDING:
+        if run.status not in PENDING or controls.is_paused(run.routing.queue):
             continue
         waited_s = now - max(oldest.time, run.request.created)
         arrivals = 0

@@ -27,7 +27,7 @@ class DoctorCheck(NamedTuple):
     causes: tuple[str, ...] = ()
     """The checks that may be this check's root cause. An explained finding is shown as a symptom."""
     failures: tuple[str, str] | None = None
-    """For a check on `runtime.failures`: the kind of failure, and a phrase for it such as `runs of`."""
+    """For a check on `Facts.failing`: the kind of failure, and a phrase for it such as `runs of`."""
     is_noisy: bool = False
     """Whether a few `failures` are normal and should not be reported."""
     logger: str = ""
@@ -189,6 +189,14 @@ CHECKS = DoctorChecks({
     "parked_workflows": DoctorCheck(
         "warning", "workflows", "coterie runs retry TARGET {0}",
         "A parked run neither continues nor undoes its steps until you retry it.",
+    ),
+    "all_paused": DoctorCheck(
+        "warning", "workflows", "coterie queues resume TARGET --all",
+        "No run begins or continues, and no schedule ticks, until you resume them.",
+    ),
+    "queue_paused": DoctorCheck(
+        "warning", "workflows", "coterie queues resume TARGET {0}",
+        "Its runs wait until you resume it.",
     ),
     "queue_unserved": DoctorCheck(
         "warning", "workflows", "coterie run TARGET --queues={queue}",

@@ -17,6 +17,7 @@ from coterie._core.locks.inspection import LockQueueState, deadlocks
 from coterie._core.node.status import NodeFacts
 from coterie._core.ports import Durability, StoreGuarantees
 from coterie._core.ports.run_table import OldTransaction
+from coterie._core.runs.controls import Controls
 from coterie._core.runs.queues import served_as
 from coterie._core.runs.ready_queues import ASYNC
 from coterie._core.runs.state import RunRecord
@@ -88,6 +89,8 @@ class Facts:
     locks: list[LockQueueState] = field(default_factory=list)
     schedules: list[ScheduleState] = field(default_factory=list)
     parked: list[RunRecord] = field(default_factory=list)
+    failed_runs: list[Failing] = field(default_factory=list)
+    controls: Controls = field(default_factory=Controls)
     unserved: list[RunRecord] = field(default_factory=list)
     """Runs that are due, in a queue that no node serves."""
     backlogs: list[Backlog] = field(default_factory=list)
@@ -102,9 +105,10 @@ class Facts:
 
     @property
     def failing(self) -> list[tuple[str, Failing]]:
-        """The failing work on serving nodes, as pairs with the node's name, the latest failure first."""
+        """The failing work with its node's name, the latest failure first. Stored runs have no node."""
         serving = ((m.name, health) for m, health in self.health.items() if m.state is MemberState.SERVING)
         found = [(name, each) for name, health in serving for each in health.failing]
+        found += [("", each) for each in self.failed_runs]
         return sorted(found, key=lambda row: row[1].ago_s)
 
 
@@ -200,6 +204,9 @@ def _outcomes(facts: Facts) -> Iterator[Finding]:
         if not facts.checks[check].is_noisy or failed >= max(_FEWEST_CALLS, len(facts.health) / 4):
             summary = f"{failed:,} of the last {count:,} {what} {name} failed on {listed(by_node)}"
             last = f"The latest, {span(parts[0].ago_s)} ago: {parts[0].error}"
+            if "" in by_node:
+                summary = f"{failed:,} of {count:,} {what} {name} failed in the last {span(RECENT_S)}"
+                last = f"For example: {parts[0].error}"
             found = facts.checks.finding(check, f"{summary}. {last}", name, name=name)
             is_down = failed >= _FEWEST_CALLS and 2 * failed > count
             yield msgspec.structs.replace(found, urgency="critical") if is_down else found
@@ -426,6 +433,13 @@ def _workflows(facts: Facts) -> Iterator[Finding]:
         yield finding("queue_unserved", summary, *paths, queue=queue)
 
 
+def _pauses(facts: Facts) -> Iterator[Finding]:
+    if facts.controls.all_paused:
+        yield finding("all_paused", "All queues and schedules are paused")
+    for queue in facts.controls.paused:
+        yield finding("queue_paused", f"The queue {queue} is paused", queue)
+
+
 def _backlogs(facts: Facts) -> Iterator[Finding]:
     stalled = set[str]()
     for queue, run, count, waited_s, still_s, begun, arrived, unknown_field in sorted(
@@ -491,7 +505,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
-    *(_outcomes, _backlogs, _engine_blockers, _slowness),
+    *(_outcomes, _pauses, _backlogs, _engine_blockers, _slowness),
     *(_engine, _nodes, _deaths, _clocks, _versions, _security),
     *(_locks, _schedules, _workflows, _outboxes, _logs),
 )

@@ -12,13 +12,14 @@ from coterie._core.cluster.members import members_of
 from coterie._core.cluster.membership import Member
 from coterie._core.cluster.node_requests import PING, TIMEOUT_S
 from coterie._core.effects import OUTAGES
-from coterie._core.errors import CoterieError
+from coterie._core.errors import CoterieError, TimedOut
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.locks import Coordination
 from coterie._core.locks.inspection import scan_queues
 from coterie._core.node.extensions import Extension, extensions_of
 from coterie._core.node.status import FACTS
 from coterie._core.runs.client import Runs
+from coterie._core.runs.columns import short_type_name
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.queues import DEFAULT, served_as
 from coterie._core.runs.search import find_runs
@@ -28,7 +29,7 @@ from coterie._core.schedules import Schedule, Schedules
 from coterie._core.schedules.inspection import schedule_states
 from coterie._core.sql.binding import TablesBinding
 from coterie._core.sql.tables import BaseTables
-from coterie._core.telemetry.failures import RECENT_S
+from coterie._core.telemetry.failures import RECENT_S, Failing
 
 from ..admin.logs import errors
 from ..admin.registry import query
@@ -96,6 +97,7 @@ async def gather(runtime: Runtime) -> Facts:
         read("open transactions", _oldest_transaction(runtime, facts)),
         read("locks and schedules", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
+        read("failed runs", _failed_runs(runtime, facts)),
         *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
     )
     return facts
@@ -175,7 +177,8 @@ async def _coordination(runtime: Runtime, facts: Facts) -> None:
 async def _workflows(runtime: Runtime, facts: Facts) -> None:
     if (runs := runtime.bindings.get(Runs)) is not None:
         facts.parked = await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=MAX_COUNTED)
-        facts.backlogs = await backlogs(runs, facts.now, MAX_COUNTED)
+        facts.controls = await runs.controls.read()
+        facts.backlogs = await backlogs(runs, facts.controls, facts.now, MAX_COUNTED)
         queues = {DEFAULT, *map(served_as, runs.queues)}
         unserved = queues.difference(*(member.queues or queues for member in facts.members))
         if unserved and facts.members:
@@ -185,6 +188,34 @@ async def _workflows(runtime: Runtime, facts: Facts) -> None:
                 limit=MAX_COUNTED,
                 may=lambda run: served_as(run.routing.queue) in unserved and run.wait.wake_at <= facts.now,
             )
+
+
+async def _failed_runs(runtime: Runtime, facts: Facts) -> None:
+    """Find the tasks whose stored runs have recently failed with an error that the app does not declare."""
+    runs = runtime.bindings.get(Runs)
+    if runs is None:
+        return
+    now = runs.clock.time()
+    since = now - RECENT_S
+    groups = await runs.storage.errors(Filter(statuses=(Status.FAILED,), since=since))
+    declared = {short_type_name(name) for name, _, _ in runs.errors.declared()}
+    unexpected = [group for group in groups if group.error not in declared]
+    if not unexpected:  # Counting the successes costs far more.
+        return
+    done = await runs.storage.count(Filter(statuses=(Status.DONE,), since=since))
+    for task in sorted({group.task for group in unexpected}):
+        own = [group for group in unexpected if group.task == task]
+        last = max(own, key=lambda group: group.latest)
+        failing = Failing(
+            kind="workflow",
+            name=task,
+            failed=sum(group.count for group in own),
+            count=done[task, Status.DONE] + sum(group.count for group in groups if group.task == task),
+            ago_s=max(0.0, now - last.latest),
+            error=f"{last.error}: {last.message}",
+            outage=any(last.error == error.code for error in (*OUTAGES, TimedOut)),
+        )
+        facts.failed_runs.append(failing)
 
 
 async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:

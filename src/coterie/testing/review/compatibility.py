@@ -108,7 +108,7 @@ def _workflows(old: App, new: App) -> Iterator[DeclarationChange]:
         version = name if "@" in name else f"{name}@1"
         reason = (
             "its runs under way need it: first release a version that starts none, and remove it when the "
-            f"last one has ended: `coterie runs TARGET --task {version}` lists them"
+            f"last one has ended: `coterie runs count TARGET --task {version}` counts them"
         )
         yield DeclarationChange(
             Compatibility.TWO_STEPS, f"the {old.declared(Workflow)[name].kind} {name!r}", reason

@@ -112,8 +112,17 @@ def test_the_database_is_the_default_engine_and_migrate_prepares_it(project: Pro
     shown = json.loads(project.run(MANAGE, "coterie", "config", "--json"))["engine"]
     assert shown == {"value": f"postgresql:///{project.url.database}", "source": "the database 'default'"}
     project.run(MANAGE, "shell", "-c", "from probe.tasks import *; note.sync.options(id='first').start('a')")
-    assert "first" in project.run(MANAGE, "coterie", "workflows", "--json")
+    assert "first" in project.run(MANAGE, "coterie", "runs", "--json")
     assert not list(project.folder.glob(".coterie/*.db"))
+
+    copy = Project(project.url.set(database=f"{project.url.database}_copy"), project.folder)
+    server = sa.create_engine(project.url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+    with server.connect() as connection:
+        connection.execute(sa.text(f"CREATE DATABASE {copy.url.database} TEMPLATE {project.url.database}"))
+    copy.run(MANAGE, "coterie", "queues", "pause", "--all")
+    listed = copy.run(MANAGE, "coterie", "runs")
+    assert "is paused" in listed
+    assert listed.endswith("  python manage.py coterie run\n")
 
 
 DIRECT_STARTS = """
@@ -220,7 +229,7 @@ def test_the_commands_find_the_app_of_a_django_project(project: Project) -> None
     assert "manage.py migrate" in project.run(MANAGE, "coterie", "run", "--http", "off", status=2)
     project.run(MANAGE, "migrate")
     project.run(MANAGE, "shell", "-c", "from probe.tasks import *; note.sync.options(id='first').start('a')")
-    for words in (["workflows"], ["workflows", "list"], ["workflows", "show", "note/first"]):
+    for words in (["runs"], ["runs", "list"], ["runs", "show", "note/first"]):
         assert "first" in json.dumps(json.loads(project.run(MANAGE, "coterie", *words, "--json")))
     assert "--universes" in project.run(MANAGE, "coterie", "sim", "--help")
     pasted = "import os, coterie._ops.cli; del os.environ['DJANGO_SETTINGS_MODULE']; coterie._ops.cli.main()"

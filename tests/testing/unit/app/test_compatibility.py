@@ -274,7 +274,7 @@ def test_compare_judges_versions_and_patches_of_workflows() -> None:
     assert verdicts(program(), both) == {"the workflow 'checkout@2'": "compatible"}
     (gone,) = compare(both, program())
     assert (gone.verdict, gone.what) == ("two steps", "the workflow 'checkout@2'")
-    assert "--workflow checkout@2" in gone.reason
+    assert "--task checkout@2" in gone.reason
     what = "the workflow 'checkout'"
     assert verdicts(program(), program(patches=("gift",))) == {what: "compatible"}
     assert verdicts(program(patches=("gift",)), program()) == {what: "two steps"}
