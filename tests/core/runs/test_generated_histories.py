@@ -18,6 +18,7 @@ from seeds import SEED, few_or_all
 from virtual import increment, until
 
 from coterie import App, CoterieError, Queue, Retry, receive, step
+from coterie._core.runs.filters import Filter
 from coterie._core.runs.state import Status
 
 pytestmark = pytest.mark.servers("postgres")
@@ -125,7 +126,7 @@ async def outcome_on(engine: str, histories: list[History]) -> dict[str, object]
             outcome[history.id] = each
         storage = listen.runs().storage
         for status in Status:
-            outcome[status] = (await storage.count(status, limit=10_000))["listen"]
+            outcome[status] = (await storage.count(Filter(statuses=(status,))))["listen", status]
         for queue in app.declared(Queue):
             outcome[queue] = await storage.slots(queue)
     return outcome

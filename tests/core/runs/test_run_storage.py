@@ -15,10 +15,11 @@ from coterie._core.ports.wire import to_failure
 from coterie._core.runs import transitions
 from coterie._core.runs.causes import Cause
 from coterie._core.runs.client import Runs
+from coterie._core.runs.filters import Filter
 from coterie._core.runs.ready_queues import ReadyQueue
 from coterie._core.runs.search import due_runs, find_runs
-from coterie._core.runs.state import LATEST, Chunk, Routing, RunRecord, RunRequest, Status
-from coterie._core.runs.storage import FIRST_PAGE, PAGE, Assignment, Filter, Slot
+from coterie._core.runs.state import LATEST, UNFINISHED, Chunk, Routing, RunRecord, RunRequest, Status
+from coterie._core.runs.storage import FIRST_PAGE, PAGE, Assignment, Slot
 from coterie._core.runs.table_storage import open_storage
 from coterie._core.storage.names import quoted
 from coterie.errors import Cancelled, Conflict
@@ -167,17 +168,16 @@ async def test_each_filter_selects_its_runs(runs: Runs) -> None:
         done(new("ended", MAILS, attributes={"user": "ada"})),
     )
     cases = [
-        (Filter(), ["mail-2", "mail_1", "newer", "other", "plain"]),
+        (Filter(), ["ended", "mail-2", "mail_1", "newer", "other", "plain"]),
+        (Filter(statuses=UNFINISHED), ["mail-2", "mail_1", "newer", "other", "plain"]),
         (Filter(statuses=(Status.RUNNING, Status.DONE)), ["ended", "mail-2"]),
-        (Filter(workflow="send"), ["mail-2", "mail_1", "newer", "plain"]),
-        (Filter(workflow="send@2"), ["newer"]),
-        (Filter(queue="mails"), ["mail-2", "mail_1"]),
-        (Filter(attributes={"user": "ada"}), ["mail_1", "other"]),
+        (Filter(task="send"), ["ended", "mail-2", "mail_1", "newer", "plain"]),
+        (Filter(task="send", version=2), ["newer"]),
+        (Filter(queue="mails"), ["ended", "mail-2", "mail_1"]),
+        (Filter(attributes={"user": "ada"}), ["ended", "mail_1", "other"]),
         (Filter(attributes={"user": "ada", "plan": "pro"}), ["mail_1"]),
-        (Filter(attributes={"user": "\0"}), []),
         (Filter(search="d/mail_"), ["mail_1"]),
         (Filter(search="shop"), []),
-        (Filter(search="\0"), []),
     ]
     for wanted, expected in cases:
         assert sorted(await found(runs, wanted)) == expected, wanted
@@ -186,11 +186,28 @@ async def test_each_filter_selects_its_runs(runs: Runs) -> None:
 async def test_finding_and_counting_go_beyond_one_page(runs: Runs) -> None:
     ids = [f"{number:04}" for number in range(PAGE + 5)]
     await insert(runs, *(done(new(id_), now=300) for id_ in ids))
-    await insert(runs, done(new("old"), now=299), done(new("new", workflow="bill@2"), now=301), new("queued"))
-    assert await found(runs, Filter(statuses=(Status.DONE,))) == ["new", *ids, "old"]
-    assert await runs.storage.count(Status.DONE, limit=10 * PAGE) == {"bill": 1, "send": PAGE + 6}
-    assert await runs.storage.count(Status.DONE, limit=PAGE + 1) == {"bill": 1, "send": PAGE}
-    assert await runs.storage.count(Status.FAILED, limit=1) == {}
+    old = done(new("old", created=99), now=301)
+    await insert(runs, old, done(new("new", workflow="bill@2", created=101), now=299), new("queued"))
+    succeeded = Filter(statuses=(Status.DONE,))
+    assert await found(runs, succeeded) == ["new", *reversed(ids), "old"]
+    assert await runs.storage.count(succeeded) == {("bill", "done"): 1, ("send", "done"): PAGE + 6}
+    assert await runs.storage.count(Filter(statuses=(Status.FAILED,))) == {}
+    sent = (await runs.storage.successes(3))["send"]
+    assert (sent.total, sent.is_estimate, len(sent.latest)) == (PAGE + 6, False, 3)
+
+
+async def test_a_finished_run_that_is_being_cleaned_up_is_counted_once(runs: Runs) -> None:
+    ended = transitions.succeed(claimed(new("a")), now=300, result=b"", journal=b"")
+    await insert(runs, ended, claimed(new("b", MAILS)), new("c", deadline=500))
+    expected = {("send", "done"): 1, ("send", "running"): 1, ("send", "queued"): 1}
+    assert await runs.storage.count(Filter()) == expected
+    assert await runs.storage.count_by_queue() == {("mails", "running"): 1, ("", "queued"): 1}
+
+
+async def test_a_run_arrives_when_it_is_queued_again(runs: Runs) -> None:
+    run = transitions.retry(retrying(new("a", MAILS, created=1), 500), now=400)
+    await insert(runs, run)
+    assert await runs.storage.count_arrivals(run, since=399, limit=10) == 1
 
 
 async def test_slots_are_held_by_running_waiting_and_borrowing_runs(runs: Runs) -> None:
@@ -235,8 +252,8 @@ async def test_a_finished_run_expires_with_its_lease_unless_it_was_retried(runs:
         return not any("expiring" in entry.key for entry in await entries(runs.store, app))
 
     await eventually(has_expired)
-    assert await runs.storage.count(Status.DONE, limit=1) == {}
-    assert await found(runs, Filter(statuses=tuple(Status), attributes={"user": "ada"})) == ["kept"]
+    assert await runs.storage.count(Filter(statuses=(Status.DONE,))) == {}
+    assert await found(runs, Filter(attributes={"user": "ada"})) == ["kept"]
 
 
 async def test_an_app_does_not_see_the_runs_of_another(runs: Runs) -> None:
@@ -248,6 +265,8 @@ async def test_an_app_does_not_see_the_runs_of_another(runs: Runs) -> None:
     assert await other.ready_queues() == []
     assert await other.slots("mails") == {}
     assert await other.tally("x") == (0, 0)
-    assert await other.count(Status.QUEUED, limit=1) == {}
+    assert await other.count(Filter()) == {}
+    assert await other.count_by_queue() == {}
+    assert await other.successes(1) == {}
     assert [page async for page in other.timers(runs.clock) if page] == []
     assert [page async for page in other.find(Filter()) if page] == []

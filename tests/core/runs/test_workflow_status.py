@@ -9,7 +9,7 @@ from virtual import FaultyCluster, entries, on_cluster, virtual
 
 from coterie import App, acting_as, receive, sleep, step
 from coterie._core.ports.context import Principal
-from coterie._ops.admin.runs import run_counts
+from coterie._ops.admin.runs import run_overview
 from coterie.errors import DeadlineExceeded, InvalidArgument, NotFound, Parked
 from coterie.testing import Cluster
 
@@ -108,7 +108,7 @@ async def test_an_application_can_read_the_status_of_its_runs(cluster: Cluster) 
     status = await waiting.status()
     assert (status.id, status.status, status.waits_for, status.ended) == ("w", "waiting", ("go",), None)
     assert await errand.find(attributes={"who": "ada"}) == await errand.find("waiting") == [status]
-    assert (await run_counts(cluster.nodes[0].runtime)).counts["waiting"] == 1
+    assert (await run_overview(cluster.nodes[0].runtime)).counts["waiting"] == 1
     assert sorted(each.id for each in await errand.find()) == ["d", "p", "w"]
     assert ["KeyError" in each.error for each in await errand.find("parked", "failed")] == [True]
     assert len(await errand.find(limit=2)) == 2

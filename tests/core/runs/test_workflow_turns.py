@@ -9,7 +9,7 @@ import pytest
 from virtual import entries, on_cluster, virtual
 
 from coterie import App, Retry, Transaction, gather, now, receive, sleep, step, step_key
-from coterie._ops.admin.runs import list_runs, run_counts
+from coterie._ops.admin.runs import list_runs, run_overview
 from coterie.errors import Cancelled, Conflict, InvalidArgument, Parked
 from coterie.testing import Cluster, run_workflow
 
@@ -269,14 +269,14 @@ async def test_a_fork_keeps_the_start_time_of_the_original_run() -> None:
 @on_cluster(app, nodes=2)
 async def test_runs_are_found_by_their_attributes(cluster: Cluster) -> None:
     async def found(*statuses: str, **attributes: str) -> set[str]:
-        listed = await list_runs(cluster.nodes[0].runtime, statuses=statuses, attributes=attributes)
+        listed = await list_runs(cluster.nodes[0].runtime, status=statuses, attributes=attributes)
         return {each.run for each in listed.runs}
 
     first = await order.options(attributes={"customer": "ada/b"}).start("tea", "card", "")
     await order.options(attributes={"customer": "bob"}).start("tea", "card", "")
     later = await order.options(after_s=60, attributes={"customer": "ada/b"}).start("tea", "card", "")
     await first.result()
-    all_statuses = (await run_counts(cluster.nodes[0].runtime)).counts
+    all_statuses = (await run_overview(cluster.nodes[0].runtime)).counts
     assert await found(*all_statuses, customer="ada/b") == {first.path, later.path}
     await later.cancel()
     with pytest.raises(Cancelled):

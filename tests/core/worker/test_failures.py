@@ -174,5 +174,5 @@ def test_sentry_and_the_command_line_show_where_a_task_has_failed(
     events = json.loads(subprocess.check_output([sys.executable, "invoices.py"], timeout=120))
     assert [("KeyError" in each, "look_up_the_rate" in each) for each in events] == [(True, True)] * 2
     Path("invoices.py").write_text(PROGRAM.replace("sentry_sdk.init", "#"))  # It would patch this process.
-    shown = coterie("workflows", "show", "invoices.py", "in_a_worker/1", "--engine", "sqlite:///engine.db")
+    shown = coterie("runs", "show", "invoices.py", "in_a_worker/1", "--engine", "sqlite:///engine.db")
     assert "in look_up_the_rate\n" in shown.stdout

@@ -7,11 +7,12 @@ cannot hold is only approximated here.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import NamedTuple
 
 import msgspec
 
-from ..errors import CorruptData
+from ..errors import CorruptData, CoterieError, error_of_code
 from ..ports.run_table import RunColumns
 from ..storage.names import quoted
 from ..telemetry.logs import redact
@@ -25,6 +26,7 @@ __all__ = [
     "OPAQUE",
     "RunError",
     "arguments_as_json",
+    "class_name",
     "columns_of",
     "describe_run",
     "error_of",
@@ -47,7 +49,7 @@ def describe_run(key: str, value: bytes) -> RunColumns:
     except CorruptData as error:
         columns = RunColumns(app=app, task=task, task_version=1, id=id_, status=Status.PARKED, sort_at=0)
         columns.created = 0
-        columns.error_type = error.code
+        columns.error_type = class_name(error.code)
         columns.error_message = _as_text(error.message)
         return columns
 
@@ -109,6 +111,15 @@ class RunError(NamedTuple):
     message: str
 
 
+@lru_cache
+def class_name(type_name: str) -> str:
+    """Replace the code of one of Coterie's errors, which a failed run stores, with the name of its class."""
+    error = error_of_code(type_name)
+    if error is CoterieError:
+        return type_name
+    return error.__name__
+
+
 def short_type_name(type_name: str) -> str:
     """Return the name of an error's class without its module."""
     return type_name.rpartition(".")[2]
@@ -127,7 +138,7 @@ def error_of(run: RunRecord) -> RunError | None:
         message = outcome.cause.message
     else:
         return None
-    return RunError(_as_text(type_name), _as_text(redact(message)))
+    return RunError(_as_text(class_name(type_name)), _as_text(redact(message)))
 
 
 def _as_text(text: str) -> str:

@@ -8,12 +8,14 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from typing import NamedTuple, TypedDict
 
 import msgspec
 
 from ..errors import InvalidArgument
-from .columns import arguments_as_json, error_of, short_type_name
+from ..storage.names import unquoted
+from .columns import arguments_as_json, class_name, error_of, short_type_name
 from .options import check_attributes
 from .queues import served_as
 from .state import RunRecord, Status
@@ -21,6 +23,7 @@ from .state import RunRecord, Status
 __all__ = ["Cursor", "Filter", "RunFilter", "is_empty", "parse_filter"]
 
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
+_INDEX = re.compile(r"-?[0-9]{1,9}")
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _MAX_ARGUMENTS = 20
 
@@ -105,7 +108,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether the run with this path can match."""
         if self.task and not path.startswith(f"{self.task}/"):
             return False
-        return self.search in path
+        return not self.search or self.search in unquoted(path)
 
     def matches(self, run: RunRecord) -> bool:
         """Return whether a run matches. The SQL of the table of runs has to agree with this."""
@@ -146,7 +149,7 @@ def _text_at(value: object, name: str) -> str | None:
     for part in name.split("."):
         if isinstance(value, dict):
             value = value.get(part)
-        elif isinstance(value, list) and part.isdecimal() and int(part) < len(value):
+        elif isinstance(value, list) and _INDEX.fullmatch(part) and -len(value) <= int(part) < len(value):
             value = value[int(part)]
         else:
             return None
@@ -156,7 +159,9 @@ def _text_at(value: object, name: str) -> str | None:
 def _text_of(value: object) -> str | None:
     if isinstance(value, str):
         return value
-    if isinstance(value, bool | int | float):
+    if isinstance(value, float):
+        return f"{Decimal(repr(value)):f}"  # Without an exponent, as PostgreSQL writes it.
+    if isinstance(value, bool | int):
         return msgspec.json.encode(value).decode()
     return None
 
@@ -202,8 +207,8 @@ def _checked_text(name: str, text: object) -> str:
     return text
 
 
-def _parse_statuses(given: str | Iterable[str]) -> tuple[Status, ...]:
-    if isinstance(given, str):
+def _parse_statuses(given: object) -> tuple[Status, ...]:
+    if isinstance(given, str) or not isinstance(given, Iterable):
         given = (given,)
     names = list(given)
     for name in names:
@@ -214,7 +219,7 @@ def _parse_statuses(given: str | Iterable[str]) -> tuple[Status, ...]:
 
 def _parse_error(error: str) -> tuple[str, str]:
     type_name, _, text = error.partition(":")
-    type_name = short_type_name(type_name.strip())
+    type_name = class_name(short_type_name(type_name.strip()))
     text = text.strip()
     if " " in type_name or (error and not type_name and not text):
         raise InvalidArgument(

@@ -289,8 +289,11 @@ class StoreStorage:
                 counts.update((run.name, run.status) for run in runs)
             return counts
         for status in wanted.statuses:
-            async for paths in self._paths_under(self.with_status(status)):
-                counts.update((path.partition("/")[0], status) for path in paths if wanted.matches_path(path))
+            async for page in self._paths_under(self.with_status(status)):
+                paths = list(filter(wanted.matches_path, page))
+                if status is Status.RUNNING:  # This index also has finished runs that are being cleaned up.
+                    paths = [run.path for run in await self._read(paths) if run.status is status]
+                counts.update((path.partition("/")[0], status) for path in paths)
         return counts
 
     async def count_by_queue(self) -> Counts:

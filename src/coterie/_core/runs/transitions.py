@@ -250,7 +250,12 @@ def continue_as_new(
         workflow=workflow,
         request=replace(run.request, patches=patches, arguments=arguments, context=context),
         ownership=replace(run.ownership, takeovers=0, entries_at_limit=0),
-        progress=RunProgress(began=now, generation=run.progress.generation + 1, retries=run.progress.retries),
+        progress=RunProgress(
+            began=now,
+            generation=run.progress.generation + 1,
+            retries=run.progress.retries,
+            waited_s=run.progress.waited_s,
+        ),
     )
 
 

@@ -86,9 +86,8 @@ class ScheduleRunner:
         try:
             await self._changed.wait()
             while True:
-                await (
-                    self._may_tick.wait()
-                )  # Ticks during a pause are missed, as if no node had been running.
+                # Ticks during a pause are missed, as if no node had been running.
+                await self._may_tick.wait()
                 self._changed.clear()
                 try:
                     await self._step()

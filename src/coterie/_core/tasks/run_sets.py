@@ -63,7 +63,12 @@ class RunSet(Synchronous):
         runs = current().bindings.get(Runs)
         if runs is None:
             raise NotFound("the app declares no tasks or workflows")
-        runs.operations.authorize("manage", "the cluster")
+        who = caller()
+        if who is not None:  # Not `authorize`, which the default authorizer skips.
+            authorizer = runs.runtime.app.authorizer
+            reason = authorizer.admit(who, "manage", "the cluster")
+            if reason:
+                raise authorizer.denial(runs.runtime.audit, who, "manage", "the cluster", reason)
         return runs
 
     async def find(self, *, limit: int = 100, after: str = "") -> list[RunStatus]:

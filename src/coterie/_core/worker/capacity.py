@@ -125,13 +125,14 @@ class Capacity:
 
     def fits(self, run: RunRecord, besides: Sequence[RunRecord] = ()) -> bool:
         """Return whether the node has room for a run, in addition to the runs in `besides`."""
-        runs_no_code = run.is_being_undone and not run.progress.began
-        if self.is_paused(run.routing.queue) and not runs_no_code:
-            return False
+        if self.is_paused(run.routing.queue) and (run.progress.began or not run.is_being_undone):
+            return False  # A run that was cancelled before it began calls no code, so it may end.
         reserved: list[str] = []
         for other in besides:
             reserved += self.needs(other)
         for name in self.needs(run):
+            if name == _WITHOUT_QUEUE and not self._runs.controls.current.limits:
+                continue
             if self.free(name) <= reserved.count(name) or not self.pool_serves(name, run.routing.queue):
                 return False
         return not self.is_leaving and len(self._active) < MAX_RUNS
@@ -218,7 +219,8 @@ class Capacity:
             self._used[name] -= 1
             self.releases += 1
             self._last_activity[name] = self._time()
-            self._announce_room(name)
+            if name != _WITHOUT_QUEUE or self._runs.controls.current.limits:
+                self._announce_room(name)
         if len(self._active) == MAX_RUNS - 1:
             self.on_room()
 

@@ -56,6 +56,8 @@ class OwnedRun:
         """Whether a caller awaits the run's first commit, which must then not wait for a transaction."""
         self.trace: Carrier | None = None
         """The context of the span for this node's work on the run."""
+        self._was_paused = False
+        """Stays set after a pause, because a step whose start was not recorded must not begin after all."""
         self._reported: list[Cause] = []
         self._backoffs: dict[str, asyncio.Future[None]] = {}
         """The tasks that wait out the backoffs of steps, by the key of their `Delay`."""
@@ -63,8 +65,9 @@ class OwnedRun:
     @property
     def must_stop(self) -> bool:
         """Whether no further step may begin. A task that has been claimed ignores a pause."""
-        is_paused = self.definition.has_body and self.capacity.is_paused(self.writer.run.routing.queue)
-        return is_paused or self.capacity.is_leaving
+        if self.definition.has_body and self.capacity.is_paused(self.writer.run.routing.queue):
+            self._was_paused = True
+        return self._was_paused or self.capacity.is_leaving
 
     async def pause(self, seconds: float) -> None:
         """Save the run and sleep in memory. Raises `RunSuspended` if the node is shutting down."""

@@ -207,13 +207,16 @@ class MemoryStore:
         return changes
 
     def _publish(self, changes: list[Change]) -> None:
-        prefixes = {watch.prefix for watch in self._watches}  # A process's nodes watch the same few prefixes.
-        under = {
-            each: tuple(change for change in changes if change.key.startswith(each)) for each in prefixes
-        }
+        under: dict[str, list[Change]] = {}  # A process's nodes watch the same few prefixes.
         for watch in self._watches:
-            if relevant := under[watch.prefix]:
-                watch.offer(ChangeBatch(self._revision, relevant))
+            prefix = watch.prefix
+            if prefix not in under:
+                under[prefix] = []
+                for change in changes:
+                    if change.key.startswith(prefix):
+                        under[prefix].append(change)
+            if under[prefix]:
+                watch.offer(ChangeBatch(self._revision, tuple(under[prefix])))
 
     def _end_lease(self, lease: int) -> None:
         keys = self._leases.pop(lease)

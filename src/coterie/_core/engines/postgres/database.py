@@ -15,12 +15,13 @@ from .config import PostgresConfig
 from .connection import STUCK_S, error_of, tag_of, text_of
 from .pool import ConnectionPool
 
-__all__ = ["QUERIES_AT_ONCE", "AlreadyApplied", "PostgresDatabase"]
+__all__ = ["QUERIES_AT_ONCE", "AdHocQuery", "AlreadyApplied", "PostgresDatabase"]
 
 QUERIES_AT_ONCE = 3
 """The maximum number of concurrent queries. The other connections stay free for commits and renewals."""
 _BACK_OFF_S = (0.02, 1.0)
 _CLOSE_S = 2.0
+_AD_HOC_SETTINGS = "SET LOCAL jit = off; SET LOCAL plan_cache_mode = force_custom_plan"
 
 # SQLSTATEs, by what they mean for the statement that failed.
 _RETRY = {"40001", "40P01", "55P03", "57014"}
@@ -35,6 +36,15 @@ _ALREADY_APPLIED = "CT001"
 
 class AlreadyApplied(Exception):
     """A batch was resent although it had already been applied."""
+
+
+class AdHocQuery(str):
+    """A statement that is planned for its values each time, and never compiled.
+
+    The best plan of a search depends on its values. Its estimated cost would also trigger the JIT.
+    """
+
+    __slots__ = ()
 
 
 class PostgresDatabase:
@@ -156,6 +166,10 @@ class PostgresDatabase:
             if listener and self.listen and (pool.listener is None or pool.listener.is_closed()):
                 await self.listen(connection)
                 pool.listener = connection
+            if isinstance(statement, AdHocQuery):
+                async with connection.transaction():
+                    await connection.execute(_AD_HOC_SETTINGS)
+                    return list(await connection.fetch(self._tag + statement, *values))
             rows: list[Any] = await connection.fetch(self._tag + statement, *values)
             return rows
         except AttributeError as error:

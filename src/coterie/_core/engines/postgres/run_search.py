@@ -16,7 +16,10 @@ from ...ports.run_table import RowFilter
 
 __all__ = ["COUNT_UP_TO", "LATEST", "SAMPLE", "Search"]
 
-_SHORT_TYPE = "reverse(split_part(reverse(error_type), '.', 1))"
+_SHORT_TYPE = "split_part(error_type, '.', -1)"
+_HAS_ARGUMENT = (
+    "arguments #>> {0}::text[] = {1} AND jsonb_typeof(arguments #> {0}) NOT IN ('array', 'object')"
+)
 
 # The pairs of a status in $2 and a task that have runs. This skips from one to the next in the index.
 _PAIRS = """
@@ -63,11 +66,11 @@ class Search:
         if wanted.error_text:
             self._add("strpos(error_message, {}) > 0", wanted.error_text)
         for name, text in wanted.arguments.items():
-            self._add("arguments #>> {}::text[] = {}", name.split("."), text)
+            self._add(_HAS_ARGUMENT, name.split("."), text)
         if wanted.attributes:
             self._add("attributes @> {}::text::jsonb", msgspec.json.encode(dict(wanted.attributes)).decode())
         if wanted.search:
-            self._add("strpos(substr(key, length($1) + 6), {}) > 0", wanted.search)  # After `<app>/run/`.
+            self._add("strpos(task || '/' || id, {}) > 0", wanted.search)
         self._add_times()
 
     def _add_times(self) -> None:

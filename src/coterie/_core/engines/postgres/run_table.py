@@ -28,7 +28,7 @@ from ...ports.run_table import (
     TimedKey,
 )
 from ...ports.store import Entry
-from .database import PostgresDatabase
+from .database import AdHocQuery, PostgresDatabase
 from .operations import ClaimOperation
 from .poller import Poller
 from .run_search import COUNT_UP_TO, LATEST, SAMPLE, Search
@@ -47,7 +47,7 @@ WHERE starts_with(g, $2) ORDER BY rank, sort_at LIMIT $3
 """
 _COUNT_QUEUED = """
 SELECT count(*) FROM (SELECT FROM @.run_rows
-  WHERE status = 'queued' AND app = $1 AND created > $3 AND starts_with(ready, $2) LIMIT $4) AS recent
+  WHERE app = $1 AND sort_at > $3 AND starts_with(ready, $2) LIMIT $4) AS recent
 """
 _IN_GROUP = """
 SELECT rank, queue_key, sort_at, key FROM @.run_rows
@@ -190,7 +190,7 @@ class PostgresRunTable:
         """Run one search at a time, so that slow ones leave the other connections to the node's work."""
         statement = statement.replace("@.", f"{self._database.config.schema}.")  # `@>` is an operator.
         async with self._searching:
-            return await self._database.fetch(statement, *values)
+            return await self._database.fetch(AdHocQuery(statement), *values)
 
     async def tally(self, app: str, batch: str) -> Tally:
         [row] = await self._database.query(_TALLY, app, batch)
