@@ -1,0 +1,103 @@
+"""The app of `run_search.py`, and the stored runs of its incident."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+
+import msgspec
+from psycopg.sql import SQL, Identifier
+
+from coterie import App
+from coterie._core.ports.store import ABSENT
+from coterie._core.ports.wire import to_failure
+from coterie._core.runs import transitions
+from coterie._core.runs.causes import Cause
+from coterie._core.runs.state import Routing, RunRecord, RunRequest
+
+from ._postgres import Postgres
+
+__all__ = ["ORIGINALS", "SPAN_S", "app", "copy_rows", "relay", "relayed", "store_runs"]
+
+SPAN_S = 7 * 86400
+"""The runs were started during this time."""
+ORIGINALS = 1000
+"""How many runs are stored one by one on PostgreSQL. The others are copies."""
+_TASKS = 30
+_ERRORS = (KeyError("vat"), OSError("the mail server is busy"), ValueError("no such address"))
+_TRACEBACK = "".join(f'  File "shop/part{line}.py", line {line}, in send\n' for line in range(20))
+
+app = App("incident")
+app.queue("mail")
+app.queue("reports")
+_relays = itertools.count()
+
+
+@app.task(queue=app.queue("work"), keep_s=0, repeatable=True)
+async def relay() -> None:
+    """Keep a node busy, without adding to the stored runs."""
+    next(_relays)
+    await relay.start()
+
+
+@app.task
+async def relayed() -> int:
+    """Return about how many tasks the node has run."""
+    return next(_relays)
+
+
+def _record(number: int, created: float) -> RunRecord:
+    """Return a run. Of a hundred, ten have failed and two are queued."""
+    dice = random.Random(number)
+    arguments = msgspec.msgpack.encode({"customer": number, "subject": "Your invoice for December"})
+    request = RunRequest(arguments=arguments, digest=dice.randbytes(16), created=created)
+    task = dice.randrange(_TASKS)
+    routing = Routing(queue="reports" if task == 0 else "mail")
+    run = transitions.create(f"task{task}", dice.randbytes(16).hex(), request, routing, begins_at=0)
+    if number % 50 == 1:
+        return run
+    run = transitions.claim(run, owner="node", node="node", now=created + 1)
+    if number % 10 == 0:
+        cause = msgspec.structs.replace(Cause.of(to_failure(dice.choice(_ERRORS))), traceback=_TRACEBACK)
+        run = transitions.fail(run, now=created + 2, cause=cause, journal=b"", attempts=10)
+    else:
+        run = transitions.succeed(run, now=created + 2, result=b"\xc0", journal=b"")
+    return transitions.without_owner(run)
+
+
+async def store_runs(url: str, count: int, *, of: int) -> None:
+    """Store the oldest `count` runs, `of` so many."""
+    began = time.time() - SPAN_S
+    async with app.connect(url):
+        runs = relay.runs()
+        for first in range(0, count, 500):
+            records = [_record(number, began + SPAN_S * number / of) for number in range(first, first + 500)]
+            commits = [runs.storage.change(None, ABSENT, run) for run in records]
+            await asyncio.gather(*map(runs.store.commit, commits))
+
+
+# Only the id changes in the record. The searches read the columns.
+_COPY = SQL("""
+INSERT INTO coterie.run_rows (id, key, record, created, ended, sort_at, arguments, {unchanged})
+SELECT new_id, replace(key, id, new_id),
+  overlay(record PLACING new_id::bytea FROM position(id::bytea IN record)),
+  created + %(later_s)s, ended + %(later_s)s, sort_at + %(later_s)s,
+  arguments || jsonb_build_object('customer', (arguments ->> 'customer')::int + %(first)s), {unchanged}
+FROM originals, md5(id || %(first)s::text) AS new_id
+""")
+
+
+def copy_rows(postgres: Postgres, total: int) -> None:
+    """Fill the table with later copies of its rows. It is neither vacuumed nor analyzed."""
+    sql = postgres.sql
+    sql.execute("ALTER TABLE coterie.run_rows SET (autovacuum_enabled = off)")
+    sql.execute("CREATE TEMPORARY TABLE originals AS TABLE coterie.run_rows")
+    columns = {column.name for column in sql.execute("TABLE originals LIMIT 0").description or ()}
+    columns -= {"id", "key", "record", "created", "ended", "sort_at", "arguments"}
+    copy = _COPY.format(unchanged=SQL(", ").join(map(Identifier, columns)))
+    with sql.transaction():
+        for first in range(ORIGINALS, total, ORIGINALS):
+            sql.execute(copy, {"first": first, "later_s": SPAN_S * first / total})
+    sql.execute("CHECKPOINT")
