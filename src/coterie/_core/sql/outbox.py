@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from ..codec import PayloadHook, text_digest
 from ..effects import PLAIN
@@ -219,5 +219,6 @@ def _stage_start(draft: Draft, workflow: Workflow[..., Any], start: _Start) -> H
     message = chosen.pop("message")
     given = asdict(workflow.arguments.decode(arguments))
     run = workflow.to_start((), given, RunOptions(**chosen), message, start.id)
+    run = replace(run, arguments=arguments)  # Decoding drops the searchable arguments of a Celery task.
     defer_as_caller(draft, partial(draft_start, workflow.runs(), start=run))
     return Handle(workflow, start.id)
