@@ -27,7 +27,7 @@ VARYING = (
     (r": partitions \d+", ": partitions N"),
     (r"^\S+ \S+ (\d+:\d+ )", r"DATE TIME \1"),
     (r'"version": \d+', '"version": N'),
-    (r" failed shop-\d \S+ \S+ [\d.]+ \S*s ", " failed NODE DATE TIME TOOK "),
+    (r" failed shop-\d \S+ \S+ ([\d.]+ \S*s ){2}", " failed NODE DATE TIME WAITING RUNNING "),
     (r"^(\w+ \d+) \d+$", r"\1 VERSION"),
 )
 
