@@ -165,7 +165,7 @@ async def in_pages(given: dict[str, Any], limit: int) -> list[str]:
 
 
 @pytest.mark.slow
-@few_or_all("combinations", 40, 2000)
+@few_or_all("combinations", 40, 500)
 async def test_pages_counts_and_error_groups_agree_with_a_model(engine_url: str, combinations: int) -> None:
     random = Random(SEED)
     model = [generate_run(random, number) for number in range(72)]

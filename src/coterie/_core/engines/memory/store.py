@@ -207,16 +207,17 @@ class MemoryStore:
         return changes
 
     def _publish(self, changes: list[Change]) -> None:
-        under: dict[str, list[Change]] = {}  # A process's nodes watch the same few prefixes.
+        under: dict[str, tuple[Change, ...]] = {}  # A process's nodes watch the same few prefixes.
         for watch in self._watches:
             prefix = watch.prefix
             if prefix not in under:
-                under[prefix] = []
+                relevant = []
                 for change in changes:
                     if change.key.startswith(prefix):
-                        under[prefix].append(change)
+                        relevant.append(change)
+                under[prefix] = tuple(relevant)
             if under[prefix]:
-                watch.offer(ChangeBatch(self._revision, tuple(under[prefix])))
+                watch.offer(ChangeBatch(self._revision, under[prefix]))
 
     def _end_lease(self, lease: int) -> None:
         keys = self._leases.pop(lease)
