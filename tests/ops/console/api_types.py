@@ -14,11 +14,16 @@ from coterie._ops.cli.extensions import installed_extensions
 OUTPUT = Path(__file__).parents[3] / "build" / "console" / "api.d.ts"
 
 
+def identifier(name: str) -> str:
+    """Return a valid name for a struct. msgspec adds the module if two structs have the same name."""
+    return name.replace(".", "_")
+
+
 def typescript(schema: dict[str, Any]) -> str:
     """Translate the kinds of JSON Schema that msgspec writes."""
     match schema:
         case {"$ref": name}:
-            return name
+            return identifier(name)
         case {"anyOf": options}:
             return " | ".join(map(typescript, options))
         case {"enum": values}:
@@ -46,7 +51,7 @@ def declarations() -> str:
     known = endpoints(tuple(name for each in installed_extensions() for name in each.commands))
     types = [tp for each in known.values() for tp in (each.arguments, each.result)]
     schemas, named = msgspec.json.schema_components([*types, Preview], ref_template="{name}")
-    lines = [f"export type {name} = {typescript(schema)};" for name, schema in named.items()]
+    lines = [f"export type {identifier(name)} = {typescript(schema)};" for name, schema in named.items()]
     lines.append("export interface Api {")
     translated = map(typescript, schemas)
     for name, endpoint in known.items():

@@ -62,6 +62,11 @@ class Shop:
         response = httpx.post(url, json=arguments, timeout=PATIENCE_S).raise_for_status()
         return response.json() if response.content else None
 
+    def ask(self, query: str, **arguments: Any) -> Any:
+        """Return the result of one of the console's queries."""
+        url = f"{self.url()}/console/api/{query}"
+        return httpx.post(url, json=arguments, timeout=PATIENCE_S).raise_for_status().json()
+
     def buy(self, order: str, sku: str = "tea", postcode: str = "10115", node: str = "shop-1") -> None:
         self.call("buy", node, order={"id": order, "sku": sku, "postcode": postcode})
 
@@ -118,6 +123,13 @@ def chromium() -> Iterator[Browser]:
     expect.set_options(timeout=1000 * PATIENCE_S)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=program("chromium"))
+
+
+def screenshot(page: Page, name: str) -> None:
+    """Save a picture for a person to look at, if the variable SCREENSHOTS names a folder."""
+    if "SCREENSHOTS" in os.environ:
+        expect(page.locator("[aria-busy]")).to_have_count(0)
+        page.screenshot(path=Path(os.environ["SCREENSHOTS"], f"{name}.png"))
 
 
 def wait_loaded(page: Page) -> None:

@@ -17,7 +17,7 @@ from console_lab import VIEWS, Shop, chromium, running_shop, wait_loaded
 from playwright.sync_api import Page, expect
 
 IMAGES = Path(__file__).parents[3] / "docs" / "images"
-HEIGHTS = {"overview": 900, "workflows": 720}
+HEIGHTS = {"overview": 900, "workflows": 800}
 WARM_UP_S = 60
 
 
@@ -32,7 +32,7 @@ def keep_buying(shop: Shop, stop: threading.Event) -> None:
 
 
 def shoot(page: Page, view: str, file: Path, *, full_page: bool = False) -> None:
-    page.goto(f"#{view}")
+    page.goto("#workflows?status=parked" if view == "workflows" else f"#{view}")
     page.reload()
     if view in {"workflows", "state", "errors"}:
         page.locator(".pick").first.dispatch_event("click")

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_shop, wait_loaded, wait_until
+from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_shop, screenshot, wait_loaded, wait_until
 from playwright.sync_api import Browser, Locator, Page, Route, expect
 
 import coterie
@@ -78,7 +78,7 @@ def act(within: Locator, label: str, **fields: str) -> None:
 def test_a_stuck_workflow_is_found_and_retried(page: Page, shop: Shop) -> None:
     page.goto("#overview")
     shop.buy("stuck", sku="cup")
-    finding = page.get_by_role("listitem").filter(has_text="coterie workflows retry shop.py")
+    finding = page.get_by_role("listitem").filter(has_text="coterie runs retry shop.py")
     expect(finding).to_contain_text("Needs you")
     expect(page).to_have_title(re.compile(r"\(\d+\)"))
     finding.get_by_role("link").click()
@@ -100,7 +100,7 @@ def test_a_stuck_workflow_is_found_and_retried(page: Page, shop: Shop) -> None:
 
 def test_a_run_is_cancelled_forked_and_signalled(page: Page, shop: Shop) -> None:
     def status() -> str:
-        return json.loads(shop.shell("coterie workflows show shop.py checkout/costly --json"))["status"]
+        return json.loads(shop.shell("coterie runs show shop.py checkout/costly --json"))["status"]
 
     shop.buy("costly", sku="samovar")
     page.goto("#workflows?run=checkout/costly")
@@ -334,7 +334,7 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
     page: Page, tmp_path: Path
 ) -> None:
     def runs(status: str) -> set[str]:
-        listed = json.loads(office.shell(f"coterie workflows shop.py --status {status} --json"))
+        listed = json.loads(office.shell(f"coterie runs shop.py --status {status} --json"))
         return {each["run"] for each in listed["runs"]}
 
     with running_shop(tmp_path, 1, program="back_office.py") as office:
@@ -352,7 +352,8 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         failures = row(panel(page, "Failed in the last hour"), "send_invoice")
         expect(failures).to_contain_text("ConnectionError: the mail server does not answer")
         (tmp_path / "mended").touch()
-        act(failures, "Retry 3")
+        button(failures, "Retry 3").click()
+        button(page.get_by_role("dialog"), "Retry 3 runs").click()
         wait_until(lambda: "send_invoice/order-8" in runs("done"))
         assert [path.partition("/")[0] for path in runs("failed")] == ["monthly_report"]
         heavy.get_by_role("link", name="3").click()
@@ -381,6 +382,105 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         assert of_extensions
         assert not of_extensions & requested
         assert page.request.get(f"{office.url()}/console/topics.page.js").status == 404
+
+
+@pytest.mark.exhaustive
+def test_an_operator_works_through_an_incident(page: Page, tmp_path: Path) -> None:
+    orders = 3000
+    with running_shop(tmp_path, 1, program="incident.py") as shop:
+        shop.shell(f"python shop.py {orders}")
+        page.set_viewport_size({"width": 1280, "height": 1000})
+        page.goto(f"{shop.url()}/console/#workflows")
+        expect(page.locator("h1")).to_contain_text(f"{orders * 9 // 10:,} have failed")
+        errors = panel(page, "Errors")
+        expect(errors.get_by_role("link")).to_have_text(
+            ["ConnectionError", "KeyError", "ValueError", "OSError"]
+        )
+        expect(button(page, "Select all runs")).to_be_visible()
+        expect(button(page, "Delete all")).to_have_count(0)
+        screenshot(page, "console-figures")
+        find_one_customer(page, orders)
+        retry_one_group(page, shop, orders * 7 // 10)
+        expect(errors).to_be_hidden()
+        page.get_by_role("link", name="Clear the filter").click()
+        errors.get_by_role("link", name="ValueError").click()
+        button(page, "Delete all").click()
+        expect(page.get_by_role("dialog")).to_contain_text("frees its id")
+        button(page, f"Delete {orders // 10} runs").click()
+        expect(panel(page, "Runs")).to_contain_text("No run matches")
+        assert shop.ask("count_runs", status=["failed"])["total"] == orders // 10
+        control_a_queue(page, shop)
+
+
+def find_one_customer(page: Page, orders: int) -> None:
+    runs = panel(page, "Runs")
+    newest = runs.locator(".pick").first.inner_text()
+    button(runs, "Older").click()
+    expect(runs.get_by_role("link", name=newest, exact=True)).to_have_count(0)
+    button(runs, "Newer").click()
+    expect(runs.locator(".pick").first).to_have_text(newest)
+    runs.get_by_label("Argument").press_sequentially("customer=42\n")
+    page.reload()
+    expect(runs).to_contain_text(f"{orders // 100} runs match")
+    runs.get_by_role("link", name="send_invoice/order-42", exact=True).click()
+    expect(panel(page, "send_invoice/order-42")).to_contain_text(
+        re.compile(r"Attempts1Last error\S*Connection")
+    )
+    screenshot(page, "console-customer")
+    page.goto(page.url.partition("?")[0] + "?run=sync_stock/night")
+    expect(panel(page, "sync_stock/night").locator("dt")).to_contain_text(["Last error", "Next attempt"])
+    act(panel(page, "sync_stock/night"), "Cancel run")
+    page.get_by_role("link", name="Close").click()
+
+
+def retry_one_group(page: Page, shop: Shop, size: int) -> None:
+    cursors = []
+
+    def lose_second_answer(route: Route) -> None:
+        cursors.append(route.request.post_data_json["after"])
+        response = route.fetch(timeout=0)
+        if len(cursors) == 2:
+            route.abort()
+        else:
+            route.fulfill(response=response)
+
+    (shop.folder / "mended").touch()
+    page.route("**/retry_runs", lose_second_answer)
+    panel(page, "Errors").get_by_role("link", name="ConnectionError").click()
+    button(page, "Retry all").click()
+    dialog = page.get_by_role("dialog")
+    button(dialog, f"Retry {size:,} runs").click()
+    expect(dialog).to_contain_text("Up to 200 more runs may have been changed")
+    expect(dialog.locator(".command")).to_contain_text(f"--after {cursors[1]}")
+    screenshot(page, "console-interrupted")
+    assert len(cursors) == 2
+    assert shop.ask("count_runs", status=["failed"], error="ConnectionError")["total"] == size - 400
+    button(dialog, "Continue").click()
+    expect(dialog).to_be_hidden()
+    assert cursors[2] == cursors[1]
+    sent = shop.folder / "mended"
+    wait_until(lambda: len(set(sent.read_text().split())) == size)
+    assert len(sent.read_text().split()) == size
+
+
+def control_a_queue(page: Page, shop: Shop) -> None:
+    def stored() -> tuple[bool, dict[str, int]]:
+        _, queue = shop.ask("list_queues")["queues"]
+        return queue["paused"], queue["changed"]
+
+    page.get_by_role("link", name="Overview").click()
+    mail = row(panel(page, "Queues"), "mail")
+    act(mail, "Pause")
+    act(mail, "Set limits", **{"Runs at once": "2"})
+    expect(mail).to_contain_text("2 at once (in the code: 100)")
+    assert stored() == (True, {"concurrency": 2})
+    act(panel(page, "Queues"), "Pause all")
+    expect(page.locator(".banner")).to_contain_text("All runs and schedules are paused")
+    screenshot(page, "console-paused")
+    act(page.locator(".banner"), "Resume all")
+    act(mail, "Resume")
+    act(mail, "Reset")
+    assert stored() == (False, {})
 
 
 def test_the_services_page_shows_who_calls_whom(page: Page, shop: Shop) -> None:
@@ -419,6 +519,7 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         for view in (*VIEWS, "topics"):
             visit(page, view)
             expect(page.locator("[data-action], [role=alert]")).to_have_count(0)
+            expect(page.get_by_label("Argument")).to_have_count(0)
         expect(page.locator("h1")).to_contain_text("No dead letters")
         pid = shop.starts("shop-1")[-1]["pid"]
         os.kill(pid, signal.SIGSTOP)

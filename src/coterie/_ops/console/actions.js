@@ -16,6 +16,8 @@ import { button, command, loaded, problem, prose, remark, row, withValue } from 
  * @property {Partial<Record<keyof Api[Name]["args"], string>>} [fields] Labels of arguments to edit.
  * @property {(result: Api[Name]["result"]["result"]) => void} [done]
  * @property {string} [effect] What `offer` shows in place of the general consequence.
+ * @property {string} [title] Replaces the dialog's general question.
+ * @property {string} [consequence] Replaces the dialog's general consequence.
  * @property {boolean} [primary]
  */
 
@@ -50,6 +52,15 @@ export function preview(name, args, smooth = false) {
   return live(`${name}/preview`, args, { once: true, smooth });
 }
 
+export function reasonField() {
+  return h(
+    "label",
+    {},
+    "Reason, for the log",
+    h("input", { name: "reason", maxlength: 200, autocomplete: "off" }),
+  );
+}
+
 /** Say why an action failed, and warn if it may have taken effect. @param {ApiError} error */
 function failure(error) {
   return [
@@ -59,7 +70,7 @@ function failure(error) {
 }
 
 /** @param {string} label @param {Action} name @param {any} initial @param {Options<any>} options */
-function confirm(label, name, initial, { fields = {}, done }) {
+function confirm(label, name, initial, { fields = {}, done, title, consequence }) {
   let args = initial;
   let busy = false;
   /** @type {ApiError | undefined} */
@@ -90,9 +101,10 @@ function confirm(label, name, initial, { fields = {}, done }) {
 
   /** @param {[string, string | undefined]} field */
   function input([key, text]) {
-    const numeric = typeof initial[key] === "number";
+    const numeric = typeof initial[key] === "number" || initial[key] === null;
     const oninput = withValue((value) => {
       args = { ...args, [key]: numeric ? Number(value) : value };
+      if (numeric && !value) args[key] = null;
       redraw();
     });
     const props = {
@@ -100,6 +112,7 @@ function confirm(label, name, initial, { fields = {}, done }) {
       oninput,
       spellcheck: "false",
       ...(numeric && { type: "number", step: "any" }),
+      placeholder: initial[key] === null && "unchanged",
     };
     return h(
       "label",
@@ -114,15 +127,10 @@ function confirm(label, name, initial, { fields = {}, done }) {
     return h(
       "form",
       { onsubmit },
-      h("h2", { id: "dialog-title" }, answer.data?.title ?? label),
-      loaded(answer, ({ consequence }) => h("p", {}, prose(consequence))),
+      h("h2", { id: "dialog-title" }, title ?? answer.data?.title ?? label),
+      loaded(answer, (general) => h("p", {}, prose(consequence ?? general.consequence))),
       Object.entries(fields).map(input),
-      h(
-        "label",
-        {},
-        "Reason, for the log",
-        h("input", { name: "reason", maxlength: 200, autocomplete: "off" }),
-      ),
+      reasonField(),
       answer.data && command(answer.data.command),
       error && failure(error),
       row(

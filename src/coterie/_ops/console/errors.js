@@ -20,7 +20,7 @@ import {
   table,
 } from "./widgets.js";
 
-/** @import { ErrorGroup } from "coterie-api" */
+/** @typedef {import("coterie-api").Api["errors"]["result"]["groups"][number]} ErrorGroup */
 
 export function errors() {
   return loaded(live("errors", {}, { holdWhile: "tbody:hover" }), ({ groups, dropped, silent }) => {

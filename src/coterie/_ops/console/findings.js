@@ -2,12 +2,12 @@
 
 import { actionButton } from "./actions.js";
 import { h } from "./dom.js";
-import { count, quote } from "./format.js";
+import { count } from "./format.js";
 import { live } from "./live.js";
 import { addedPages } from "./pages.js";
 import { address, currentView } from "./route.js";
-import { about } from "./session.js";
-import { badge, command, prose, remark, row } from "./widgets.js";
+import { suggested } from "./session.js";
+import { badge, prose, remark, row } from "./widgets.js";
 
 /** @import { Finding } from "coterie-api" */
 
@@ -53,6 +53,13 @@ export function findingList(findings) {
 /** A summary may end in a long error message, so its first clause is set apart. @param {string} summary */
 const clauses = (summary) => /^(.*?)(?:[.:] |\.?$)(.*)/s.exec(summary)?.slice(1) ?? [];
 
+/** Return the filter for a finding whose subject is a task or a queue. @param {Finding} finding */
+function runsOf({ check, subjects }) {
+  if (check === "runs_failing") return { status: "failed", task: subjects[0] };
+  if (check === "queue_paused" || check === "all_paused") return { status: "queued", queue: subjects[0] };
+  return null;
+}
+
 /** @param {Finding} finding */
 function item(finding) {
   const { check, subjects, summary, consequence } = finding;
@@ -60,10 +67,8 @@ function item(finding) {
   const urgent = needsYou(finding);
   const [title, cause] = clauses(summary);
   const parked = check === "parked_workflows";
-  const target =
-    check === "runs_failing"
-      ? { status: "failed", workflow: subjects[0] }
-      : { status: parked ? "parked" : "", ...(parameter && { [parameter]: subjects[0] }) };
+  const runs = runsOf(finding);
+  const target = runs ?? { status: parked ? "parked" : "", ...(parameter && { [parameter]: subjects[0] }) };
   return h(
     "li.finding",
     { key: `${check} ${subjects[0]}`, class: urgent && "urgent" },
@@ -75,7 +80,7 @@ function item(finding) {
       cause && h("p", {}, prose(cause.replace(/^the /, "The "))),
       remark(prose(consequence)),
       finding.symptoms.map((each) => remark("Symptom: ", prose(clauses(each.summary)[0]), ".")),
-      finding.command && command(finding.command.replace("TARGET", () => quote(about().target))),
+      finding.command && suggested(finding.command),
     ),
     row(
       parked &&
@@ -85,8 +90,7 @@ function item(finding) {
           { paths: subjects },
           { primary: true },
         ),
-      view &&
-        h("a.button", { href: address(view, target) }, check === "runs_failing" ? "See the runs" : label),
+      view && h("a.button", { href: address(view, target) }, runs ? "See the runs" : label),
     ),
   );
 }

@@ -7,6 +7,7 @@ import { moment } from "./format.js";
 import { isDark, onKey, openHelp, openPalette, toggleFreeze, toggleTheme } from "./keys.js";
 import { live, refresh, trackQueries, updates } from "./live.js";
 import { loadPages } from "./pages.js";
+import { pauseBanner } from "./queues.js";
 import { address, currentView } from "./route.js";
 import { about, loginPage } from "./session.js";
 import { menu, views } from "./views.js";
@@ -38,6 +39,7 @@ function page() {
       "main",
       { key: "views", tabindex: -1, class: !error && !updates.frozen && "live" },
       error && h("p.banner", { role: "alert" }, lost),
+      pauseBanner(),
       h("div.view", { key: currentView() }, content(view)),
     ),
     dialog(),

@@ -2,11 +2,12 @@
 
 import { h } from "./dom.js";
 import { errorTable } from "./errors.js";
+import { countsPanel, failuresPanel, recentFailures, runOverview, total } from "./figures.js";
 import { diagnosis, findingList, needsYou, verdict } from "./findings.js";
 import { count, duration, number, percent } from "./format.js";
 import { live } from "./live.js";
 import { isHealthy, nodesPanel } from "./nodes.js";
-import { countsPanel, failuresPanel, queuesPanel, recentFailures, runCounts, total } from "./queues.js";
+import { queuesPanel } from "./queues.js";
 import { ratesPanel } from "./rates.js";
 import { RUNNABLES } from "./run.js";
 import { declares } from "./session.js";
@@ -18,11 +19,10 @@ export function overview() {
   const { data, error } = diagnosis();
   const [nodes, top] = [live("nodes", {}).data, live("top", {}).data];
   const hasRuns = declares(...RUNNABLES);
-  const failures = hasRuns ? recentFailures() : null;
+  const failures = hasRuns && recentFailures();
   // An old "Nothing needs you" must not outlive a failed check, nor stand above runs that have failed.
   let title = data ? verdict(data.findings) : "Checking the cluster…";
-  if (data && failures?.runs.length)
-    title = `${data.findings.some(needsYou) ? title : ""} ${failures.told}`.trim();
+  if (data && failures) title = `${data.findings.some(needsYou) ? title : ""} ${failures}`.trim();
   if (error) title = "The cluster cannot be checked.";
   return [
     headline(
@@ -45,7 +45,7 @@ export function overview() {
 }
 
 function backlog() {
-  const { data } = runCounts();
+  const { data } = runOverview();
   return data && ` Runs: ${total(data, "running")} running, ${total(data, "queued")} queued.`;
 }
 

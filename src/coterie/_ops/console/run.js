@@ -1,6 +1,7 @@
 // One workflow run: what has happened, and what each action would do.
 
 import { offer } from "./actions.js";
+import { FORK_FIELDS } from "./bulk.js";
 import { h } from "./dom.js";
 import { capitalize, duration, moment } from "./format.js";
 import { live } from "./live.js";
@@ -54,7 +55,6 @@ const LEGEND = {
   parked: "waiting for you",
 };
 const MAX_STEPS = 200;
-export const FORK_FIELDS = { from_step: "From step: its number or name, or empty for the beginning" };
 
 /** The kinds of declarations that have runs. */
 export const RUNNABLES = ["task", "workflow"];
@@ -90,8 +90,11 @@ export function runPanel(path) {
         facts({
           Started: moment(run.started),
           Ended: run.ended && moment(run.ended),
-          Took: run.ended && run.took_s !== null && duration(run.took_s),
-          Attempts: (run.attempts ?? 0) > 1 && run.attempts,
+          Waited: run.waiting_s !== null && duration(run.waiting_s),
+          Ran: run.running_s !== null && duration(run.running_s),
+          Attempts: run.attempts,
+          "Last error": run.last_error,
+          [run.status === "retrying" ? "Next attempt" : "Due"]: run.due && moment(run.due),
           Queue: run.queue,
           Node: run.node,
           ...run.attributes,
@@ -99,14 +102,14 @@ export function runPanel(path) {
             run.steps
               .slice(-MAX_STEPS)
               .map((step) => [`Step ${step.number} failed`, step.error])
-              .filter(([, error]) => error),
+              .filter(([, error]) => error && error !== run.last_error),
           ),
         }),
         run.traceback && block(run.traceback),
         showsValues() && [declares("output") && outputs(run), values(run)],
       ),
     ]),
-    footer(cli("workflows show", path), askForValues("Show its values")),
+    footer(cli("runs show", path), askForValues("Show its values")),
   );
 }
 

@@ -32,7 +32,14 @@ export function askForValues(label) {
 /** Show a command for this app. @param {string} name @param {string[]} args */
 export function cli(name, ...args) {
   const dashes = args.some((each) => each.startsWith("-")) ? ["--"] : [];
-  return command(`coterie ${name} ${[about().target, ...dashes, ...args].map(quote).join(" ")}`);
+  return suggested([`coterie ${name} TARGET`, ...dashes, ...args.map(quote)].join(" "));
+}
+
+/** Show a command with `TARGET` as this app's operators type it. @param {string} text */
+export function suggested(text) {
+  const { launcher, target } = about();
+  if (launcher && text.startsWith("coterie ")) return command(`${launcher} ${text.replace(" TARGET", "")}`);
+  return command(text.replace("TARGET", () => quote(target)));
 }
 
 /** @param {import("./api.js").ApiError} error */

@@ -1,22 +1,24 @@
 // Tasks and workflows: which runs are stuck, or have failed? This is the list with its bulk actions; `run.js` shows one run.
 
 import { actionButton } from "./actions.js";
+import { bulkButton, FORK_FIELDS } from "./bulk.js";
 import { h, redraw } from "./dom.js";
+import { countsPanel, errorsPanel, runOverview, total } from "./figures.js";
+import { filterFields, hasFilter, runFilter } from "./filters.js";
 import { capitalize, count, duration, moment, number } from "./format.js";
 import { live } from "./live.js";
-import { runCounts, total } from "./queues.js";
-import { param, setParams } from "./route.js";
-import { runBadge, runnables, runPanel, STATUSES, FORK_FIELDS } from "./run.js";
-import { askForValues, showsValues } from "./session.js";
+import { address, param } from "./route.js";
+import { runBadge, runPanel, STATUSES } from "./run.js";
+import { about, askForValues, showsValues } from "./session.js";
 import {
   button,
   clamped,
   code,
   facts,
   faint,
-  filter,
   footer,
   headline,
+  link,
   loaded,
   meter,
   padded,
@@ -29,16 +31,18 @@ import {
   tabs,
 } from "./widgets.js";
 
-/** @import { Api, RunCounts, RunList, RunSummary, Status } from "coterie-api" */
+/** @import { Api, CountRunsArguments as RunFilter, RunOverview, RunList, RunSummary } from "coterie-api" */
 
 const PAGE = 50;
-const MAX_ROWS = 500;
-let listing = newListing("");
+let listing = newListing({});
 
-/** The selection belongs to one filter, and starts empty when the filter changes. @param {string} key */
-function newListing(key) {
-  return { key, limit: PAGE, all: false, paths: /** @type {Set<string>} */ (new Set()), refused: {} };
+/** The selection and the page belong to one filter, and start anew when it changes. @param {RunFilter} filter */
+function newListing(filter) {
+  return { filter, cursors: [""], all: false, paths: /** @type {Set<string>} */ (new Set()), refused: {} };
 }
+
+/** @param {RunFilter} filter */
+const isListed = (filter) => JSON.stringify(filter) === JSON.stringify(listing.filter);
 
 /** @param {Partial<typeof listing>} changes */
 function change(changes) {
@@ -47,42 +51,49 @@ function change(changes) {
 }
 
 export function workflows() {
-  const counts = runCounts();
-  if (counts.data && !Object.keys(counts.data.workflows).length)
+  if (runOverview().data?.tasks.length === 0)
     return headline(
       "This app has no tasks or workflows.",
       prose("Declare one with `@app.task` or `@app.workflow`."),
     );
-  const statuses = STATUSES.filter((status) => !param("status") || status === param("status"));
-  const wanted = { statuses, search: param("search"), workflow: param("workflow"), queue: param("queue") };
-  const key = JSON.stringify(wanted);
-  if (listing.key !== key) listing = newListing(key);
-  const runs = live(
-    "list_runs",
-    { ...wanted, with_arguments: showsValues(), limit: listing.limit },
-    { smooth: true, holdWhile: "tbody:hover" },
-  );
-  /** @type {[string, import("./dom.js").Content][]} */
-  const options = STATUSES.map((status) => [
-    status,
-    [capitalize(status), counts.data && !wanted.queue && faint(total(counts.data, status, wanted.workflow))],
-  ]);
+  const filter = runFilter();
+  // Old rows stay while a search is typed. Under another filter, they would pass for its result.
+  const smooth = isListed({ ...filter, search: listing.filter.search });
+  if (!isListed(filter)) listing = newListing(filter);
   return [
-    loaded(counts, story),
-    batchesPanel(),
-    panel(
-      "Runs",
-      {
-        columns: param("run") ? 5 : 12,
-        note: row(onlyOf("workflow"), onlyOf("queue"), askForValues("Show arguments")),
-      },
-      padded(tabs("status", [["", "All"], ...options]), filter("search", `Filter by id or ${runnables()}`)),
-      loaded(runs, (found) => [runTable(found), found.runs.length > 0 && bulkActions(found, statuses)]),
-      Object.keys(listing.refused).length > 0 &&
-        padded(remark("These runs were not changed:"), facts(listing.refused)),
-    ),
+    loaded(runOverview(), story),
+    !param("run") && [countsPanel(filter.task), errorsPanel(filter, smooth), batchesPanel()],
+    runsPanel(smooth),
     param("run") && runPanel(param("run")),
   ];
+}
+
+/** @param {boolean} smooth */
+function runsPanel(smooth) {
+  const runs = live(
+    "list_runs",
+    { ...listing.filter, with_arguments: showsValues(), limit: PAGE, after: listing.cursors.at(-1) },
+    { smooth, holdWhile: "tbody:hover" },
+  );
+  /** @type {[string, string][]} */
+  const options = STATUSES.map((status) => [status, capitalize(status)]);
+  const clear = hasFilter() && link(address("workflows", { values: param("values") }), "Clear the filter");
+  return panel(
+    "Runs",
+    {
+      columns: param("run") ? 5 : 12,
+      detail: !param("run"),
+      note: row(clear, askForValues("Show arguments")),
+    },
+    padded(
+      tabs("status", [["", "All"], ...options]),
+      filterFields(),
+      !!runs.data?.runs.length && row(listing.paths.size ? selectionActions() : filterActions(runs.data)),
+    ),
+    loaded(runs, (found) => [runTable(found), paging(found)]),
+    Object.keys(listing.refused).length > 0 &&
+      padded(remark("These runs were not changed:"), facts(listing.refused)),
+  );
 }
 
 /** The latest batches of `task.map`, if there are any. */
@@ -106,19 +117,7 @@ function batchesPanel() {
   );
 }
 
-/** A filter that a link has set, as a button that removes it. @param {"workflow" | "queue"} name */
-function onlyOf(name) {
-  const label = name === "queue" ? `Only the queue ${param(name)}` : `Only ${param(name)}`;
-  return (
-    param(name) &&
-    button([label, h("span", { "aria-hidden": true }, "×")], () => setParams({ [name]: "" }), {
-      key: name,
-      "aria-pressed": true,
-    })
-  );
-}
-
-/** @param {RunCounts} counted */
+/** @param {RunOverview} counted */
 function story(counted) {
   const { parked, failed } = counted.counts;
   return headline(
@@ -152,15 +151,23 @@ function runTable({ runs }) {
     run.arguments === null ? faint("too large or unreadable") : clamped(code(run.arguments), run.arguments);
   return table(runs, { key: ({ run }) => run, current: param("run"), empty: "No run matches." }, [
     ["Select", ({ run }) => checkbox(run), "controls"],
-    ["Run", ({ run }) => pick({ run }, run), "wrap"],
+    ["Run", ({ run }) => pick({ run }, run), "wrap name"],
     roomy && showsValues() && ["Arguments", given, "wrap wide"],
     ["Status", ({ status }) => runBadge(status)],
-    roomy && ["Error or note", ({ note }) => note && clamped(faint(note), note), "wrap wide"],
+    roomy && ["Error or note", errorOrNote, "wrap wide"],
     roomy && ["Attempts", ({ attempts }) => attempts, "numeric wide"],
-    roomy && ["Took", ({ took_s }) => took_s !== null && duration(took_s), "numeric wide"],
+    roomy && ["Waited", ({ waiting_s }) => duration(waiting_s), "numeric wide"],
+    roomy && ["Ran", ({ running_s }) => duration(running_s), "numeric wide"],
     ["Started", ({ started }) => moment(started), "numeric wide"],
     roomy && ["Actions", nextAction, "controls wide"],
   ]);
+}
+
+/** @param {RunSummary} run */
+function errorOrNote({ status, note, last_error, due }) {
+  let text = note ?? last_error;
+  if (status === "retrying") text = `Next attempt at ${moment(due)}. ${last_error ?? ""}`;
+  return text && clamped(faint(text), text);
 }
 
 /** @param {RunSummary} run */
@@ -172,44 +179,65 @@ function nextAction({ run, status }) {
   return status !== "done" && actionButton("Cancel", "cancel_runs", args);
 }
 
-/** @param {RunList} found @param {Status[]} statuses */
-function bulkActions({ runs, more }, statuses) {
-  const { all, paths, limit } = listing;
-  const named = `${statuses[0]} runs${param("workflow") && ` of ${param("workflow")}`}`;
-  const selected = all || paths.size > 0;
-  const args = all ? { statuses, workflow: param("workflow") } : { paths: [...paths] };
+/** The actions on all matching runs. Without a filter, the user first has to select all. @param {RunList} found */
+function filterActions(found) {
+  const { filter, all } = listing;
+  if (!hasFilter() && !all) return about().may_act && button("Select all runs", () => change({ all: true }));
+  const selection = { ...filter, all };
+  /** @param {string[]} statuses */
+  const mayHave = (...statuses) =>
+    !filter.status?.length || filter.status.some((each) => statuses.includes(each));
+  return [
+    h("b", {}, all ? "All runs:" : matches(found)),
+    mayHave("failed", "parked", "retrying") && bulkButton("Retry all", "Retry", selection),
+    param("status") && bulkButton("Fork all", "Fork", selection),
+    mayHave("scheduled", "queued", "running", "waiting", "retrying", "parked") &&
+      bulkButton("Cancel all", "Cancel", selection),
+    mayHave("failed", "cancelled", "done") && bulkButton("Delete all", "Delete", selection),
+  ];
+}
+
+/** Say how many runs match. A single page needs no second query. @param {RunList} found */
+function matches({ runs, after }) {
+  if (!after && listing.cursors.length === 1) return count(runs.length, "run matches.", "runs match.");
+  const { data, error } = live("count_runs", listing.filter, { everyS: 5 });
+  if (data) return count(data.total, "run matches.", "runs match.");
+  return error ? "The runs could not be counted." : "Counting…";
+}
+
+function selectionActions() {
+  const paths = [...listing.paths];
   /** @param {Api["retry_runs"]["result"]["result"]} result */
   function done({ refused }) {
     const reasons = Object.entries(refused)
       .slice(0, PAGE)
       .map(([path, { message }]) => [path, message]);
-    change({ all: false, paths: new Set(), refused: Object.fromEntries(reasons) });
+    change({ paths: new Set(), refused: Object.fromEntries(reasons) });
   }
   return [
-    footer(
-      selected
-        ? button("Select none", () => change({ all: false, paths: new Set() }))
-        : button(`Select ${count(runs.length, "run")}`, () =>
-            change({ paths: new Set(runs.map(({ run }) => run)) }),
-          ),
-      // An action can choose runs by their status, but not by a search text or a queue.
-      more &&
-        !all &&
-        param("status") &&
-        !param("search") &&
-        !param("queue") &&
-        button(`Select all ${named}`, () => change({ all: true })),
-      more &&
-        (limit < MAX_ROWS
-          ? button("Show more", () => change({ limit: limit + 3 * PAGE }))
-          : faint("Use the filter to see others.")),
-    ),
-    selected &&
-      footer(
-        h("b", {}, all ? `All ${named}:` : `${number(paths.size)} selected:`),
-        actionButton("Retry", "retry_runs", args, { done }),
-        actionButton("Fork", "fork_runs", { ...args, from_step: "" }, { done, fields: FORK_FIELDS }),
-        actionButton("Cancel runs", "cancel_runs", args, { done }),
-      ),
+    h("b", {}, `${number(paths.length)} selected:`),
+    actionButton("Retry", "retry_runs", { paths }, { done }),
+    actionButton("Fork", "fork_runs", { paths, from_step: "" }, { done, fields: FORK_FIELDS }),
+    actionButton("Cancel runs", "cancel_runs", { paths }, { done }),
+    actionButton("Delete", "delete_runs", { paths }, { done }),
   ];
+}
+
+/** @param {RunList} found */
+function paging({ runs, after }) {
+  const { all, paths, cursors } = listing;
+  if (!runs.length && cursors.length === 1) return null;
+  const isLoading = after === cursors.at(-1);
+  return footer(
+    all || paths.size > 0
+      ? button("Select none", () => change({ all: false, paths: new Set() }))
+      : button(`Select ${count(runs.length, "run")}`, () =>
+          change({ paths: new Set(runs.map(({ run }) => run)) }),
+        ),
+    (after || cursors.length > 1) && [
+      button("Newer", () => change({ cursors: cursors.slice(0, -1) }), { disabled: cursors.length === 1 }),
+      button("Older", () => change({ cursors: [...cursors, after] }), { disabled: !after || isLoading }),
+      faint(`Page ${cursors.length}, the newest first`),
+    ],
+  );
 }

@@ -2,7 +2,7 @@
 
 GET  /console/FILE              needs no login, since the files hold no data
 POST /console/api/NAME          a query or an action, with its arguments as a JSON object
-POST /console/api/NAME/preview  what the action would do, and its command
+POST /console/api/NAME/preview  what the action would do, to how many runs, and its command
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ import functools
 import gzip
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import msgspec
 
+from coterie._core.cluster.members import members_of
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.concurrency.background import ignore_error
 from coterie._core.effects import OUTAGES
@@ -33,9 +35,10 @@ from coterie._core.errors import (
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.telemetry.audit import outcome_of
+from coterie._core.telemetry.logs import redact
 
 from ..admin.about import about
-from ..admin.registry import Endpoint, endpoints
+from ..admin.registry import TRAIL, Endpoint, Preview, Trail, endpoints
 from .access import Access, is_from_loopback
 from .config import LOOPBACK_HOSTS, GatewayConfig
 from .exchange import JSON, Exchange
@@ -59,13 +62,22 @@ _HEADERS = [
 _TYPES = {".html": b"text/html", ".css": b"text/css", ".js": b"text/javascript", ".svg": b"image/svg+xml"}
 _FROM_PROXIES = (b"forwarded", b"x-forwarded-", b"x-real-ip", b"via")
 _VALUES = ("value", "arguments")
-"""The arguments that may contain secrets, and so are masked in the audit log."""
+"""The arguments that may contain secrets, and so are masked in the audit log, unless they are a filter."""
 _NODE_TIMEOUT_S = 0.6
 _QUERY_TIMEOUT_S = 15.0
 _FRESH_S = 1.0
 """How long a query's result is cached and shared between browser tabs."""
+_HEAVY = frozenset(
+    {"batches", "count_runs", "doctor", "list_queues", "list_runs", "run_errors", "run_overview"}
+)
+"""The queries whose cost grows with the number of stored runs."""
+_HEAVY_FACTOR = 30
+"""Such a result is kept this many times as long as it took, so that polling does not slow the workers."""
+_MAX_AGE_S = 60.0
 _MAX_QUERIES = 64
-"""How many distinct queries may be running or cached."""
+"""How many distinct queries may be running or cached, and how many heavy results are kept besides."""
+_MAX_TARGET = 1800
+"""Leaves room in an audit line for the count."""
 _AUDIT_READS_S = 3600.0
 _MAX_READS = 1024
 
@@ -79,6 +91,13 @@ class ConsoleParts(NamedTuple):
     """The folders with the extensions' scripts. Each script called `*.page.js` adds a page."""
 
 
+class _Kept(NamedTuple):
+    """The result of a heavy query. `until` is a time of the event loop."""
+
+    result: object
+    until: float
+
+
 class Console:
     """Answers all requests under `/console`. It has no per-tab state and does no background work."""
 
@@ -89,6 +108,7 @@ class Console:
         self._access = access
         self._running: set[asyncio.Task[Any]] = set()
         self._shared: dict[bytes, asyncio.Task[Any]] = {}
+        self._kept: dict[bytes, _Kept] = {}
         self._reads: dict[tuple[str, bytes], float] = {}
         """When each read of app data may next be audited, so that polling does not flood the audit log."""
 
@@ -120,7 +140,7 @@ class Console:
         who = "console:localhost" if exchange.principal is None else str(exchange.principal)
         result: object
         if previews:
-            result = endpoint.preview(self._runtime.app.presence.target, arguments)
+            result = await self._preview(endpoint, arguments, who)
         elif endpoint.acts:
             result = await self._act(endpoint, arguments, who, reason)
         elif endpoint.function is about:
@@ -158,47 +178,96 @@ class Console:
             self._access.authorize(exchange, "manage", "the cluster")
         return endpoint
 
+    async def _preview(self, endpoint: Endpoint, arguments: dict[str, Any], who: str) -> Preview:
+        """Describe an action. Counting its runs is limited and shared like a query."""
+        preview = endpoint.preview("TARGET", arguments)
+        count = None
+        if endpoint.count is not None and arguments.get("paths"):
+            count = len(set(arguments["paths"]))  # The other arguments may be half typed.
+        elif endpoint.count is not None:
+            counting = functools.partial(endpoint.count, self._runtime, SimpleNamespace(**arguments))
+            count = await self._read(endpoint, arguments, who, counting)
+        command = self._runtime.app.presence.suggest(preview.command)
+        return msgspec.structs.replace(preview, command=command, count=count)
+
     async def _act(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> object:
         """Run an action, and audit it with its outcome. The action continues if the browser disconnects."""
-        action = self._start(endpoint, arguments, self._config.max_timeout_s)
+        trail = Trail()
 
-        def log(_: object) -> None:
+        async def act() -> object:
+            TRAIL.set(trail)
+            return await endpoint.function(self._runtime, **arguments)
+
+        action = self._start(endpoint, act, self._config.max_timeout_s)
+
+        def finish(_: object) -> None:
+            self._shared.clear()
+            self._kept.clear()
             error = asyncio.CancelledError() if action.cancelled() else action.exception()
             outcome = "unknown" if isinstance(error, OUTAGES) else outcome_of(error)
-            self._log(endpoint, arguments, who, outcome, reason)
+            self._log(endpoint, arguments, who, outcome, reason=reason, count=trail.count)
 
-        action.add_done_callback(log)
+        action.add_done_callback(finish)
         try:
             result = await asyncio.shield(action)
         except OUTAGES as error:
             # Only the failed operation is known to have had no effect, not the action as a whole.
             error.outcome = Outcome.UNKNOWN
             raise
-        finally:
-            self._shared.clear()
         return {"message": endpoint.report(arguments, result), "result": result}
 
     async def _query(self, endpoint: Endpoint, arguments: dict[str, Any], who: str) -> object:
-        """Run a query, sharing one execution among all callers that ask at about the same time."""
+        query = functools.partial(endpoint.function, self._runtime, **arguments)
+        result = await self._read(endpoint, arguments, who, query)
+        if endpoint.function.__name__ == "nodes" and not all(node.answers for node in result):
+            self._kept.pop(_key("doctor", {}), None)  # It says that all nodes answer.
+        return result
+
+    async def _read(
+        self, endpoint: Endpoint, arguments: dict[str, Any], who: str, read: Callable[[], Awaitable[object]]
+    ) -> Any:
+        """Call `read`, sharing one execution among all callers that ask at about the same time."""
         loop = asyncio.get_running_loop()
-        key = hashlib.sha256(msgspec.json.encode((endpoint.function.__name__, arguments))).digest()
+        key = _key(endpoint.function.__name__, arguments)
         is_data = endpoint.reveals_data(arguments)
         if is_data and self._config.has_principals and self._reads.get((who, key), 0) <= loop.time():
-            self._log(endpoint, arguments, who, "allowed")
+            self._log(endpoint, arguments, who, "previewed" if endpoint.acts else "allowed")
             if len(self._reads) >= _MAX_READS:
                 self._reads.clear()
             self._reads[who, key] = loop.time() + _AUDIT_READS_S
+        if key in self._kept and loop.time() < self._kept[key].until:
+            return self._kept[key].result
         if key not in self._shared:
             if len(self._shared) >= _MAX_QUERIES:
                 raise Overloaded("the console gets too many different queries", hint="try again in a second")
-            self._shared[key] = self._start(endpoint, arguments, _QUERY_TIMEOUT_S)
-            self._shared[key].add_done_callback(
-                lambda _: loop.call_later(_FRESH_S, self._shared.pop, key, None)
-            )
+            self._shared[key] = self._start(endpoint, read, _QUERY_TIMEOUT_S)
+            self._shared[key].add_done_callback(functools.partial(self._keep, endpoint, key, loop.time()))
         return await asyncio.shield(self._shared[key])
 
-    def _start(self, endpoint: Endpoint, arguments: dict[str, Any], timeout_s: float) -> asyncio.Task[Any]:
-        """Run the endpoint's function as the app itself, in a task that is independent of the request."""
+    def _keep(self, endpoint: Endpoint, key: bytes, began: float, query: asyncio.Task[Any]) -> None:
+        """Decide how long the result of a finished query is shared."""
+        if self._shared.get(key) is not query:  # An action has made it stale.
+            return
+        loop = query.get_loop()
+        loop.call_later(_FRESH_S, self._stop_sharing, key, query)
+        name = endpoint.function.__name__
+        if name not in _HEAVY or query.cancelled() or query.exception():
+            return
+        if name == "doctor" and query.result().nodes < len(members_of(self._runtime)):
+            return  # It has spent its time waiting for a node, which may be back at any moment.
+        age_s = min(_HEAVY_FACTOR * (loop.time() - began), _MAX_AGE_S)
+        self._kept[key] = _Kept(query.result(), loop.time() + age_s)
+        if len(self._kept) > _MAX_QUERIES:
+            del self._kept[min(self._kept, key=lambda each: self._kept[each].until)]
+
+    def _stop_sharing(self, key: bytes, query: asyncio.Task[Any]) -> None:
+        if self._shared.get(key) is query:
+            del self._shared[key]
+
+    def _start(
+        self, endpoint: Endpoint, work: Callable[[], Awaitable[object]], timeout_s: float
+    ) -> asyncio.Task[Any]:
+        """Run `work` as the app itself, in a task that is independent of the request."""
 
         async def run() -> object:
             CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
@@ -206,7 +275,7 @@ class Console:
                 TIMEOUT_S.set(_NODE_TIMEOUT_S)
             try:
                 async with asyncio.timeout(timeout_s):
-                    return await endpoint.function(self._runtime, **arguments)
+                    return await work()
             except TimeoutError as error:
                 raise DeadlineExceeded(f"`coterie {endpoint.command}` did not finish in time") from error
 
@@ -219,12 +288,25 @@ class Console:
         return task
 
     def _log(
-        self, endpoint: Endpoint, arguments: dict[str, Any], who: str, outcome: str, reason: str = ""
+        self,
+        endpoint: Endpoint,
+        arguments: dict[str, Any],
+        who: str,
+        outcome: str,
+        *,
+        reason: str = "",
+        count: int | None = None,
     ) -> None:
-        shown = {name: "..." if name in _VALUES else value for name, value in arguments.items()}
-        command = endpoint.preview(self._runtime.app.name, shown).command
-        target = command.removeprefix(f"coterie {endpoint.words} ")
+        masked = {name: "..." for name in _VALUES if not isinstance(arguments.get(name), dict)}
+        command = endpoint.command_line(self._runtime.app.name, arguments | masked)
+        target = redact(command.removeprefix(f"coterie {endpoint.words} "), _MAX_TARGET)
+        if count is not None:
+            target += f" count={count}"
         self._access.audit.action(who, endpoint.words, target, outcome, reason)
+
+
+def _key(name: str, arguments: dict[str, Any]) -> bytes:
+    return hashlib.sha256(msgspec.json.encode((name, arguments))).digest()
 
 
 def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, Any], str]:
