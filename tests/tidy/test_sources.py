@@ -54,7 +54,7 @@ LATE_IMPORTS = {
     "_core/node/node.py": {"coterie._ops.http", "coterie._ops.node", "opening"},
     "_core/sql/declarations.py": {"tables"},
     "types.py": {"_ops.mount"},
-    "django/admin.py": {"coterie._ops.admin.schedules", "coterie._ops.admin.runs"},
+    "django/admin.py": {"admin_actions", "admin_pages"},
 }
 """What each file imports late or only for types, because many processes never use it. See test_imports.py."""
 

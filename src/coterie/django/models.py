@@ -56,7 +56,8 @@ class Run(Outbox):
 
     class Meta:
         proxy = True
-        default_permissions = ("view", "change")
+        default_permissions = ("view", "change", "delete")
+        permissions = (("view_run_arguments", "Can view and search the arguments of runs"),)
 
 
 class Schedule(Outbox):

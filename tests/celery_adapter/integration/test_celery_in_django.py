@@ -49,7 +49,8 @@ class Site:
     def __init__(self, folder: Path, **variables: str) -> None:
         self.folder = folder
         self._environment = os.environ | variables
-        self._environment |= {"PYTHONPATH": str(SITE), "DJANGO_SETTINGS_MODULE": "mysite.settings"}
+        self._environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+        self._environment["PYTHONPATH"] = os.pathsep.join([str(SITE), os.environ.get("PYTHONPATH", "")])
 
     def manage(self, *words: str, status: int = 0) -> str:
         command = [sys.executable, "-m", "django", *words]
@@ -120,7 +121,7 @@ def test_the_admin_shows_a_failure_and_retries_it_under_djangos_permissions(tmp_
                 page.get_by_role("link", name="Runs", exact=True).click()
                 page.get_by_label("Status").select_option("failed")
                 page.get_by_role("button", name="Search").click()
-                page.wait_for_url("**status=failed")
+                page.wait_for_url("**status=failed*")
                 failed = page.get_by_role("link", name="library.tasks.needs_a_file/")
                 wait_until(lambda page=page, failed=failed: page.reload() and failed.count())
                 failed.click()

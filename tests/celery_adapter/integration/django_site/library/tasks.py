@@ -53,6 +53,17 @@ def retry_in_atomic(self):
 
 
 @shared_task
+def remind(loan, customer):
+    """Of ten loans, seven fail in one way, two in other ways, and one succeeds."""
+    if loan % 10 < 7:
+        raise ConnectionError("the mail server does not answer")
+    if loan % 10 == 7:
+        raise KeyError("address")
+    if loan % 10 == 8:
+        raise ValueError(f"the loan <b>{loan}</b> has no date")
+
+
+@shared_task
 def needs_a_file(name):
     add_book(Path(name).read_text())
 

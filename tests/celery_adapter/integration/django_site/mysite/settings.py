@@ -1,5 +1,7 @@
 import os
 
+import django
+
 SECRET_KEY, DEBUG, ALLOWED_HOSTS, ROOT_URLCONF, STATIC_URL = "secret", True, ["*"], "mysite.urls", "/static/"
 INSTALLED_APPS = [
     *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "messages", "sessions")),
@@ -21,7 +23,9 @@ TEMPLATES = [
         "OPTIONS": {"context_processors": _PROCESSORS},
     }
 ]
-_OPTIONS = {"transaction_mode": "IMMEDIATE"}
+_OPTIONS = {}
+if django.VERSION >= (5, 1):
+    _OPTIONS = {"transaction_mode": "IMMEDIATE"}
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db", "OPTIONS": _OPTIONS}}
 if os.environ.get("WITH_POSTGRES"):
     DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}}
@@ -31,6 +35,13 @@ if os.environ.get("WITH_BEAT"):
     CELERY_BEAT_SCHEDULER = "django_celery_beat.schedulers:DatabaseScheduler"
     CELERY_BEAT_MAX_LOOP_INTERVAL = 0.1
     CELERY_RESULT_BACKEND = "file://results"
+if os.environ.get("WITH_AUDIT"):
+    LOGGING = {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"file": {"class": "logging.FileHandler", "filename": "audit.log"}},
+        "loggers": {"coterie.audit": {"handlers": ["file"], "level": "INFO"}},
+    }
 
 # The two settings.
 INSTALLED_APPS += ["coterie.django"]

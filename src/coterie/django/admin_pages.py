@@ -1,0 +1,241 @@
+"""The admin's pages that only read. They ask the engine, and so need no node."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from typing import Any, NamedTuple, TypeVar
+from urllib.parse import urlencode
+
+import msgspec
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest
+
+from coterie._core.ports.context import current
+from coterie._core.runs.client import Runs
+from coterie._core.runs.queues import served_as
+from coterie._core.runs.state import ENDED, PENDING, Status
+from coterie._ops.admin.queues import QueueList, QueueSummary, list_queues
+from coterie._ops.admin.runs import (
+    RunOverview,
+    count_runs,
+    list_runs,
+    run_errors,
+    run_overview,
+    run_values,
+    show_run,
+)
+from coterie._ops.admin.schedules import schedules
+from coterie.errors import InvalidArgument, NotFound
+
+from .project import app
+
+__all__ = ["Page", "ask", "conditions_of", "filter_of", "may", "run_page", "runs_page", "schedules_page"]
+
+T = TypeVar("T")
+
+_ROWS = 100
+_TIMES = ("started", "due", "ended", "next", "at", "latest")
+_PLACEHOLDERS = {
+    "queue": "name",
+    "error": "Type: text",
+    "argument": "name=value, …",
+    "attribute": "name=value, …",
+    "since": "2h, or UTC time",
+    "until": "2027-01-31T09:00",
+}
+_CONDITIONS = ("search", "task", "status", *_PLACEHOLDERS)
+_PERMISSIONS = {
+    **dict.fromkeys(("retry", "fork", "cancel", "pause", "resume"), "coterie.change_run"),
+    "delete": "coterie.delete_run",
+    "read arguments": "coterie.view_run_arguments",
+}
+
+
+class Page(NamedTuple):
+    """The name of a template, with its context."""
+
+    template: str
+    context: dict[str, Any]
+
+
+def ask(query: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
+    """Run an admin query, whose first parameter is a `Runtime`, and block until its result is ready."""
+
+    async def run() -> T:
+        runs = current().bindings.get(Runs)
+        if runs is None:
+            raise NotFound("the project declares no tasks")
+        return await query(runs.runtime, *args, **options)
+
+    blocking: Callable[[], T] = app.sync(run)
+    return blocking()
+
+
+def may(request: HttpRequest, action: str) -> bool:
+    """Return whether the user has the permission for an action."""
+    user: Any = request.user
+    return action in _PERMISSIONS and bool(user.has_perm(_PERMISSIONS[action]))
+
+
+def conditions_of(request: HttpRequest) -> dict[str, str]:
+    """Return the parameters of the URL that select runs. They are the same as in the console."""
+    given = {name: request.GET.get(name, "").strip() for name in _CONDITIONS}
+    if given["argument"] and not may(request, "read arguments"):
+        raise PermissionDenied
+    return {name: text for name, text in given.items() if text}
+
+
+def filter_of(conditions: dict[str, str]) -> dict[str, Any]:
+    """Return the conditions as the options of an admin query."""
+    options: dict[str, Any] = dict(conditions)
+    if "status" in options:
+        options["status"] = tuple(options["status"].split(","))
+    for name in ("argument", "attribute"):
+        if name in options:
+            options[f"{name}s"] = _pairs(options.pop(name))
+    return options
+
+
+def _pairs(text: str) -> dict[str, str]:
+    pairs = {}
+    for pair in re.split(r",(?=\s*[\w.-]+=)", text):
+        name, equals, value = pair.partition("=")
+        if not equals:
+            raise InvalidArgument(f"{pair!r:.60} is no name with a value", hint="write customer=42")
+        pairs[name.strip()] = value.strip()
+    return pairs
+
+
+def runs_page(request: HttpRequest) -> Page:
+    """Return the figures, the filter, and a page of the matching runs."""
+    conditions = conditions_of(request)
+    overview = ask(run_overview)
+    queues = ask(list_queues)
+    statuses = [status for status in Status if overview.counts[status]]
+    context: dict[str, Any] = {
+        "conditions": conditions,
+        "fields": _fields(request, conditions, overview),
+        "statuses": statuses,
+        "tasks": _task_rows(overview, statuses),
+        "all_paused": queues.all_paused,
+        "paused": [each.queue for each in queues.queues if each.paused],
+        "may_pause": may(request, "pause"),
+        "shows_arguments": may(request, "read arguments"),
+        "actions": [action for action in ("retry", "cancel", "delete") if may(request, action)],
+    }
+    try:
+        context |= _matches(request, conditions, overview)
+    except InvalidArgument as error:
+        context["problem"] = error
+    context["queues"] = _queue_rows(queues, context.get("runs", []))
+    return Page("runs", context)
+
+
+def _fields(request: HttpRequest, conditions: dict[str, str], overview: RunOverview) -> list[dict[str, Any]]:
+    choices = {
+        "task": [each.task for each in overview.tasks],  # A web process does not declare Celery's tasks.
+        "status": [str(each) for each in Status],
+    }
+    fields: list[dict[str, Any]] = []
+    for name, known in choices.items():
+        value = conditions.get(name, "")
+        fields.append({"name": name, "value": value, "choices": list(dict.fromkeys(["", *known, value]))})
+    for name, placeholder in _PLACEHOLDERS.items():
+        if name != "argument" or may(request, "read arguments"):
+            fields.append({"name": name, "value": conditions.get(name, ""), "placeholder": placeholder})
+    return fields
+
+
+def _task_rows(overview: RunOverview, statuses: list[Status]) -> list[dict[str, Any]]:
+    rows = []
+    for task in overview.tasks:
+        cells = [(status, task.counts[status]) for status in statuses]
+        rows.append(_for_template(task) | {"cells": cells})
+    return rows
+
+
+def _queue_rows(queues: QueueList, runs: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    rows = {each.queue: _queue_row(each) for each in queues.queues}
+    # Celery's queues are not declared here, so an idle one is known only from its runs.
+    for name in {served_as(run["queue"] or "") for run in runs} - rows.keys():
+        rows[name] = {
+            "queue": name,
+            "paused": queues.all_paused,
+            "waiting": 0,
+            "running": 0,
+            "oldest_s": None,
+            "limits": [],
+        }
+    return [rows[name] for name in sorted(rows)]
+
+
+def _queue_row(queue: QueueSummary) -> dict[str, Any]:
+    limits = []
+    for name, in_code in msgspec.structs.asdict(queue.in_code).items():
+        changed = getattr(queue.changed, name)
+        if changed:
+            limits.append(f"{name} {changed:g} (in the code: {in_code or 'none'})")
+        elif in_code:
+            limits.append(f"{name} {in_code:g}")
+    return _for_template(queue) | {"limits": limits}
+
+
+def _matches(request: HttpRequest, conditions: dict[str, str], overview: RunOverview) -> dict[str, Any]:
+    wanted = filter_of(conditions)
+    after = request.GET.get("after", "")
+    found = ask(list_runs, with_arguments=may(request, "read arguments"), limit=_ROWS, after=after, **wanted)
+    is_estimate = False
+    if not after and not found.after:
+        total = len(found.runs)
+    elif conditions:
+        total = ask(count_runs, **wanted).total
+    else:
+        total = sum(overview.counts.values())
+        is_estimate = overview.done_is_estimate
+    _, colon, text = conditions.get("error", "").partition(":")
+    groups = []
+    for group in ask(run_errors, **wanted):
+        own = {"task": group.task, **conditions, "status": group.status, "error": group.error + colon + text}
+        groups.append(_for_template(group) | {"query": urlencode(own)})
+    return {
+        "runs": [_for_template(each) for each in found.runs],
+        "total": total,
+        "is_estimate": is_estimate,
+        "groups": groups,
+        "query": urlencode(conditions),
+        "after": after,
+        "older": found.after,
+    }
+
+
+def run_page(request: HttpRequest, run: str) -> Page:
+    """Return the details of one run."""
+    detail = ask(show_run, run)
+    actions = [each.action for each in detail.choices]
+    if detail.status in {*PENDING, Status.RUNNING}:
+        actions.append("cancel")
+    if detail.status in ENDED:
+        actions.append("delete")
+    context = {
+        "title": run,
+        "run": _for_template(detail),
+        "attributes": sorted(detail.attributes.items()),
+        "actions": [action for action in actions if may(request, action)],
+    }
+    if may(request, "read arguments"):
+        context["arguments"] = ask(run_values, run).arguments or "too large to show"
+    return Page("run", context)
+
+
+def schedules_page() -> Page:
+    """Return the list of schedules."""
+    own = [_for_template(each) | {"last": each.history[-1:]} for each in ask(schedules).schedules]
+    return Page("schedules", {"schedules": own})
+
+
+def _for_template(row: msgspec.Struct) -> dict[str, Any]:
+    """Return a row's fields for a template, with times as datetimes for display in the user's time zone."""
+    fields = msgspec.structs.asdict(row)
+    return fields | {name: datetime.fromtimestamp(fields[name], UTC) for name in _TIMES if fields.get(name)}

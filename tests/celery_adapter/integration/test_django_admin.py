@@ -1,0 +1,165 @@
+"""An incident in Django's admin, played in Chromium on the project in django_site/."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from ops.console.console_lab import PATIENCE_S, chromium, screenshot, wait_until
+from playwright.sync_api import Browser, Page, Route, expect
+from test_celery_in_django import Site
+
+pytestmark = pytest.mark.servers("browser")
+
+WORKER = (
+    "-m",
+    "celery",
+    "-A",
+    "mysite",
+    "--quiet",
+    "worker",
+    "--pool=threads",
+    "--concurrency=8",
+    "--logfile=worker.log",
+)
+INCIDENT = """
+import os
+from django.contrib.auth.models import Permission, User
+from library.tasks import remind
+
+User.objects.create_superuser("root", password="secret")
+clerk = User.objects.create_user("clerk", password="secret", is_staff=True)
+clerk.user_permissions.add(Permission.objects.get(codename="change_run"))
+for loan in range(int(os.environ["LOANS"])):
+    remind.apply_async([loan, loan % 100], task_id=f"loan-{loan}")
+"""
+RUNS = "/admin/coterie/run/"
+
+
+@contextmanager
+def served(site: Site) -> Iterator[str]:
+    """Run a web server, and yield its URL."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        options = f"--bind=fd://{listening.fileno()}", "--no-control-socket", "--threads=4"
+        application = "django.core.wsgi:get_wsgi_application()"
+        with site.started("-m", "gunicorn", *options, application, fds=(listening.fileno(),)):
+            yield f"http://127.0.0.1:{listening.getsockname()[1]}"
+
+
+def open_runs(browser: Browser, url: str, user: str) -> Page:
+    page = browser.new_page(base_url=url, viewport={"width": 1440, "height": 1000})
+    page.set_default_timeout(1000 * PATIENCE_S)
+    page.goto("/admin/")
+    page.get_by_label("Username").fill(user)
+    page.get_by_label("Password").fill("secret")
+    page.get_by_role("button", name="Log in").click()
+    page.get_by_role("link", name="Runs", exact=True).click()
+    return page
+
+
+@pytest.mark.parametrize("loans", [300, pytest.param(3000, marks=pytest.mark.exhaustive)])
+def test_an_operator_works_through_an_incident_in_the_admin_without_a_node(
+    tmp_path: Path, loans: int
+) -> None:
+    site = Site(tmp_path, LOANS=str(loans), WITH_AUDIT="1")
+    site.manage("migrate")
+    with served(site) as url, chromium() as browser:
+        with site.started(*WORKER):
+            site.manage("shell", "-c", INCIDENT)
+            page = open_runs(browser, url, "root")
+            wait_until(lambda: count(page, "status=failed,done") == loans)
+        check_permissions(open_runs(browser, url, "clerk"))
+        page.reload()
+        expect(page.locator("#errors a")).to_have_text(["ConnectionError", "KeyError", "ValueError"])
+        expect(page.locator("#content b")).to_have_count(0)
+        page.locator("#queues tr", has_text="celery").get_by_role("button", name="Pause").click()
+        expect(page.get_by_text("Paused queue: celery")).to_be_visible()
+        screenshot(page, "admin-figures")
+        page.get_by_role("link", name="Older").click()
+        expect(page.locator("#result_list a").first).to_contain_text(f"loan-{loans - 101}")
+
+        page.get_by_label("Task", exact=True).select_option("library.tasks.remind")
+        page.get_by_label("Argument").press_sequentially("customer=42\n")
+        expect(page.locator("#total")).to_have_text(f"{loans // 100} runs")
+        screenshot(page, "admin-customer")
+        page.get_by_role("link", name="library.tasks.remind/loan-42-").click()
+        expect(page.locator("#arguments")).to_contain_text('"customer":42')
+        screenshot(page, "admin-run")
+
+        size = loans * 7 // 10
+        retry_one_group(page, size)
+        assert count(page, "status=queued") == size
+        audit = (tmp_path / "audit.log").read_text()
+        counts = re.findall(r"django:root: runs retry .*count=(\d+) .*--error ConnectionError.*: ok", audit)
+        assert sum(map(int, counts)) == size
+
+        page.goto(f"{RUNS}?error=KeyError")
+        page.get_by_label("Select library.tasks.remind/").first.check()
+        choose(page, "delete", "1 run?")
+        expect(page.get_by_role("status")).to_have_text("Finished. Deleted 1 of 1.")
+        assert count(page, "status=failed") == loans * 2 // 10 - 1
+        page.goto(f"{RUNS}?since=yesterday")
+        expect(page.locator(".errornote")).to_contain_text("is no time")
+        page.goto("/admin/")
+        expect(page.locator("#recent-actions-module")).to_contain_text("runs delete count=1")
+
+
+def count(page: Page, query: str) -> int:
+    [total] = re.findall(r'id="total">([\d,]+)', page.request.get(f"{RUNS}?{query}").text())
+    return int(total.replace(",", ""))
+
+
+def choose(page: Page, action: str, question: str) -> None:
+    page.get_by_label("Action:").select_option(action)
+    page.get_by_role("button", name="Go", exact=True).click()
+    expect(page.locator("#bulk")).to_contain_text(f"want to {action} {question}")
+    screenshot(page, f"admin-{action}")
+    page.get_by_role("button", name="Yes").click()
+
+
+def check_permissions(clerk: Page) -> None:
+    """The clerk may retry runs, but may neither delete them nor read their arguments."""
+    expect(clerk.get_by_label("Attribute")).to_be_visible()
+    expect(clerk.get_by_label("Argument")).to_have_count(0)
+    assert "customer=" not in clerk.content()
+    detail = clerk.request.get(f"{RUNS}{clerk.locator('#result_list a').first.get_attribute('href')}")
+    assert detail.ok
+    assert "customer" not in detail.text()
+    token = clerk.locator("[name=csrfmiddlewaretoken]").first.input_value()
+    form = {"action": "retry", "select_across": "1", "csrfmiddlewaretoken": token}
+    assert "Are you sure" in clerk.request.post(RUNS, form={**form}).text()
+    assert "Select some runs" in clerk.request.post(RUNS, form={**form, "select_across": "0"}).text()
+    assert clerk.request.get(f"{RUNS}?argument=customer=42").status == 403
+    assert clerk.request.post(f"{RUNS}?argument=customer=42", form={**form}).status == 403
+    form["progress"] = '{"total": 1}'
+    assert clerk.request.post(RUNS, form={**form, "action": "delete"}).status == 403
+    assert clerk.request.post(RUNS, form={**form, "csrfmiddlewaretoken": ""}).status == 403
+
+
+def retry_one_group(page: Page, size: int) -> None:
+    chunks = []
+
+    def lose_second_chunk(route: Route) -> None:
+        if route.request.resource_type == "fetch":
+            chunks.append(route.request)
+        if len(chunks) == 2:
+            route.abort()
+        else:
+            route.continue_()
+
+    page.goto(f"{RUNS}?since=2h")
+    page.get_by_role("link", name="ConnectionError").click()
+    page.wait_for_url("**error=ConnectionError")
+    page.get_by_label("Select all runs on this page").check()
+    page.get_by_role("link", name=f"Select all {size:,} runs").click()
+    page.route(re.compile("ConnectionError"), lose_second_chunk)
+    choose(page, "retry", f"{size:,} runs?")
+    expect(page.get_by_role("alert")).to_contain_text("may have been changed")
+    screenshot(page, "admin-interrupted")
+    assert count(page, "status=queued") == 200
+    page.get_by_role("button", name="Continue").click()
+    expect(page.get_by_role("status")).to_have_text(f"Finished. Retried {size:,} of {size:,}.")
