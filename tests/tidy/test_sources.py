@@ -42,7 +42,10 @@ EXTRAS += [
     "sqlalchemy",
     "watchfiles",
 ]
-NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("admin", "backend", "models", "setup", "simulation")}
+NEED_A_PROJECT = {
+    f"coterie.django.{name}"
+    for name in ("admin", "admin_actions", "backend", "models", "setup", "simulation")
+}
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-all` installs that."""
 LATE_IMPORTS = {

@@ -19,7 +19,6 @@ from django.contrib.admin.options import get_content_type_for_model
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 
-from coterie._core.effects import OUTAGES
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.tasks.bulk import ChangedRuns
 from coterie._core.telemetry.audit import AUDIT_LOGGER, log_line, outcome_of
@@ -182,11 +181,10 @@ def _audited(
     outcome = "ok"
     try:
         return ask(run)
-    except OUTAGES:  # Earlier runs of the chunk may have been changed.
-        outcome = "unknown"
-        raise
     except BaseException as error:
         outcome = outcome_of(error)
+        if trail.count:  # Only a part of the chunk has failed.
+            outcome = "unknown"
         raise
     finally:
         _log(request, action, arguments, trail, outcome)
