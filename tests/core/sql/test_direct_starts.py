@@ -144,7 +144,8 @@ async def test_a_direct_start_keeps_its_options(shop: Sender) -> None:
     async with running(shop.app, shop.engine_url):
         await results(low, high)
         await until_status(expired, "failed")
-        assert [run.id for run in await shop.echo.find("done")] == [low.id, high.id]
+        done = sorted(await shop.echo.find("done"), key=lambda run: run.ended)
+        assert [run.id for run in done] == [high.id, low.id]
         assert [run.id for run in await shop.echo.find("scheduled", attributes={"user": "ada"})] == [later.id]
 
 

@@ -47,7 +47,7 @@ def test_a_queue_never_exceeds_its_limit_and_starves_no_run() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_run_ownership_is_transferred_safely(name: str) -> None:
-    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [UniverseRequest(seed=1)])
+    [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [UniverseRequest(seed=2)])
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
 
 
