@@ -42,7 +42,10 @@ EXTRAS += [
     "sqlalchemy",
     "watchfiles",
 ]
-NEED_A_PROJECT = {f"coterie.django.{name}" for name in ("admin", "backend", "models", "setup", "simulation")}
+NEED_A_PROJECT = {
+    f"coterie.django.{name}"
+    for name in ("admin", "admin_actions", "backend", "models", "setup", "simulation")
+}
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-all` installs that."""
 LATE_IMPORTS = {
@@ -54,7 +57,7 @@ LATE_IMPORTS = {
     "_core/node/node.py": {"coterie._ops.http", "coterie._ops.node", "opening"},
     "_core/sql/declarations.py": {"tables"},
     "types.py": {"_ops.mount"},
-    "django/admin.py": {"coterie._ops.admin.schedules", "coterie._ops.admin.workflows"},
+    "django/admin.py": {"admin_actions", "admin_pages"},
 }
 """What each file imports late or only for types, because many processes never use it. See test_imports.py."""
 

@@ -150,7 +150,7 @@ def test_the_admin_shows_a_failure_and_retries_it_under_djangos_permissions(tmp_
                 page.get_by_role("link", name="Runs", exact=True).click()
                 page.get_by_label("Status").select_option("failed")
                 page.get_by_role("button", name="Search").click()
-                page.wait_for_url("**status=failed")
+                page.wait_for_url("**status=failed*")
                 failed = page.get_by_role("link", name="library.tasks.needs_a_file/")
                 wait_until(lambda page=page, failed=failed: page.reload() and failed.count())
                 failed.click()

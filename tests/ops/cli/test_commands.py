@@ -79,7 +79,7 @@ def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
     assert {title: names for title, names in listed.items() if names} == {
         "Develop": "init run up check check-history sim",
         "Look": "doctor status logs",
-        "Manage": "config data locks maps schedules security workflows",
+        "Manage": "config data locks maps queues runs schedules security",
     }
     assert set(commands()) <= set(" ".join(listed.values()).split())
 
@@ -158,7 +158,7 @@ def test_a_schedule_is_paused_resumed_and_backfilled_without_a_node(run: Run, tm
     for _ in range(2):
         ran = run("schedules", "backfill", program, "report", *week)
         assert ran.stdout == "report has a run for each of these 7 ticks\n", ran.stderr
-    assert run("workflows", program).stdout.count("report/2025-12-0") == 7
+    assert run("runs", program).stdout.count("report/2025-12-0") == 7
     ran = run("schedules", "backfill", program, "sweep", *week)
     assert (ran.returncode, "declare the function with @app.workflow" in ran.stderr) == (2, True)
     ran = run("schedules", "pause", program, "reprot")

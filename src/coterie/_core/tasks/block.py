@@ -15,6 +15,7 @@ from ..ports.usage import Usage
 from ..processes import WorkerProgram, Workers
 from ..replay.definition import Definitions
 from ..runs.client import Runs
+from ..runs.filters import Filter
 from ..runs.keys import RunKeys
 from ..runs.queues import OwnDeclarations
 from ..runs.search import due_runs
@@ -31,7 +32,7 @@ RUNS: WorkKind = WorkKind(
     labels=("workflow",),
     count=("coterie_workflows_total", "Runs that ended or were parked on the node."),
     errors=("coterie_workflow_errors_total", "Runs that failed or were parked."),
-    duration=("coterie_workflow_duration_seconds", "Time from a run's start to its end."),
+    duration=("coterie_workflow_duration_seconds", "Running time of a workflow, or a task's last attempt."),
     buckets_s=(0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30, 100, 300, 1200, 3600, 21_600, 86_400, 604_800, 2_592_000),
 )
 
@@ -95,5 +96,5 @@ class WorkflowBlock(Block):
             paths.extend(run.path for run in await runs.storage.queued(ready, limit=1))
         for owner in await runs.storage.owners():
             paths.extend(run.path for run in (await runs.storage.owned_by(owner))[:1])
-        retrying = await runs.storage.count(Status.RETRYING, limit=1)
-        return [f"the run {path}" for path in paths] + [f"the retry of {task}" for task in retrying]
+        retrying = await runs.storage.count(Filter(statuses=(Status.RETRYING,)))
+        return [f"the run {path}" for path in paths] + [f"the retry of {task}" for task, _ in retrying]

@@ -38,6 +38,13 @@ if os.environ.get("WITH_BEAT"):
     CELERY_BEAT_SCHEDULER = "django_celery_beat.schedulers:DatabaseScheduler"
     CELERY_BEAT_MAX_LOOP_INTERVAL = 0.1
     CELERY_RESULT_BACKEND = "file://results"
+if os.environ.get("WITH_AUDIT"):
+    LOGGING = {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"file": {"class": "logging.FileHandler", "filename": "audit.log"}},
+        "loggers": {"coterie.audit": {"handlers": ["file"], "level": "INFO"}},
+    }
 
 # The two settings.
 INSTALLED_APPS += ["coterie.django"]
