@@ -139,7 +139,7 @@ class Deployment:
 
     async def runs(self, *statuses: str) -> dict[str, str]:
         options = [f"--status={status}" for status in statuses]
-        printed = await self.platform.manage("coterie", "workflows", "--json", "--limit=100000", *options)
+        printed = await self.platform.manage("coterie", "runs", "--json", "--limit=100000", *options)
         runs = json.loads(printed)["runs"]
         return {re.search(r"/(\w+-\d+)", run["run"])[1]: run["status"] for run in runs}
 

@@ -57,6 +57,7 @@ LATE_IMPORTS = {
     "_core/node/node.py": {"coterie._ops.http", "coterie._ops.node", "opening"},
     "_core/sql/declarations.py": {"tables"},
     "types.py": {"_ops.mount"},
+    "celery/node_process.py": {"node"},
     "django/admin.py": {"admin_actions", "admin_pages"},
 }
 """What each file imports late or only for types, because many processes never use it. See test_imports.py."""

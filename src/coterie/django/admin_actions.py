@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast
 from urllib.parse import urlencode
@@ -26,7 +27,7 @@ from coterie._core.telemetry.logs import redact
 from coterie._ops.admin.queues import pause_queue, resume_queue
 from coterie._ops.admin.registry import TRAIL, Trail, endpoint_of
 from coterie._ops.admin.run_changes import cancel_runs, delete_runs, fork_runs, retry_runs
-from coterie._ops.admin.runs import Paths
+from coterie._ops.admin.runs import Paths, runs_of
 from coterie.errors import CoterieError, InvalidArgument
 
 from .admin_pages import Page, ask, conditions_of, filter_of, may
@@ -125,6 +126,8 @@ def _bulk_page(request: HttpRequest, action: str, paths: Paths) -> Page:
         count = cast("Callable[..., Awaitable[int]]", endpoint.count)
         given = msgspec.structs.asdict(endpoint.arguments(**selection))
         progress = _Progress(total=ask(count, SimpleNamespace(**given)))
+        if "until" not in selection:  # Repeating a chunk must not retry runs that have failed again since.
+            progress.times["until"] = ask(_current_time)
         state = "asking"
     context = {
         "title": f"{action.capitalize()} runs",
@@ -140,6 +143,10 @@ def _bulk_page(request: HttpRequest, action: str, paths: Paths) -> Page:
         "report": endpoint.report({}, f"{progress.changed:,} of {progress.total:,}"),
     }
     return Page("bulk", context)
+
+
+async def _current_time(runtime: Runtime) -> str:
+    return datetime.fromtimestamp(await runs_of(runtime).clock.now(), UTC).isoformat()
 
 
 def _change_chunk(request: HttpRequest, action: str, selection: dict[str, Any], progress: _Progress) -> str:

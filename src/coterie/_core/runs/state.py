@@ -323,6 +323,15 @@ class RunRecord(_Part, frozen=True, kw_only=True):
             and self.request.created == other.request.created
         )
 
+    def running_s(self, until: float, *, has_body: bool) -> float:
+        """Return how long a whole workflow, or the latest attempt of a task, had run at the time `until`."""
+        if not self.progress.began:
+            return 0.0
+        began = self.progress.claimed or self.progress.began
+        if has_body:
+            began = max(self.progress.began, self.request.created)  # A fork inherits `began`.
+        return max(0.0, until - began)  # This may compare the wall clocks of two nodes.
+
     def info(self, attempt: int) -> RunInfo:
         """Return the description of the run that user code sees."""
         return RunInfo(self.name, self.id, attempt)

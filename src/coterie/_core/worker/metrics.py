@@ -56,15 +56,7 @@ class RunMetrics:
             outage = any(last_step_error.code == error.code for error in (*OUTAGES, TimedOut))
             self._runs.runtime.failures.add("batch", run.workflow, meter, str(last_step_error), outage=outage)
         if run.has_ended:
-            meter.ended(self._running_s(run))
-
-    def _running_s(self, run: RunRecord) -> float:
-        if not run.progress.began:
-            return 0.0
-        began = run.progress.claimed or run.progress.began
-        if self._definitions[run.workflow].has_body:
-            began = max(run.progress.began, run.request.created)  # A fork inherits `began`.
-        return max(0.0, run.outcome.ended - began)  # This may compare the wall clocks of two nodes.
+            meter.ended(run.running_s(run.outcome.ended, has_body=self._definitions[run.workflow].has_body))
 
 
 class BacklogSampler:

@@ -476,15 +476,13 @@ def _waiting_s(runs: Runs, run: RunRecord) -> float | None:
 
 
 def _running_s(runs: Runs, run: RunRecord) -> float | None:
-    if not run.progress.began:
-        return None
-    end = run.outcome.ended or runs.clock.time()
     definition = runs.runtime.bindings[Definitions].get(run.workflow)
-    if definition is not None and definition.has_body:
-        return max(0.0, end - max(run.progress.began, run.request.created))  # A fork inherits `began`.
-    if run.status in {Status.RUNNING, Status.DONE, Status.FAILED}:
-        return max(0.0, end - (run.progress.claimed or run.progress.began))
-    return None
+    has_body = definition is not None and definition.has_body
+    if not run.progress.began or run.status is Status.PARKED:
+        return None
+    if not has_body and run.status not in {Status.RUNNING, Status.DONE, Status.FAILED}:
+        return None  # The end of the last attempt is not stored.
+    return run.running_s(run.outcome.ended or runs.clock.time(), has_body=has_body)
 
 
 def _last_error(run: RunRecord) -> str | None:

@@ -58,6 +58,7 @@ class BulkAction {
     this.verb = verb;
     this.name = VERBS[verb].name;
     this.selection = { ...selection, since: fixed(selection.since), until: fixed(selection.until) };
+    this.began = fixed("0s");
   }
 
   /** Send chunks until the last one, an error or a stop. Only the user ever repeats a chunk. */
@@ -77,6 +78,8 @@ class BulkAction {
       this.state = "stopped";
     }
     this.selection = { ...this.selection, after };
+    // Repeating a chunk must not retry the runs that have failed again since.
+    if (this.inDoubt) this.selection.until ||= this.began;
     this.report();
     refresh();
   }
@@ -153,7 +156,7 @@ class BulkAction {
       this.error && problem(this.error),
       this.error?.outcome === "unknown" &&
         remark(
-          `Up to ${CHUNK} more runs may have been changed. If you continue, those that still match are changed a second time.`,
+          `Up to ${CHUNK} more runs may have been changed. If you continue, only those that are retrying or parked again can be changed twice.`,
         ),
     ];
   }

@@ -213,7 +213,7 @@ async def _failed_runs(runtime: Runtime, facts: Facts) -> None:
             count=done[task, Status.DONE] + sum(group.count for group in groups if group.task == task),
             ago_s=max(0.0, now - last.latest),
             error=f"{last.error}: {last.message}",
-            outage=any(last.error == error.code for error in (*OUTAGES, TimedOut)),
+            outage=any(last.error == error.__name__ for error in (*OUTAGES, TimedOut)),
         )
         facts.failed_runs.append(failing)
 

@@ -26,7 +26,7 @@ from coterie._core.maps.values import Item
 from coterie._core.node.status import NodeStatus
 from coterie._core.runs.filters import RunFilter
 from coterie._core.runs.queues import Queue
-from coterie._core.runs.state import RunRecord, Status
+from coterie._core.runs.state import Status
 from coterie._core.schedules.policy import SchedulePolicy, TickRecord, Unparking
 from coterie._core.tasks.batch import Progress
 from coterie._core.tasks.bulk import ChangedRuns
@@ -133,8 +133,6 @@ class BlockingTask(BlockingWorkflow[_P, _R]):
     @property
     def function(self) -> Callable[_P, Any]:
         """The undecorated function. Calling it involves no node, which suits unit tests."""
-    def notify_cancelled(self, run: RunRecord, arguments: bytes) -> None:
-        """Tell the program that executes an external task that its run ends as cancelled. May be repeated."""
     def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Call the function once on this node, on the loop, a thread or a worker process. Store nothing."""
     def map(
