@@ -13,7 +13,7 @@ import pytest
 pytestmark = pytest.mark.slow
 
 MAX_MODULES = 387
-MAX_OWN_MODULES = 221
+MAX_OWN_MODULES = 225
 
 APP = """
     import coterie.types

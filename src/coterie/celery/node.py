@@ -10,6 +10,7 @@ import signal
 import socket
 from contextlib import suppress
 from functools import partial
+from typing import NoReturn
 
 import msgspec
 
@@ -64,6 +65,7 @@ _ACKNOWLEDGE_S = 0.02
 """How long after a task has begun the node stores that. Shorter tasks save this commit."""
 _MIN_DRAIN_S = 5.0
 """The time to store the outcomes of the last tasks."""
+_RETIRE_POLL_S = 0.01
 _START_ATTEMPTS = 100
 _START_PAUSE_S = 3.0
 
@@ -152,7 +154,7 @@ class _Worker:
         self, delivery: Deliver, writer: RunWriter, *, at_most_once: bool
     ) -> TaskOutcome | None:
         if self.is_stopping.is_set():
-            raise RunSuspended
+            await self._give_back()
         ticket = delivery.ticket
         delivered = _Delivered()
         self._delivered[ticket.tag] = delivered
@@ -168,8 +170,15 @@ class _Worker:
         finally:
             del self._delivered[ticket.tag]
         if not delivered.has_begun:
-            raise RunSuspended
+            await self._give_back()
         return delivered.outcome
+
+    async def _give_back(self) -> NoReturn:
+        """Requeue a task that has not begun. The node's drain hands over only runs that are still active."""
+        worker = self._runtime.bindings[Runs].worker
+        while worker is not None and not worker.is_leaving:  # noqa: ASYNC110 - the drain is about to begin
+            await asyncio.sleep(_RETIRE_POLL_S)
+        raise RunSuspended
 
     async def _wait_for_end(self, delivered: _Delivered, timeout_s: float | None) -> bool:
         """Return whether a task has finished in time, or its worker has exited."""

@@ -12,7 +12,7 @@ from celery import Celery
 from coterie import App
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.state import Status
-from coterie._ops.admin.workflows import list_runs
+from coterie._ops.admin.runs import list_runs, run_overview
 from coterie._ops.doctor.doctor import doctor
 from coterie.celery import CeleryWorker
 from coterie.errors import RemoteError
@@ -48,7 +48,7 @@ async def test_a_list_shows_the_arguments_by_name_without_secrets(
     options: dict[str, str], shown: str
 ) -> None:
     async with after_a_failure(**options) as runtime:
-        listed = await list_runs(runtime, statuses=(Status.FAILED,), with_arguments=True)
+        listed = await list_runs(runtime, status=(Status.FAILED,), with_arguments=True)
     assert [str(run.arguments).replace(",", "") for run in listed.runs] == [shown]
 
 
@@ -59,3 +59,10 @@ async def test_the_doctor_names_a_failed_task_and_its_error() -> None:
     assert "log_in" in summary
     assert "PermissionError: locked out" in summary
     assert "RemoteError" not in summary
+
+
+async def test_celerys_built_in_tasks_are_not_listed_before_they_have_run() -> None:
+    async with after_a_failure() as runtime:
+        names = [each.task for each in (await run_overview(runtime)).tasks]
+    assert "log_in" in names
+    assert not [name for name in names if name.startswith("celery.")]

@@ -58,7 +58,6 @@ class ScheduleRunner:
         self._schedule = schedule
         self._runtime = runtime
         self._clock = runtime.bindings[ClusterClock]
-        self._may_tick = runtime.bindings[Runs].controls.schedules_may_tick
         self._boottime = runtime.ports.clock.boottime
         self._key = schedule.key(runtime.app.name)
         self._longest_sleep_s = longest_sleep_s
@@ -87,7 +86,7 @@ class ScheduleRunner:
             await self._changed.wait()
             while True:
                 # Ticks during a pause are missed, as if no node had been running.
-                await self._may_tick.wait()
+                await self._wait_while_paused()
                 self._changed.clear()
                 try:
                     await self._step()
@@ -96,6 +95,9 @@ class ScheduleRunner:
                     await wait_at_most(self._changed, 1.0)
         finally:
             self._changed.set()
+
+    async def _wait_while_paused(self) -> None:
+        await self._runtime.bindings[Runs].controls.schedules_may_tick.wait()
 
     def apply(self, batch: ChangeBatch) -> None:
         """Update the cached record from a watch, unless this node has since written a newer version."""

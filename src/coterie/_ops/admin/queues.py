@@ -142,6 +142,7 @@ def _not_paused(runtime: Runtime) -> list[str]:
         "services, actors and their reminders",
         f"leaders ({leaders})",
         "lifespans",
+        "the schedules of edge nodes",
         "senders such as `celery beat`, whose tasks wait",
     ]
 

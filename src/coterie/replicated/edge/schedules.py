@@ -25,8 +25,13 @@ _log = logging.getLogger("coterie.schedules")
 
 def run_locally(schedule: Schedule, runtime: Runtime, background: Background) -> None:
     """Call a scheduled function on this edge at each tick, until `background` is stopped."""
-    runner = ScheduleRunner(_LocalSchedule(schedule, runtime, background), runtime)
+    runner = _LocalRunner(_LocalSchedule(schedule, runtime, background), runtime)
     background.run(f"the schedule of {schedule.name!r}", runner.run)
+
+
+class _LocalRunner(ScheduleRunner):
+    async def _wait_while_paused(self) -> None:
+        """Return at once, because an edge has no queues that an operator could pause."""
 
 
 class _LocalSchedule(Schedule):

@@ -214,7 +214,7 @@ class MemoryStore:
                 relevant = []
                 for change in changes:
                     if change.key.startswith(prefix):
-                        relevant.append(change)
+                        relevant.append(change)  # noqa: PERF401 - a comprehension is a call in Python 3.11
                 under[prefix] = tuple(relevant)
             if under[prefix]:
                 watch.offer(ChangeBatch(self._revision, under[prefix]))
