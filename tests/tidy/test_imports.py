@@ -12,7 +12,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-MAX_MODULES = 387
+MAX_MODULES = 388
 MAX_OWN_MODULES = 225
 
 APP = """

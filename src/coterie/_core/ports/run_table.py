@@ -164,7 +164,7 @@ class ErrorGroup(msgspec.Struct):
     task: str
     status: str
     error: str
-    """The name of the error's class, without its module."""
+    """The name of the error's class."""
     count: int
     message: str
     """One of the messages."""

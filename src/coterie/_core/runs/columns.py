@@ -30,7 +30,6 @@ __all__ = [
     "columns_of",
     "describe_run",
     "error_of",
-    "short_type_name",
     "visible_arguments",
 ]
 
@@ -118,11 +117,6 @@ def class_name(type_name: str) -> str:
     if error is CoterieError:
         return type_name
     return error.__name__
-
-
-def short_type_name(type_name: str) -> str:
-    """Return the name of an error's class without its module."""
-    return type_name.rpartition(".")[2]
 
 
 def error_of(run: RunRecord) -> RunError | None:

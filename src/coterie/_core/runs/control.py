@@ -19,7 +19,7 @@ from . import transitions
 from .causes import Cause
 from .client import Runs, check_cleaned_up
 from .ending import end_run
-from .state import RunRecord
+from .state import RunRecord, Status
 from .writer import RunWriter
 
 __all__ = ["cancel", "delete", "terminate"]
@@ -104,7 +104,15 @@ async def _check_not_needed(runs: Runs, run: RunRecord) -> None:
     check_cleaned_up(run)
     if run.request.chunk is not None:
         raise Conflict(f"the run {run.path} holds results of the batch {run.request.chunk.batch}")
-    if run.request.started_by:
-        starter = await runs.get(run.request.started_by)
-        if starter is not None and not starter.run.has_ended:
-            raise Conflict(f"the open run {starter.run.path} may still need the result of {run.path}")
+    if not run.request.started_by:
+        return
+    starter = await runs.get(run.request.started_by)
+    if starter is None:
+        return
+    if not starter.run.has_ended:
+        raise Conflict(f"the open run {starter.run.path} may still need the result of {run.path}")
+    if starter.run.status is Status.FAILED and run.request.parent and run.status is not Status.DONE:
+        raise Conflict(
+            f"a retry of the failed run {starter.run.path} would need its child {run.path}",
+            hint="delete that run first",
+        )

@@ -15,7 +15,7 @@ import msgspec
 
 from ..errors import InvalidArgument
 from ..storage.names import unquoted
-from .columns import arguments_as_json, class_name, error_of, short_type_name
+from .columns import arguments_as_json, class_name, error_of
 from .options import check_attributes
 from .queues import served_as
 from .state import RunRecord, Status
@@ -38,7 +38,10 @@ class RunFilter(TypedDict, total=False):
     queue: str
     """`default` stands for the runs without a queue."""
     error: str
-    """`Type`, `Type: text` or `: text`: the name of the error's class, and a part of its message."""
+    """`Type`, `Type: text` or `: text`: the name of the error's class, and a part of its message.
+
+    The name may be qualified, as in `User.DoesNotExist` or `builtins.ConnectionError`.
+    """
     arguments: Mapping[str, object]
     """Strings, numbers, booleans or UUIDs by name, compared as text. `order.customer` is a nested field."""
     attributes: Mapping[str, str]
@@ -133,7 +136,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
         error = error_of(run)
         if error is None or self.error_text not in error.message:
             return False
-        return self.error_type in {"", short_type_name(error.type_name)}
+        return not self.error_type or f".builtins.{error.type_name}".endswith(f".{self.error_type}")
 
     def _matches_arguments(self, run: RunRecord) -> bool:
         if not self.arguments:
@@ -219,7 +222,7 @@ def _parse_statuses(given: object) -> tuple[Status, ...]:
 
 def _parse_error(error: str) -> tuple[str, str]:
     type_name, _, text = error.partition(":")
-    type_name = class_name(short_type_name(type_name.strip()))
+    type_name = class_name(type_name.strip())
     text = text.strip()
     if " " in type_name or (error and not type_name and not text):
         raise InvalidArgument(

@@ -27,7 +27,7 @@ from ..ports.run_table import ErrorGroup, Tally, is_run_key
 from ..ports.store import ABSENT, Check, Commit, Put, Store
 from ..storage.names import quoted
 from ..storage.reading import pages, read_all
-from .columns import error_of, short_type_name
+from .columns import error_of
 from .encoding import decode_readable
 from .filters import Cursor, Filter
 from .keys import RunKeys
@@ -309,7 +309,7 @@ class StoreStorage:
                 error = error_of(run)
                 if error is None:
                     continue
-                key = (run.name, run.status.value, short_type_name(error.type_name))
+                key = (run.name, run.status.value, error.type_name)
                 group = groups.setdefault(key, ErrorGroup(*key, 0, error.message, False, 0))
                 group.count += 1
                 group.has_other_messages |= error.message != group.message

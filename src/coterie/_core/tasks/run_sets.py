@@ -115,6 +115,9 @@ class RunSet(Synchronous):
         runs = self._runs()
         if is_empty(self._given) and not is_all:
             raise InvalidArgument(f"this would {verb} all runs", hint="give a filter, or pass all=True")
+        for name, value in self._given.items():
+            if not value:
+                raise InvalidArgument(f"{name} is empty, which would select more runs", hint="leave it out")
         if recording() is not None:
             raise InvalidArgument(
                 f"a task or a step cannot {verb} many runs exactly once",

@@ -308,6 +308,10 @@ async def run_errors(runtime: Runtime, **options: Unpack[FilterOptions]) -> list
     statuses = tuple(status for status in wanted.statuses if status in _WITH_ERRORS)
     groups = await runs.storage.errors(msgspec.structs.replace(wanted, statuses=statuses))
     groups.sort(key=lambda group: (-group.count, group.task, group.status, group.error))
+    qualified = {(each.task, each.error.rpartition(".")[2]) for each in groups if "." in each.error}
+    for group in groups:
+        if (group.task, group.error) in qualified and group.status == Status.FAILED:
+            group.error = f"builtins.{group.error}"  # The bare name would select the other class too.
     return groups[:_MAX_ERROR_GROUPS]
 
 

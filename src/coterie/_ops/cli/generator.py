@@ -29,6 +29,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import click
 import msgspec
+from click.core import ParameterSource
 
 from coterie._core.cluster.members import members_of
 from coterie._core.errors import InvalidArgument, InvalidConfiguration
@@ -355,6 +356,8 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
         settings["callback"] = _json
     elif get_origin(tp) is dict:
         settings["callback"], metavar = _pairs, "NAME=VALUE"
+    elif tp is str and cli.audited and default == "" and not cli.choices:
+        settings["callback"] = _not_empty
     elif tp is not bool:
         settings["type"] = click.Choice(cli.choices) if cli.choices else _type(tp, notes, cli.most)
     if not required and not many and default is not None and default is not False:
@@ -431,6 +434,13 @@ def _time_text(time_s: float) -> str:
 def _json(_: click.Context, parameter: click.Parameter, text: str) -> str:
     hint = """put it in quotes for the shell: '{"most": 5}'. Text takes quotes of its own: '"like this"'"""
     return read_json(text, str(parameter.name).upper(), hint)
+
+
+def _not_empty(context: click.Context, parameter: click.Parameter, text: str) -> str:
+    """Refuse an empty value, as from an unset shell variable, because it would widen a filter."""
+    if not text and context.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE:
+        raise click.BadParameter("it is empty; leave the option out if you mean that")
+    return text
 
 
 def _pairs(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> dict[str, str]:

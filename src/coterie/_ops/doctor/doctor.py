@@ -19,7 +19,6 @@ from coterie._core.locks.inspection import scan_queues
 from coterie._core.node.extensions import Extension, extensions_of
 from coterie._core.node.status import FACTS
 from coterie._core.runs.client import Runs
-from coterie._core.runs.columns import short_type_name
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.queues import DEFAULT, served_as
 from coterie._core.runs.search import find_runs
@@ -198,7 +197,7 @@ async def _failed_runs(runtime: Runtime, facts: Facts) -> None:
     now = runs.clock.time()
     since = now - RECENT_S
     groups = await runs.storage.errors(Filter(statuses=(Status.FAILED,), since=since))
-    declared = {short_type_name(name) for name, _, _ in runs.errors.declared()}
+    declared = {name for name, _, _ in runs.errors.declared()}
     unexpected = [group for group in groups if group.error not in declared]
     if not unexpected:  # Counting the successes costs far more.
         return

@@ -16,7 +16,7 @@ from ...ports.run_table import RowFilter
 
 __all__ = ["COUNT_UP_TO", "LATEST", "SAMPLE", "Search"]
 
-_SHORT_TYPE = "split_part(error_type, '.', -1)"
+_HAS_ERROR_TYPE = "right('.builtins.' || error_type, length({0}::text) + 1) = '.' || {0}"
 _HAS_ARGUMENT = (
     "arguments #>> {0}::text[] = {1} AND jsonb_typeof(arguments #> {0}) NOT IN ('array', 'object')"
 )
@@ -62,7 +62,7 @@ class Search:
         if wanted.queues:
             self._add("coalesce(queue, '') = ANY ({}::text[])", list(wanted.queues))
         if wanted.error_type:
-            self._add(_SHORT_TYPE + " = {}", wanted.error_type)
+            self._add(_HAS_ERROR_TYPE, wanted.error_type)
         if wanted.error_text:
             self._add("strpos(error_message, {}) > 0", wanted.error_text)
         for name, text in wanted.arguments.items():
@@ -125,7 +125,7 @@ class Search:
     def errors(self) -> str:
         """Return the statement for the rows of `ErrorGroup`."""
         return f"""
-        SELECT task, status, {_SHORT_TYPE}, count(*), min(error_message COLLATE "C"),
+        SELECT task, status, error_type, count(*), min(error_message COLLATE "C"),
           min(error_message COLLATE "C") <> max(error_message COLLATE "C"), max(coalesce(ended, created))
         {self._matches} AND error_type IS NOT NULL GROUP BY 1, 2, 3
         """
