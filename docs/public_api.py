@@ -48,7 +48,8 @@ INTERNAL = {
     "BaseLedger": "tile signer policy",
     "BaseTopic": "address restore make_internal is_like with_dead_letters staged outgoing key_for binding",
     "BaseView": "load save show call retried",
-    "Broker": "is_transactional check_engine send call_on_sender_thread close_connections publish call "
+    "Broker": "send_patiently is_transactional check_engine send call_on_sender_thread "
+    "close_connections publish call "
     "starter queues task revocations attach_worker",
     "CeleryWorker": "load",
     "Checkpoint": "signers",

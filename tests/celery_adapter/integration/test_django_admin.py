@@ -61,7 +61,8 @@ def open_runs(browser: Browser, url: str, user: str) -> Page:
     return page
 
 
-@pytest.mark.parametrize("loans", [300, pytest.param(3000, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("loans", [300, 3000])
 def test_an_operator_works_through_an_incident_in_the_admin_without_a_node(
     tmp_path: Path, loans: int
 ) -> None:
