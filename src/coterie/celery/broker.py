@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import threading
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, cached_property, partial
 from importlib import import_module
 from typing import Any, ParamSpec, TypeVar
+
+from kombu.utils.functional import retry_over_time
 
 from coterie import App, Queue, Workflow
 from coterie._core.concurrency.synchronous.portal import has_loop
@@ -18,7 +19,6 @@ from coterie._core.concurrency.threads import ProgramThreads
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.node.settings import configured, resolve
 from coterie._core.runs.queues import ImplicitQueues, run_queues_of
-from coterie._core.system.clock import SystemClock
 from coterie._core.tasks.workflow import Starter
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 
@@ -35,7 +35,7 @@ _log = logging.getLogger("coterie.celery")
 
 _PATIENCE_S = 60.0
 """How long a task tries to send a message. By default, kombu then repeats that three times."""
-_PAUSE_S = 1.0
+_PAUSE_S = 1
 
 BROKERS: dict[str, Broker] = {}
 """The `CeleryWorker` declarations in this process, by app name, with the most recent last."""
@@ -132,18 +132,18 @@ class Broker:
 
     def send_patiently(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
         """Send for a running task, waiting out a failover. Otherwise its chain would end here."""
-        clock = SystemClock()
-        give_up_at = clock.monotonic() + _PATIENCE_S
-        while True:
-            try:
-                return self._blocking(partial(self.send, message, is_repeated=is_repeated))
-            except Unavailable as error:
-                if clock.monotonic() > give_up_at:
-                    raise
-                if not is_repeated:
-                    _log.warning("cannot send %s yet, and will keep trying: %s", message.task, error)
+
+        def attempt() -> None:
+            self._blocking(partial(self.send, message, is_repeated=is_repeated))
+
+        def on_error(error: Unavailable, *_: object) -> int:
+            nonlocal is_repeated
+            if not is_repeated:
+                _log.warning("cannot send %s yet, and will keep trying: %s", message.task, error)
             is_repeated = True
-            threading.Event().wait(_PAUSE_S)
+            return _PAUSE_S
+
+        retry_over_time(attempt, Unavailable, errback=on_error, timeout=_PATIENCE_S)
 
     def call(self, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run an async function with this process's connection to the engine, and wait for its result."""

@@ -11,8 +11,10 @@ from msgspec.structs import replace
 
 from coterie._core.concurrency.synchronous.plain import in_thread
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.runs import transitions
 from coterie._core.runs.client import Runs
-from coterie._core.runs.state import RunRecord
+from coterie._core.runs.exceptions import RunSuspended
+from coterie._core.runs.state import FOREVER_S, RunRecord
 from coterie._core.runs.writer import RunWriter
 from coterie._core.tasks.steps import step_here
 from coterie.errors import Cancelled, FinalError, RemoteError
@@ -55,18 +57,27 @@ class Consumer:
     def _delivery_of(self, run: RunRecord, message: CeleryMessage) -> Deliver:
         receipts = receipts_prefix(self._runtime.bindings[Runs], run)
         ticket = Ticket(next(self._tags), message.key, run.path, receipts)
-        return Deliver(ticket, message.queue, message.content, is_redelivered=run.ownership.claims > 1)
+        if message.eta is not None and message.eta.timestamp() > run.progress.claimed:
+            message = message.without_eta()  # An operator has cut its backoff short.
+        is_redelivered = run.ownership.claims > run.progress.generation + 1
+        return Deliver(ticket, message.queue, message.content, is_redelivered=is_redelivered)
 
     async def consume(self, message: CeleryMessage) -> str:
         """Return Celery's final state for a message, or raise the error that fails or retries its run."""
-        outcome = await self._outcome_of(message, step_here("a Celery task").run.writer)
+        writer = step_here("a Celery task").run.writer
+        outcome = await self._outcome_of(message, writer)
+        if outcome.retry is not None:
+            await _back_off(writer, outcome.retry, f"{outcome.error_type}: {outcome.error}")
+            raise RunSuspended
         if outcome.state == states.REVOKED:
             raise Cancelled(outcome.error)
-        if outcome.state != states.FAILURE:
+        if outcome.state in {states.SUCCESS, states.IGNORED}:
             return outcome.state
         error = RemoteError(outcome.error, type_name=outcome.error_type, remote_traceback=outcome.traceback)
         if outcome.requeue:
             raise error
+        if outcome.state == states.RETRY:  # The retry has started a new run.
+            return outcome.state
         raise FinalError(error)
 
     async def _outcome_of(self, message: CeleryMessage, writer: RunWriter) -> TaskOutcome:
@@ -92,3 +103,16 @@ class Consumer:
         """Mark the task of a cancelled run as revoked in Celery's result backend."""
         report = partial(report_revoked, was_delivered=run.ownership.was_interrupted)
         await in_thread(report, self._celery, self._delivery_of(run, message))
+
+
+async def _back_off(writer: RunWriter, retry: CeleryMessage, error: str) -> None:
+    """Let a run wait for its next attempt, which executes the message `retry`."""
+    arguments = await writer.store_payload(retry.as_arguments(), "the arguments of the retry")
+    until = writer.runs.clock.time()
+    if retry.eta is not None:
+        until = min(max(until, retry.eta.timestamp()), until + FOREVER_S)
+    routing = replace(writer.run.routing, queue=retry.queue, priority=retry.priority)
+    transition = partial(
+        transitions.back_off_with_arguments, until=until, error=error, arguments=arguments, routing=routing
+    )
+    await writer.next_generation(transition, arguments)

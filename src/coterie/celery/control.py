@@ -7,7 +7,6 @@ so that it applies to workers that start later.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -49,7 +48,6 @@ BUILT_IN_TASK = "celery.backend_cleanup"
 """A task that every Celery app has. The nodes that run it are those of Celery's workers."""
 
 _BATCH = 100
-_LATEST = "latest"
 _RETENTION_S = 400 * DAY_S
 """How long a revocation is stored. It must outlast the `eta` of the revoked task."""
 _LATER_MESSAGES_S = 3 * 3600
@@ -108,19 +106,6 @@ class Revocations:
 
     def __init__(self, app: App) -> None:
         self._times = app.map("celery-revocations", float)
-        self._latest = math.inf
-
-    async def follow(self) -> None:
-        """Keep the time of the latest revocation in memory, so that most tasks need no read.
-
-        The watch may lag, but a running worker also gets each revocation as a command.
-        """
-        try:
-            self._latest = await self._times.get(_LATEST, 0.0)
-            async for change in self._times.watch(_LATEST):
-                self._latest = change.value or 0.0
-        finally:
-            self._latest = math.inf
 
     async def add(self, command: Mapping[str, Any]) -> None:
         """Store what a command revokes, if anything."""
@@ -132,15 +117,12 @@ class Revocations:
         else:
             return
         now = await current().bindings[Runs].clock.now()
-        keys.insert(0, _LATEST)
         for first in range(0, len(keys), _BATCH):
             batch = keys[first : first + _BATCH]
             await asyncio.gather(*(self._times.put(key, now, ttl_s=_RETENTION_S) for key in batch))
 
     async def apply_to(self, message: CeleryMessage, *, sent_at: float) -> bool:
         """Return whether a message is revoked, by its id or by one of its stamps."""
-        if sent_at >= self._latest + _LATER_MESSAGES_S:
-            return False
         keys = [digest(message.task_id)]
         if '"stamps": {}' not in message.content:  # Most messages have no stamps, so skip decoding them.
             keys += _stamp_keys(json.loads(message.content)["headers"].get("stamps") or {})
@@ -161,7 +143,7 @@ async def count_queued(queue: str) -> int:
     """Return how many runs wait in a queue."""
     runs = current().bindings[Runs]
     await _move_outboxes(runs)
-    return (await runs.storage.count(Filter(statuses=(Status.QUEUED,), queue=queue))).total()
+    return (await runs.storage.count_by_queue()).get((queue, Status.QUEUED), 0)
 
 
 async def purge(queue: str) -> int:
@@ -176,7 +158,7 @@ async def purge(queue: str) -> int:
 
 
 async def _move_outboxes(runs: Runs) -> None:
-    """Turn the messages in the outboxes into runs, in case no node is running."""
+    """Turn the messages in the outboxes into runs. Otherwise an autoscaler would never leave zero nodes."""
     with suppress(TimeoutError):
         async with asyncio.timeout(_MOVE_OUTBOX_S):
             for connector in runs.runtime.app.state(Connectors).values():

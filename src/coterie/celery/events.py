@@ -18,10 +18,10 @@ import msgspec
 
 from coterie._core.concurrency.background import Background, cancel_and_wait, wait_at_most
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.store import ChangeBatch, Commit, Put
+from coterie._core.ports.store import ChangeBatch, Commit
 from coterie._core.storage.reading import follow
 from coterie._core.storage.retention import Retention
-from coterie.errors import CoterieError, LeaseLost
+from coterie.errors import CoterieError
 
 __all__ = ["EventBus", "Subscription"]
 
@@ -85,11 +85,7 @@ class EventBus:
         self._unsent.clear()
 
     async def _write(self, key: str, value: bytes) -> None:
-        try:
-            await self._store.commit(Commit((Put(key, value, await self._retention.lease()),), relaxed=True))
-        except LeaseLost:
-            self._retention.forget()
-            raise
+        await self._retention.put({key: value}, Commit(relaxed=True))
 
     async def subscribe(self) -> Subscription:
         """Begin to receive the events of all processes."""

@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple, cast
 
 import kombu
+import msgspec
 from billiard.einfo import ExceptionInfo
 from celery import states
 from celery.app.trace import trace_task
@@ -26,13 +27,14 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils import json
 from kombu.utils.encoding import ensure_bytes
 from kombu.utils.imports import symbol_by_name
+from msgspec.structs import replace
 
 from coterie._core.runs.causes import clipped
 from coterie._core.sql.steps import SqlStep
 from coterie._core.system.clock import SystemClock
 from coterie._core.telemetry.logs import redact
 
-from .link import Deliver, TaskOutcome, Ticket
+from .link import MAX_REPORT_BYTES, Deliver, TaskOutcome, Ticket
 from .messages import ORIGIN, CeleryMessage, Origin
 
 __all__ = [
@@ -47,6 +49,7 @@ __all__ = [
     "report_lost",
     "report_revoked",
     "transaction_of",
+    "with_retry",
 ]
 
 _log = logging.getLogger("coterie.celery")
@@ -77,7 +80,9 @@ def may_run_twice(task: Any) -> bool:
 def outcome_of(error: BaseException, trace: str = "", *, acks_late: bool = False) -> TaskOutcome:
     """Return the outcome of a task that has raised `error`. `trace` is its formatted traceback."""
     if isinstance(error, Retry):
-        return TaskOutcome(states.RETRY)
+        if isinstance(error.exc, BaseException):
+            return replace(outcome_of(error.exc), state=states.RETRY, traceback="", requeue=False)
+        return TaskOutcome(states.RETRY, "Retry", "the task has asked for another attempt")
     if isinstance(error, Ignore):
         return TaskOutcome(states.IGNORED)
     trace = trace or "".join(traceback.format_exception(error))
@@ -87,6 +92,15 @@ def outcome_of(error: BaseException, trace: str = "", *, acks_late: bool = False
         traceback=_storable(trace)[-_MAX_TRACEBACK:],
         requeue=isinstance(error, Reject) and bool(error.requeue and acks_late),
     )
+
+
+def with_retry(outcome: TaskOutcome, origin: Origin) -> TaskOutcome:
+    """Move a task's retry from its successors into its outcome. A huge one has to start a new run instead."""
+    if outcome.state != states.RETRY or len(origin.successors) != 1:
+        return outcome
+    if len(msgspec.msgpack.encode(origin.successors)) > MAX_REPORT_BYTES // 2:
+        return outcome
+    return replace(outcome, retry=origin.successors.pop())
 
 
 def _text_of(error: BaseException) -> str:
@@ -163,7 +177,7 @@ def execute(celery: Any, delivery: Deliver) -> tuple[TaskOutcome, list[CeleryMes
         if request.revoked():  # This is also true if the task has expired.
             return REVOKED, []
         with as_origin(request.task, delivery.ticket, request.request_dict) as origin:
-            return _trace(celery, request), origin.successors
+            return with_retry(_trace(celery, request), origin), origin.successors
     except (Exception, SystemExit) as error:  # noqa: BLE001 - raising it would run the task again
         return outcome_of(error), []
 

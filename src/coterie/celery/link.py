@@ -19,6 +19,8 @@ from celery import states
 
 from coterie._core.processes.jobs import NUMBER, framed
 
+from .messages import CeleryMessage
+
 __all__ = [
     "MAX_REPORT_BYTES",
     "Began",
@@ -65,6 +67,8 @@ class TaskOutcome(msgspec.Struct, frozen=True):
     error: str = ""
     traceback: str = ""
     requeue: bool = False
+    retry: CeleryMessage | None = None
+    """The message with which the same run makes its next attempt."""
 
 
 class _Message(msgspec.Struct, frozen=True, tag=True, array_like=True):

@@ -16,8 +16,10 @@ from typing import Any
 
 import msgspec
 from kombu.utils import json
+from msgspec.structs import replace
 
 from coterie._core.codec import text_digest
+from coterie._core.runs.columns import OPAQUE
 from coterie._core.sql.steps import Once
 from coterie._core.storage.names import quoted
 from coterie._core.system.entropy import SystemEntropy
@@ -58,6 +60,16 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     def run_id(self) -> str:
         """The id of the run that executes this message."""
         return f"{self.key}.{self.retries}" if self.retries else self.key
+
+    def as_arguments(self) -> bytes:
+        """Return the encoded arguments of a run: those that people see, and the message itself."""
+        return msgspec.msgpack.encode({**self.arguments, OPAQUE: replace(self, arguments={})})
+
+    def without_eta(self) -> CeleryMessage:
+        """Return a copy that Celery's worker executes as soon as it gets it."""
+        published = json.loads(self.content)
+        published["headers"]["eta"] = None
+        return replace(self, content=json.dumps(published), eta=None)
 
     @property
     def has_new_run_id(self) -> bool:

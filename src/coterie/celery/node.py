@@ -250,7 +250,6 @@ async def _serve(broker: Broker, hostname: str, descriptors: Descriptors) -> Non
         await writer.wait_closed()
         return
     worker.send(Started(node.config.drain_s))
-    worker.background.run("following revocations", broker.revocations.follow)
     waits = [asyncio.create_task(node.wait_failed()), asyncio.create_task(_drain_with(worker, node))]
     try:
         await next(iter(asyncio.as_completed(waits)))

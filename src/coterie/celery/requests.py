@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from billiard.einfo import ExceptionWithTraceback
-from celery import signals
+from celery import signals, states
 from celery.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
 from celery.worker import state
 from kombu.exceptions import DecodeError
@@ -82,6 +82,8 @@ class _OpenRequest:
             yield
         finally:
             requeue = self._is_requeued or not self.request.acknowledged
+            if outcome.state == states.RETRY:
+                requeue = True  # This counts only if the pool's report, with the new message, was lost.
             self._finish(self.ticket, replace(outcome, requeue=requeue))
 
 

@@ -23,7 +23,7 @@ from .messages import CeleryMessage, run_name
 __all__ = ["CeleryTask"]
 
 _REQUEUE_RETRY = Retry(attempts=100)
-"""The retry policy for messages that Celery requeues. A task's own retries are new messages instead."""
+"""The retry policy for messages that Celery requeues. Celery itself limits a task's own retries."""
 
 
 class _Arguments(msgspec.Struct):
@@ -55,7 +55,7 @@ class CeleryTask(Task[[CeleryMessage], str]):
 
     def _encode(self, given: dict[str, Any]) -> bytes:
         message: CeleryMessage = given["message"]
-        return msgspec.msgpack.encode({**message.arguments, OPAQUE: replace(message, arguments={})})
+        return message.as_arguments()
 
     async def notify_cancelled(self, run: RunRecord, arguments: bytes) -> None:
         await current().bindings[Consumer].report_cancelled(run, self.arguments.decode(arguments).message)

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from coterie.errors import CoterieError
 
 from .broker import Broker
-from .execution import SUCCESS, TICKET, as_origin, outcome_of
+from .execution import SUCCESS, TICKET, as_origin, outcome_of, with_retry
 from .link import MAX_REPORT_BYTES, Began, Event, Finished, TaskOutcome, Ticket
 from .messages import Origin
 from .receipts import store_without_node
@@ -111,6 +111,7 @@ class Reporter:
             outcome = running.failure or outcome_of(retval, acks_late=task.acks_late)
         else:  # The task was killed, or Celery has failed after it. The main process reports that.
             return
+        outcome = with_retry(outcome, running.origin)
         try:
             for successor in running.origin.successors:
                 self._broker.send_patiently(successor)

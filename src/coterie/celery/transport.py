@@ -224,7 +224,8 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
         if queue.endswith(_CONTROL_SUFFIX):
             return 0
         broker = self._broker
-        broker.load_tasks()  # Only the messages of declared tasks can be moved out of an outbox.
+        if broker.is_transactional:
+            broker.load_tasks()  # Only the messages of declared tasks can be moved out of an outbox.
         with _with_kombus_errors():
             return broker.call(function, queue_name(queue))
 

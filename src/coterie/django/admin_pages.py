@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlencode
@@ -11,12 +12,13 @@ from urllib.parse import urlencode
 import msgspec
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest
+from django.utils import timezone
 
 from coterie._core.ports.context import current
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import served_as
 from coterie._core.runs.state import ENDED, PENDING, Status
-from coterie._ops.admin.queues import QueueList, QueueSummary, list_queues
+from coterie._ops.admin.queues import QueueList, QueueSummary, describe_limits, list_queues
 from coterie._ops.admin.runs import (
     RunOverview,
     count_runs,
@@ -42,7 +44,7 @@ _PLACEHOLDERS = {
     "error": "Type: text",
     "argument": "name=value, …",
     "attribute": "name=value, …",
-    "since": "2h, or UTC time",
+    "since": "2h, or a time",
     "until": "2027-01-31T09:00",
 }
 _CONDITIONS = ("search", "task", "status", *_PLACEHOLDERS)
@@ -95,7 +97,17 @@ def filter_of(conditions: dict[str, str]) -> dict[str, Any]:
     for name in ("argument", "attribute"):
         if name in options:
             options[f"{name}s"] = _pairs(options.pop(name))
+    for name in ("since", "until"):
+        if name in options:
+            options[name] = _with_zone(options[name])
     return options
+
+
+def _with_zone(text: str) -> str:
+    """Read a time in the zone in which the admin shows times. Leave a duration as it is."""
+    with suppress(ValueError):
+        return timezone.make_aware(datetime.fromisoformat(text)).isoformat()
+    return text
 
 
 def _pairs(text: str) -> dict[str, str]:
@@ -172,14 +184,7 @@ def _queue_rows(queues: QueueList, runs: list[dict[str, Any]]) -> list[dict[str,
 
 
 def _queue_row(queue: QueueSummary) -> dict[str, Any]:
-    limits = []
-    for name, in_code in msgspec.structs.asdict(queue.in_code).items():
-        changed = getattr(queue.changed, name)
-        if changed:
-            limits.append(f"{name} {changed:g} (in the code: {in_code or 'none'})")
-        elif in_code:
-            limits.append(f"{name} {in_code:g}")
-    return _for_template(queue) | {"limits": limits}
+    return _for_template(queue) | {"limits": describe_limits(queue.in_code, queue.changed)}
 
 
 def _matches(request: HttpRequest, conditions: dict[str, str], overview: RunOverview) -> dict[str, Any]:

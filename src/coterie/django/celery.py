@@ -6,19 +6,20 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeVar
 
 from celery import current_app
 from celery._state import _get_active_apps
 from celery.app.utils import find_app
 from celery.result import AsyncResult, GroupResult
-from django.db import InterfaceError, OperationalError, close_old_connections, connections, transaction
+from django.db import close_old_connections, connections, transaction
 
 from coterie._core.concurrency.native import is_under_gevent
+from coterie._core.sql.connector import raising_unavailable
 from coterie.celery import CeleryWorker
 from coterie.celery.messages import CeleryMessage
-from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
+from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 
 from .connections import close_with_thread, discard, in_test_case, in_transaction, is_testing
 from .project import app, db
@@ -78,18 +79,11 @@ class _DjangoWorker(CeleryWorker):
             self._commit(message, is_repeated=is_repeated)
 
     def _commit(self, message: CeleryMessage, *, is_repeated: bool) -> None:
-        try:
-            with ExitStack() as stack:
-                # `db.start` would refuse to ignore the open transaction of another database.
-                if any(in_transaction(each) for each in connections.all(initialized_only=True)):
-                    stack.enter_context(transaction.atomic(db.name))
-                self._insert(message, is_repeated=is_repeated)
-        except (InterfaceError, OperationalError) as error:
-            discard(connections[db.name])
-            reason = str(error).partition("\n")[0]
-            raise Unavailable(
-                f"the database cannot be used now: {reason}", outcome=Outcome.UNKNOWN
-            ) from error
+        with raising_unavailable(partial(discard, connections[db.name])), ExitStack() as stack:
+            # `db.start` would refuse to ignore the open transaction of another database.
+            if any(in_transaction(each) for each in connections.all(initialized_only=True)):
+                stack.enter_context(transaction.atomic(db.name))
+            self._insert(message, is_repeated=is_repeated)
 
     def _insert(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
         if message.has_new_run_id and not is_repeated:

@@ -93,6 +93,13 @@ def flaky(self, failures):
     return self.request.retries
 
 
+@celery.task(name="postponing", bind=True, shared=False)
+def postponing(self, text, seconds):
+    if not self.request.retries:
+        raise self.retry(countdown=seconds)
+    return len(text)
+
+
 @celery.task(name="rejecting", acks_late=True, bind=True, shared=False)
 def rejecting(self):
     if not self.request.delivery_info["redelivered"]:

@@ -60,6 +60,18 @@ def test_tasks_retries_and_the_canvas_work(shop: Any) -> None:
     assert shop.celery.send_task("add", (2, 3)).get(**WAIT) == 5
 
 
+def test_an_operator_cuts_the_countdown_of_a_retry_short(shop: Any) -> None:
+    result = shop.postponing.delay("", 3600)
+    until(lambda: runs_of(shop, "postponing", "retrying"))
+    run_of(shop, "postponing", result).retry()
+    assert result.get(**WAIT) == 0
+
+
+@pytest.mark.parametrize("size", [50_000, 300_000])
+def test_a_retry_keeps_large_arguments(shop: Any, size: int) -> None:
+    assert shop.postponing.delay("x" * size, 0).get(**WAIT) == size
+
+
 def test_a_failure_reaches_hooks_errbacks_the_backend_and_the_run(shop: Any) -> None:
     result = shop.broken.apply_async(link_error=shop.note.si("errback"))
     with pytest.raises(ValueError, match="no good"):

@@ -23,9 +23,9 @@ from functools import partial
 import msgspec
 
 from ..concurrency.background import Background, backoff_s
-from ..errors import CoterieError, DeadlineExceeded, LeaseLost, Unavailable
+from ..errors import CoterieError, DeadlineExceeded, Unavailable
 from ..ports.entropy import Entropy
-from ..ports.store import Change, ChangeBatch, Check, Commit, Put, Store
+from ..ports.store import Change, ChangeBatch, Check, Commit, Store
 from ..storage.reading import follow
 from ..storage.retention import Retention
 
@@ -203,11 +203,5 @@ class Inbox:
 
     async def _write(self, messages: Mapping[str, bytes], replacing: tuple[Check, ...] = ()) -> None:
         """Store `messages` by key, and delete the entries in `replacing`, which must be unchanged."""
-        lease = await self._retention.lease()
-        puts = tuple(Put(key, value, lease) for key, value in messages.items())
         deletes = tuple(check.key for check in replacing)
-        try:
-            await self._store.commit(Commit(puts, deletes, replacing, relaxed=True))
-        except LeaseLost:
-            self._retention.forget()
-            raise
+        await self._retention.put(messages, Commit(deletes=deletes, checks=replacing, relaxed=True))

@@ -17,7 +17,7 @@ import msgspec
 from ..codec import record_decoder
 from ..concurrency.background import backoff_s
 from ..errors import CoterieError
-from ..ports.store import Check, Commit, Put, Store
+from ..ports.store import Check, Commit, Store
 from ..storage.retention import Retention
 
 __all__ = ["Tickets"]
@@ -61,11 +61,8 @@ class Tickets:
     async def take(self, name: str, keys: Set[str], seconds: float) -> None:
         """Write the ticket `name`, at the end of the queue."""
         value = msgspec.msgpack.encode((sorted(keys), seconds))
-        try:
-            put = Put(self._prefix + name, value, await self._retention.lease())
-            await self._store.commit(Commit((put,), relaxed=True))
-        except CoterieError:
-            self._retention.forget()
+        with suppress(CoterieError):
+            await self._retention.put({self._prefix + name: value}, Commit(relaxed=True))
         await self.look()
 
     async def release(self, name: str) -> None:

@@ -194,7 +194,7 @@ class RunProgress(_Part, frozen=True, kw_only=True):
     attempts: int = 1
     """The number of a task's current, next or final attempt. A finished task has no journal to say that."""
     generation: int = 0
-    """How many times the run has restarted with an empty journal, by `continue_as_new`."""
+    """How often the run has restarted with an empty journal: by `continue_as_new`, or a retry of Celery."""
     retries: int = 0
     """How many times `retry` has reopened the run after it had failed."""
     pivot: str = ""

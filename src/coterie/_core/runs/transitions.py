@@ -291,6 +291,15 @@ def back_off(
     )
 
 
+def back_off_with_arguments(
+    run: RunRecord, *, until: float, error: str, arguments: bytes, routing: Routing
+) -> RunRecord:
+    """Like `back_off`, but the next attempt begins a new generation, as for a retry of Celery."""
+    generation = run.progress.generation + 1
+    run = back_off(with_arguments(run, arguments), until=until, next_attempt=generation + 1, error=error)
+    return replace(run, routing=routing, progress=replace(run.progress, generation=generation, journal=b""))
+
+
 def suspend(run: RunRecord, *, until: float, signals: tuple[str, ...] = ()) -> RunRecord:
     """Let a workflow wait until a time, or until one of `signals` arrives. It keeps its slot."""
     return replace(

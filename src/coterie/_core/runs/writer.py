@@ -483,7 +483,7 @@ class RunWriter:
     # The end of a generation.
 
     async def next_generation(self, transition: Transition, arguments: bytes) -> None:
-        """Apply `continue_as_new`, and delete the old journal. `arguments` is the new stored form."""
+        """Begin the next generation, and delete the old journal. `arguments` is the new stored form."""
         garbage = await self.garbage(arguments)
         self._buffered.clear()
         await self.apply(transition)

@@ -23,6 +23,7 @@ __all__ = [
     "Sql",
     "SqlResult",
     "classify_error",
+    "raising_unavailable",
 ]
 
 T = TypeVar("T")
@@ -138,15 +139,8 @@ class Connector(ABC):
                 raise
             except Exception as error:
                 raise _unavailable(error, Outcome.NOT_APPLIED) from error
-            try:
+            with raising_unavailable(sql.discard):
                 yield sql
-            except Exception as error:
-                if (trouble := classify_error(error)) is DriverErrorKind.AWAY:
-                    # After a failover, the server may still respond, but only as a read-only replica.
-                    sql.discard()
-                if trouble in {DriverErrorKind.AWAY, DriverErrorKind.CONTENTION}:
-                    raise _unavailable(error, Outcome.UNKNOWN) from error
-                raise
 
     @contextmanager
     def needing_tables(self) -> Generator[None, None, None]:
@@ -157,6 +151,20 @@ class Connector(ABC):
             if classify_error(error) is DriverErrorKind.NO_TABLE:
                 raise InvalidConfiguration("the database lacks Coterie's tables", hint=self.remedy) from error
             raise
+
+
+@contextmanager
+def raising_unavailable(discard: Callable[[], None]) -> Generator[None, None, None]:
+    """Turn the driver's errors that call for a retry into `Unavailable`. `discard` drops the connection."""
+    try:
+        yield
+    except Exception as error:
+        kind = classify_error(error)
+        if kind is DriverErrorKind.AWAY:
+            discard()  # After a failover, the server may still respond, but only as a read-only replica.
+        if kind in {DriverErrorKind.AWAY, DriverErrorKind.CONTENTION}:
+            raise _unavailable(error, Outcome.UNKNOWN) from error
+        raise
 
 
 def _unavailable(error: Exception, outcome: Outcome) -> Unavailable:

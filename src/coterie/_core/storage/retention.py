@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 
-from ..ports.store import Store
+from msgspec.structs import replace
+
+from ..errors import LeaseLost
+from ..ports.store import Commit, Put, Store
 
 __all__ = ["Retention"]
 
@@ -46,6 +50,16 @@ class Retention:
             return 0
         self._uses += 1
         return self._lease
+
+    async def put(self, values: Mapping[str, bytes], along_with: Commit) -> None:
+        """Store `values` by key under the shared lease, in one commit with `along_with`."""
+        lease = await self.lease()
+        puts = [Put(key, value, lease) for key, value in values.items()]
+        try:
+            await self._store.commit(replace(along_with, puts=(*puts, *along_with.puts)))
+        except LeaseLost:
+            self.forget()
+            raise
 
     def forget(self) -> None:
         """Discard the current lease because the Store no longer has it. The next entry gets a new lease."""

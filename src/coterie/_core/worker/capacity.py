@@ -15,6 +15,7 @@ from ..errors import InvalidConfiguration
 from ..ports.usage import Usage
 from ..replay.definition import Definitions
 from ..runs.client import Runs
+from ..runs.controls import Limits
 from ..runs.external_pool import ExternalPool
 from ..runs.queues import DEFAULT, Queue, served_as
 from ..runs.ready_queues import ASYNC, EXTERNAL, THREADS, WORKERS, Need, ReadyQueue, pool_for
@@ -131,9 +132,9 @@ class Capacity:
         for other in besides:
             reserved += self.needs(other)
         for name in self.needs(run):
-            if name == _WITHOUT_QUEUE and not self._runs.controls.current.limits:
-                continue
-            if self.free(name) <= reserved.count(name) or not self.pool_serves(name, run.routing.queue):
+            if self._used[name] + reserved.count(name) >= self.limit(name):
+                return False
+            if name == EXTERNAL and not self.pool_serves(name, run.routing.queue):
                 return False
         return not self.is_leaving and len(self._active) < MAX_RUNS
 
@@ -168,7 +169,10 @@ class Capacity:
         if name == EXTERNAL:
             return self.external.size
         if name == _WITHOUT_QUEUE:
-            return self._limit_without_queue()
+            limits = self._runs.controls.current.limits.get(DEFAULT)
+            if limits is None:
+                return math.inf
+            return self._share_of(limits)
         if name not in self._queues:
             return math.inf
         queue = self._runs.queue_in_force(name)
@@ -178,11 +182,8 @@ class Capacity:
             return _MAX_RUNS_PER_QUEUE
         return math.inf
 
-    def _limit_without_queue(self) -> float:
+    def _share_of(self, limits: Limits) -> float:
         """Tasks without a queue have no slots to count, so the nodes divide a `concurrency` among them."""
-        limits = self._runs.controls.current.limits.get(DEFAULT)
-        if limits is None:
-            return math.inf
         per_node = limits.per_node or math.inf
         if limits.concurrency is None:
             return per_node
@@ -215,12 +216,12 @@ class Capacity:
 
     def release(self, needs: Iterable[str]) -> None:
         """Free the room that `acquire` has taken."""
+        now = self._time()
         for name in needs:
             self._used[name] -= 1
             self.releases += 1
-            self._last_activity[name] = self._time()
-            if name != _WITHOUT_QUEUE or self._runs.controls.current.limits:
-                self._announce_room(name)
+            self._last_activity[name] = now
+            self._announce_room(name)
         if len(self._active) == MAX_RUNS - 1:
             self.on_room()
 

@@ -167,9 +167,7 @@ class Claimer:
             writer.on_ending = partial(self._free_room_early, claim.needs, self.on_run_ending)
         owned = OwnedRun(writer, definition, self._capacity, is_recovered=claim.is_recovered)
         executor = self.context.run(RunExecutor, owned)
-        executor.task.add_done_callback(
-            partial(self._on_stopped, executor, claim.needs), context=self.context
-        )
+        executor.task.add_done_callback(partial(self._on_stopped, executor, claim), context=self.context)
         self._active.executors[writer.path] = executor
         if self._capacity.is_leaving:
             self._active.claimed_while_leaving.append(executor)
@@ -180,13 +178,13 @@ class Claimer:
         needs.clear()
         then()
 
-    def _on_stopped(self, executor: RunExecutor, needs: Sequence[str], _task: object) -> None:
+    def _on_stopped(self, executor: RunExecutor, claim: _Claim, _task: object) -> None:
         writer = executor.writer
         run = writer.run
         executor.stopped.set()
         if self._active.executors.get(writer.path) is executor:
             del self._active.executors[writer.path]
-        self._capacity.release(needs)
+        self._capacity.release(claim.needs)
         self._rescuer.record_activity()
         if writer.created is not None and not writer.created.done():
             if writer.is_in_doubt and self._capacity.is_leaving:
@@ -199,8 +197,8 @@ class Claimer:
             self._rescuer.check(writer.path)
             return
         self._metrics.record_stop(run, executor.steps.last_undeclared_error)
-        if run.routing.queue:
-            self.on_slot_freed(run.routing.queue)
+        if claim.run.routing.queue:  # A retry of Celery may have moved the run to another queue.
+            self.on_slot_freed(claim.run.routing.queue)
         if run.status in PENDING:
             self._runs.hints.announce(run)
 

@@ -79,7 +79,7 @@ async def back_off(owned: OwnedRun, call: StepCall, execution: Execution, verdic
 async def _store_backoff(owned: OwnedRun, execution: Execution, verdict: Again, error: str) -> None:
     await owned.runs.runtime.supervisor.postpone(execution, verdict)
     until = await owned.runs.clock.after(verdict.pause_s)
-    next_attempt = verdict.tries.failures + 1
+    next_attempt = owned.writer.run.progress.generation + verdict.tries.failures + 1
     queue = owned.runs.queues.get(owned.writer.run.routing.queue)
     keeps_slot = queue is not None and queue.is_ordered
     await owned.writer.apply(

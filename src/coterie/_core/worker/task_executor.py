@@ -42,17 +42,16 @@ class TaskExecutor:
             detail = read_detail(record.detail)
             if detail.cause is not None:
                 operation.result = runs.errors.from_failure(detail.cause.failure)
+        attempts = self._writer.run.progress.generation + detail.attempts
         if detail.cause is not None:
-            await self._owned.fail(
-                self._owned.as_outcome(detail.cause), [TASK_STEP], attempts=detail.attempts
-            )
+            await self._owned.fail(self._owned.as_outcome(detail.cause), [TASK_STEP], attempts=attempts)
             return
         success = partial(
             transitions.succeed,
             now=runs.clock.time(),
             result=record.result,
             journal=b"",
-            attempts=detail.attempts,
+            attempts=attempts,
         )
         await end_run(self._writer, success)
 

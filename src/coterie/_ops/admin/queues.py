@@ -22,7 +22,15 @@ from coterie._core.tasks.block import definitions_of
 from .registry import Cli, action, find_declared, query
 from .runs import runs_of
 
-__all__ = ["QueueList", "QueueSummary", "list_queues", "pause_queue", "resume_queue", "set_queue"]
+__all__ = [
+    "QueueList",
+    "QueueSummary",
+    "describe_limits",
+    "list_queues",
+    "pause_queue",
+    "resume_queue",
+    "set_queue",
+]
 
 _All = Annotated[bool, Cli(help="All queues, and the schedules too.", audited=True)]
 _Slots = Annotated[int | None, Cli(metavar="N", audited=True)]
@@ -87,6 +95,18 @@ async def list_queues(runtime: Runtime) -> QueueList:
         )
         queues.append(summary)
     return QueueList(controls.all_paused, queues)
+
+
+def describe_limits(in_code: Limits, changed: Limits) -> list[str]:
+    """Return a phrase for each limit in force, such as `concurrency 2 (in the code: 8)`."""
+    phrases = []
+    for name, declared in msgspec.structs.asdict(in_code).items():
+        current = getattr(changed, name)
+        if current is not None:
+            phrases.append(f"{name} {current:g} (in the code: {declared or 'none'})")
+        elif declared is not None:
+            phrases.append(f"{name} {declared:g}")
+    return phrases
 
 
 def _known_names(runs: Runs, controls: Controls) -> set[str]:
@@ -225,10 +245,7 @@ async def set_queue(
     if reset:
         return f"The queue {name!r} has the limits in the code again."
     in_code = Limits.of(runs.queues.get(name) or Queue(name))
-    described = [
-        f"{limit} {value:g} (in the code: {getattr(in_code, limit) or 'none'})"
-        for limit, value in msgspec.to_builtins(controls.limits[name]).items()
-    ]
+    described = describe_limits(in_code, controls.limits[name])
     return f"The queue {name!r} now has {', '.join(described)}."
 
 

@@ -49,6 +49,8 @@ def audited(
                     shown.append(f"{name.rstrip('_')}={redact(_text(value))}")
                 elif value and name in _SHOWN:
                     shown.append(f"{name}={_text(value)}")
+            if isinstance(failure, SystemExit) and trail.count:  # It has refused only some of the runs.
+                failure = None
             log_line(_logger(log_format), _operator(), words, " ".join((app, *shown)), outcome_of(failure))
 
 

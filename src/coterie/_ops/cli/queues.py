@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-import msgspec
-
-from ..admin.queues import QueueList, QueueSummary, list_queues
+from ..admin.queues import QueueList, QueueSummary, describe_limits, list_queues
 from .generator import view
 from .output import OutputRow, echo, pick, print_rows
 
@@ -22,11 +20,5 @@ def print_queues(found: QueueList, _: SimpleNamespace) -> None:
 
 
 def _row(queue: QueueSummary) -> OutputRow:
-    limits = []
-    for name, in_code in msgspec.structs.asdict(queue.in_code).items():
-        changed = getattr(queue.changed, name)
-        if changed is not None:
-            limits.append(f"{name} {changed} (in the code: {in_code or 'none'})")
-        elif in_code is not None:
-            limits.append(f"{name} {in_code}")
+    limits = describe_limits(queue.in_code, queue.changed)
     return pick(queue, "queue waiting running oldest_s paused") | {"limits": limits}

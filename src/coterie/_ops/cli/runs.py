@@ -283,7 +283,7 @@ def _details(run: RunSummary, kind: str) -> dict[str, str]:
         "started": moment(run.started),
         "node": run.node,
         "queue": run.queue,
-        "turn": str(run.turn + 1) if run.turn else "",
+        "generation": str(run.turn + 1) if run.turn else "",
         "attributes": ", ".join(f"{name}={value}" for name, value in run.attributes.items()),
         "attempts": str(run.attempts or ""),
         "last error": run.last_error,

@@ -72,7 +72,10 @@ _HEAVY = frozenset(
 )
 """The queries whose cost grows with the number of stored runs."""
 _HEAVY_FACTOR = 30
-"""Such a result is kept this many times as long as it took, so that polling does not slow the workers."""
+"""Such a result is kept this many times as long as all the kept results took together.
+
+So polling uses only that fraction of the engine's time, however many queries and browser tabs there are.
+"""
 _MAX_AGE_S = 60.0
 _MAX_QUERIES = 64
 """How many distinct queries may be running or cached, and how many heavy results are kept besides."""
@@ -96,6 +99,7 @@ class _Kept(NamedTuple):
 
     result: object
     until: float
+    took_s: float
 
 
 class Console:
@@ -255,8 +259,11 @@ class Console:
             return
         if name == "doctor" and query.result().nodes < len(members_of(self._runtime)):
             return  # It has spent its time waiting for a node, which may be back at any moment.
-        age_s = min(_HEAVY_FACTOR * (loop.time() - began), _MAX_AGE_S)
-        self._kept[key] = _Kept(query.result(), loop.time() + age_s)
+        now = loop.time()
+        took_s = now - began
+        others_s = sum(each.took_s for each in self._kept.values() if each.until > now)
+        age_s = min(_HEAVY_FACTOR * (took_s + others_s), _MAX_AGE_S)
+        self._kept[key] = _Kept(query.result(), now + age_s, took_s)
         if len(self._kept) > _MAX_QUERIES:
             del self._kept[min(self._kept, key=lambda each: self._kept[each].until)]
 

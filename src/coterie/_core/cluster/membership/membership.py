@@ -233,12 +233,7 @@ class Membership:
         return await self._store.get(self._tombstones + id_) is not None
 
     async def _commit_with_tombstone(self, id_: str, commit: Commit) -> None:
-        tombstone = Put(self._tombstones + id_, b"", await self._retention.lease())
-        try:
-            await self._store.commit(Commit((tombstone, *commit.puts), commit.deletes, commit.checks))
-        except LeaseLost:
-            self._retention.forget()
-            raise
+        await self._retention.put({self._tombstones + id_: b""}, commit)
 
     async def get(self, id_: str) -> Member:
         """Read a member's record from the Store. Raises `NotFound`."""
