@@ -2,7 +2,7 @@
 
 `Cluster` runs several nodes of an app inside a test. `run_workflow` runs a workflow with a crash at each of
 its writes, and `replay_workflows` replays recorded runs against new code. `Simulation` declares the workloads
-and invariants for `coterie sim`. Start with `cluster`.
+and invariants for `coterie sim`. `race` finds races in Django code. Start with `cluster`.
 
 The `simulation` package runs whole applications under injected faults in virtual time. `history` checks
 recorded operations against consistency models, `review` implements `coterie check`, and `postgres` starts a
@@ -16,7 +16,16 @@ from .cluster import Cluster
 from .declarations import Simulation
 from .fixtures import cluster_fixture
 from .memory.network import MemoryNetwork
+from .races import race
 from .replays import replay_workflows
 from .workflows import run_workflow
 
-__all__ = ["Cluster", "MemoryNetwork", "Simulation", "cluster_fixture", "replay_workflows", "run_workflow"]
+__all__ = [
+    "Cluster",
+    "MemoryNetwork",
+    "Simulation",
+    "cluster_fixture",
+    "race",
+    "replay_workflows",
+    "run_workflow",
+]

@@ -1,8 +1,7 @@
-"""The pytest plugin: options for tests in universes, and the seeds that have failed."""
+"""The pytest plugin for `@universe` tests. It passes on the options, and remembers failed seeds."""
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Generator
 from functools import partial
 from typing import Any
@@ -11,33 +10,11 @@ import pytest
 
 from .universes.decorator import OPTIONS, PytestOptions, UniverseFailed
 
-__all__ = ["pytest_addoption", "pytest_runtest_call", "pytest_runtest_makereport"]
+__all__ = ["pytest_runtest_call", "pytest_runtest_makereport"]
 
 _CACHE = "coterie/failed-universes"
 _MAX_SEEDS = 20
 """How many failed seeds of one test are kept."""
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    group = parser.getgroup("universes", "tests in many universes (coterie)")
-    group.addoption("--universes", type=_positive, metavar="N", help="how many universes each test runs in")
-    group.addoption("--universe-seed", type=_natural, metavar="S", help="the first universe (default 0)")
-    group.addoption(
-        "--universe-jobs",
-        type=_positive,
-        metavar="J",
-        help="universes at a time (default: one a processor)",
-    )
-
-
-def _at_least(least: int, text: str) -> int:
-    if not text.isdecimal() or int(text) < least:
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number from {least} on")
-    return int(text)
-
-
-_positive = partial(_at_least, 1)
-_natural = partial(_at_least, 0)
 
 
 def _failed_seeds(config: pytest.Config) -> dict[str, list[int]]:

@@ -1,0 +1,41 @@
+"""Finds races in a Django project, with the project's own tests as the workload.
+
+It checks one invariant: two calls at once end as they would one after the other.
+
+`hooks` intercepts the requests and eager Celery tasks of a test, and `session` decides which are worth
+trying. `search` then runs a call in several *orders*: alone, twice in a row, and with a second call that
+overtakes the first just before one of its transactions. `outcomes` compares the results, and `report` prints
+them. At such a *crossing* the first call holds no lock and no uncommitted write, so one database connection
+behaves as two do under READ COMMITTED.
+
+A *trial* runs one order, in a fork of the test (`forks`, `trial`) that cannot reach the outside (`sandbox`).
+The fork sends its SQL to the test's process (`connection`), which executes it and rolls it back (`database`).
+
+Start reading at `search`. Decision 100 explains the design. This module must not import Django.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+__all__ = ["race"]
+
+
+def race(first: Callable[[], object], second: Callable[[], object] | None = None) -> None:
+    """Assert that two functions, called at once, end as they would one after the other, in either order.
+
+        race(lambda: pay(order.pk), lambda: cancel(order.pk))
+
+    Call it in a test that may use Django's database. Without `second`, `first` races against itself. Let each
+    function load its own model instances, as separate processes would. The test then continues as if neither
+    function had run.
+
+    Raises `AssertionError` with a report of the harmful races, or `Unsupported` if the functions could not be
+    tried: because they write nothing, hang, or reach outside the test.
+    """
+    __tracebackhide__ = True
+    from .functions import find_harmful_races
+
+    report = find_harmful_races(first, second or first)
+    if report:
+        raise AssertionError(report)

@@ -1,0 +1,81 @@
+"""The pipes between a trial's fork and the test's process."""
+
+from __future__ import annotations
+
+import copyreg
+import io
+import os
+import pickle
+import threading
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from .outcomes import NotTried, Outcome
+
+__all__ = ["Channel", "open_channels"]
+
+
+def _as_memoryview(data: bytes) -> memoryview:
+    return memoryview(data)
+
+
+class Channel:
+    """One end. The fork makes requests, and the test's process responds."""
+
+    def __init__(self, reading: int, writing: int) -> None:
+        self.descriptors: tuple[int, int] = (reading, writing)
+        self._reader = io.BufferedReader(io.FileIO(reading))
+        self._writing = writing
+        self._lock = threading.RLock()
+
+    def send(self, message: object) -> None:
+        """Send a message. If the other process has died, `receive` reports that."""
+        buffer = io.BytesIO()
+        pickler = pickle.Pickler(buffer)
+        pickler.dispatch_table = {
+            **copyreg.dispatch_table,
+            memoryview: lambda view: (_as_memoryview, (bytes(view),)),  # The value of a `BinaryField`.
+        }
+        pickler.dump(message)
+        data = buffer.getbuffer()
+        with suppress(BrokenPipeError):
+            while data:
+                data = data[os.write(self._writing, data) :]
+
+    def receive(self) -> Any:
+        """Return the next message. Raises `EOFError` if the other process has exited."""
+        return pickle.load(self._reader)  # noqa: S301 - both ends are the same program
+
+    def request(self, name: str, *arguments: object) -> Any:
+        """Call a function in the test's process, and return its result or raise its error."""
+        with self._lock:
+            try:
+                self.send((name, arguments))
+                response = self.receive()
+            except Exception as error:  # noqa: BLE001 - the project must not take it for the database's
+                self.refuse(f"it uses a value in SQL that cannot be pickled: {error}")
+        if isinstance(response, Exception):
+            raise response
+        return response
+
+    def refuse(self, reason: str) -> NoReturn:
+        """Abandon the trial. The project's code gets no exception that it could catch."""
+        self.finish(NotTried(reason))
+
+    def finish(self, result: Outcome | NotTried) -> NoReturn:
+        """Send the trial's result, and exit."""
+        with self._lock:
+            self.send(result)
+            os._exit(0)
+
+    def close(self) -> None:
+        """Close this end."""
+        self._reader.close()
+        os.close(self._writing)
+
+
+def open_channels() -> tuple[Channel, Channel]:
+    """Return two connected ends."""
+    requests = os.pipe()
+    responses = os.pipe()
+    return Channel(requests[0], responses[1]), Channel(responses[0], requests[1])

@@ -1,0 +1,59 @@
+"""Implements `race`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from pathlib import Path
+
+from asgiref.sync import async_to_sync
+
+from coterie.errors import InvalidArgument, Unsupported
+
+from .database import has_database
+from .outcomes import NotTried
+from .report import describe_finding
+from .search import Search
+from .settings import read_settings
+
+__all__ = ["find_harmful_races"]
+
+
+def find_harmful_races(first: Callable[[], object], second: Callable[[], object]) -> str:
+    """Return a report of the harmful races between two functions, or an empty string."""
+    calls = [_blocking(first)]
+    if second is not first:
+        calls.append(_blocking(second))
+    if not has_database():
+        raise Unsupported(
+            "race() cannot use Django's database here",
+            hint="call it in a synchronous test: of a TestCase, or with pytest-django's `db` fixture",
+        )
+    try:
+        search = Search(calls, read_settings(Path.cwd()))
+        search.check_has_effects()
+        findings = [search.overtake(crossing) for crossing in search.crossings]
+    except NotTried as error:
+        raise Unsupported(f"race() could not try a function, because {error}") from None
+    harmful = [finding for finding in findings if finding is not None and finding.harm.fails_run]
+    reports = ["\n".join([finding.harm, *describe_finding(finding)]) for finding in harmful]
+    return "\n\n".join(reports)
+
+
+def _blocking(function: Callable[[], object]) -> Callable[[], object]:
+    if not callable(function):
+        raise InvalidArgument(
+            f"race() takes functions, not {function!r:.60}", hint="write race(lambda: pay(order.pk))"
+        )
+
+    def call() -> object:
+        result = function()
+        if not inspect.isawaitable(result):
+            return result
+
+        async def wait() -> object:
+            return await result
+
+        return async_to_sync(wait)()
+
+    return call

@@ -1,0 +1,185 @@
+"""Turns findings into text."""
+
+from __future__ import annotations
+
+import json
+import linecache
+import os
+import textwrap
+from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from .locations import Location
+from .outcomes import Difference, Finding, Harm, Step
+from .results import Attempt
+from .settings import Settings
+from .statements import Verb
+
+__all__ = ["Report", "describe_finding"]
+
+_COLUMN = 56
+_MAX_STEPS = 4
+"""How many steps of one call are shown in a row."""
+_MAX_DIFFERENCES = 6
+_CURES = {
+    Harm.FAILS_FOR_GOOD: "Both calls may have created a row that must be unique. Add a UniqueConstraint, "
+    "and use get_or_create() or catch IntegrityError.",
+    Harm.DONE_TWICE: "Both calls pass a check before either has written. Check inside atomic() with "
+    "select_for_update(), or act only if filter(...).update(...) changes a row. For a new row, add a "
+    "UniqueConstraint.",
+    Harm.WRONG_VALUE: "One call acts on a value that the other has changed since. Read it inside atomic() "
+    "with select_for_update(), or use one filter(...).update(...) with F().",
+    Harm.HALF_DONE: "Put the writes into one atomic() block. Send mail and tasks from a row that this block "
+    "writes (a transactional outbox).",
+}
+
+
+class _Entry(NamedTuple):
+    title: str
+    attempt: Attempt
+    finding: Finding
+
+
+class Report:
+    """The first finding of each kind for each view or task."""
+
+    def __init__(self, attempts: Sequence[Attempt], settings: Settings) -> None:
+        entries: dict[str, _Entry] = {}
+        for attempt in attempts:
+            for finding in attempt.findings:
+                title = f"{finding.harm}: {attempt.subject_at(finding.crossing)}"
+                entries.setdefault(title, _Entry(title, attempt, finding))
+        new = [entry for entry in entries.values() if entry.title not in settings.accepted]
+        new.sort(key=lambda entry: (list(Harm).index(entry.finding.harm), entry.title))
+        self._harmful = [entry for entry in new if entry.finding.harm.fails_run]
+        self._harmless = [entry for entry in new if not entry.finding.harm.fails_run]
+        self._accepted = len(entries) - len(new)
+        self._tried = {attempt.subject for attempt in attempts if attempt.crossings}
+        self._seconds = sum(attempt.seconds for attempt in attempts)
+        self._not_tried: dict[str, Attempt] = {}
+        for attempt in sorted(attempts, key=lambda each: each.writes_nothing):
+            if attempt.obstacle and not (attempt.writes_nothing and attempt.subject in self._tried):
+                self._not_tried.setdefault(attempt.subject, attempt)
+
+    @property
+    def failures(self) -> int:
+        """How many findings fail the run."""
+        return len(self._harmful)
+
+    def summary(self) -> str:
+        """Return the figures in one line."""
+        return (
+            f"{self.failures} harmful, {len(self._harmless)} harmless and {self._accepted} accepted; "
+            f"views and tasks: {len(self._tried)} tried, {len(self._not_tried)} not tried "
+            f"({self._seconds:.0f} s of trials)"
+        )
+
+    def lines(self, command_for: Callable[[str], str]) -> Iterator[str]:
+        """Yield all but the summary. `command_for` returns the command that repeats a test."""
+        if self._not_tried:
+            yield "Not tried:"
+            for subject, attempt in sorted(self._not_tried.items()):
+                yield f"  {subject}: {attempt.obstacle}"
+                yield f"    in {attempt.test}"
+            yield ""
+        if self._harmless:
+            yield "One of two calls fails, but the next call works. This does not fail the run:"
+            for title, attempt, finding in self._harmless:
+                error = next(answer.text for answer in finding.answers.values() if answer.is_error)
+                yield f"  {title}"
+                yield f"    {error} if overtaken at {_short(finding.crossing.location)}, in {attempt.test}"
+            yield ""
+        yield from self._harmful_lines(command_for)
+        if not self._tried:
+            yield "Nothing was tried. That needs tests that write through a test client or an eager task."
+
+    def _harmful_lines(self, command_for: Callable[[str], str]) -> Iterator[str]:
+        described: dict[tuple[Harm, str], str] = {}
+        for title, attempt, finding in self._harmful:
+            yield title
+            earlier = described.setdefault((finding.harm, _short(finding.crossing.location)), title)
+            if earlier == title:
+                yield from describe_finding(finding)
+            else:
+                yield f"  The calls cross at {_short(finding.crossing.location)}, as above."
+                yield from _describe_differences(finding)
+            yield f"  Repeat it: {command_for(attempt.test)}"
+            yield ""
+        if self._harmful:
+            yield "To accept a finding, list its title under [tool.coterie.races] in pyproject.toml:"
+            yield f"  accept = [{json.dumps(self._harmful[0].title)}]"
+            yield 'To ignore a table, add ignore-tables = ["shop_auditlog"] there.'
+            yield ""
+
+
+def describe_finding(finding: Finding) -> Iterator[str]:
+    """Yield both calls side by side, what differed, and the usual cure."""
+    yield ""
+    yield f"  {'first':<{_COLUMN}} | second"
+    yield f"  {'-' * _COLUMN}-+-{'-' * _COLUMN}"
+    for caller, text in _timeline(finding):
+        cells = ["", ""]
+        cells[caller] = text
+        if len(text) > _COLUMN:
+            cells[caller] = f"{text[: _COLUMN - 3]}..."
+        yield f"  {cells[0]:<{_COLUMN}} | {cells[1]}".rstrip()
+    yield ""
+    yield f"  The calls cross at {_short(finding.crossing.location)}."
+    yield from _describe_differences(finding)
+    cure = f"Usual cure: {_CURES[finding.harm]}"
+    yield from textwrap.wrap(cure, 2 * _COLUMN, initial_indent="  ", subsequent_indent="    ")
+
+
+def _describe_differences(finding: Finding) -> Iterator[str]:
+    if finding.harm is Harm.FAILS_FOR_GOOD or not finding.differences:
+        yield f"  Afterwards, the same call {finding.later_error}. After one call at a time, it works."
+    main = _main_differences(finding)
+    for fact, expected, actual in main[:_MAX_DIFFERENCES]:
+        yield f"  {fact.description}: {actual}, but {expected} one after the other"
+    if len(main) > _MAX_DIFFERENCES:
+        yield f"  ... and {len(main) - _MAX_DIFFERENCES} more differences"
+    if sorted(finding.expected_answers) != sorted(finding.answers.values()):
+        earlier, later = finding.expected_answers
+        yield f"  One after the other, one call {earlier.text} and the next {later.text}."
+
+
+def _main_differences(finding: Finding) -> list[Difference]:
+    """Leave out the values in tables whose number of rows is wrong."""
+    counts = [each for each in finding.differences if each.fact.is_count]
+    counted = {each.fact.target for each in counts}
+    return counts + [each for each in finding.differences if each.fact.target not in counted]
+
+
+def _timeline(finding: Finding) -> Iterator[tuple[int, str]]:
+    """Yield the lines of the table, each with its column."""
+    turns = [(caller, list(steps)) for caller, steps in groupby(finding.steps, key=lambda step: step.caller)]
+    last_turns = {caller: index for index, (caller, _) in enumerate(turns)}
+    for index, (caller, steps) in enumerate(turns):
+        for step in _main_steps(finding, steps):
+            yield caller, f"{step.verb} {step.target}"
+            if step.location.path:
+                yield caller, f"  {_short(step.location)[2 - _COLUMN :]}"
+                yield caller, f"  {linecache.getline(step.location.path, step.location.line).strip()}"
+        if last_turns[caller] == index:
+            yield caller, f"=> {finding.answers[caller].text}"
+
+
+def _main_steps(finding: Finding, steps: list[Step]) -> list[Step]:
+    """Return the steps that best explain a finding, in their order."""
+    wrong = {each.fact.target for each in finding.differences}
+    written = {step.target for step in finding.steps if step.verb != Verb.READ}
+    crossing = finding.crossing
+
+    def relevance(step: Step) -> tuple[bool, ...]:
+        is_near = step.location.path == crossing.location.path
+        return step.location == crossing.location, step.target in wrong, is_near, step.verb != Verb.READ
+
+    candidates = [step for step in reversed(steps) if step.target in written]
+    chosen = sorted(candidates, key=relevance, reverse=True)[:_MAX_STEPS]
+    return [step for step in steps if step in chosen]
+
+
+def _short(location: Location) -> str:
+    path = location.path.rpartition("-packages/")[2].removeprefix(f"{os.getcwd()}/")  # noqa: PTH109
+    return f"{path}:{location.line}"

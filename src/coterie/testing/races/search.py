@@ -1,0 +1,152 @@
+"""Runs two calls in several orders, and decides whether an overlap of the two does harm."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from functools import cached_property
+
+from .forks import run_trial
+from .outcomes import Fact, Finding, Harm, NotTried, Outcome, Step, WritesNothing, differences, nearest
+from .settings import Settings
+from .trial import Order
+
+__all__ = ["Search"]
+
+_FIRST_TIMEOUT_S = 30.0
+_MIN_TIMEOUT_S = 10.0
+_TIMEOUT_FACTOR = 10
+"""How many times as long as a single call the other trials may take."""
+_CONFIRMATIONS = 2
+"""How often a harmful order and its references are repeated, to rule out random values and clocks."""
+
+
+class Search:
+    """The trials for two calls, or for one call against itself.
+
+    It returns only the first finding of each kind in the view, and in each middleware.
+    Any method may raise `NotTried`.
+    """
+
+    def __init__(self, calls: Sequence[Callable[[], object]], settings: Settings) -> None:
+        self._calls = (calls[0], calls[-1])
+        self._settings = settings
+        self._noise: set[Fact] = set()
+        """The facts that differ even between trials of the same order."""
+        self._found: set[tuple[Harm, str]] = set()
+        self._timeout_s = _FIRST_TIMEOUT_S
+        self._serial_orders = [Order((caller, 1 - caller)) for caller in range(len(calls))]
+        began = os.times().elapsed  # Tests often freeze the clocks of the `time` module.
+        self._alone = [self._run(Order((caller,))) for caller in range(len(calls))]
+        self._timeout_s = _MIN_TIMEOUT_S + _TIMEOUT_FACTOR * (os.times().elapsed - began)
+
+    @property
+    def crossings(self) -> list[Step]:
+        """The steps before which a call can be overtaken."""
+        return [step for outcome in self._alone if outcome.has_effects for step in outcome.crossings]
+
+    @property
+    def fails_alone(self) -> bool:
+        """Whether a call fails even without the other."""
+        return any(outcome.errors for outcome in self._alone)
+
+    def check_has_effects(self) -> None:
+        """Raise `WritesNothing` if there is nothing to overtake, or a call fails before its first write."""
+        for caller, outcome in enumerate(self._alone):
+            if not self.crossings or (outcome.errors and not outcome.has_effects):
+                raise WritesNothing(f"it writes nothing and {outcome.answers[caller].text}")
+
+    def overtake(self, crossing: Step) -> Finding | None:
+        """Run the other call completely, just before a step."""
+        return self._find(Order((crossing.caller,), crossing), crossing, self._harm_of_overtaking)
+
+    def kill(self, crossing: Step) -> Finding | None:
+        """Kill a call just before a step, and then repeat it, as its user would."""
+        if crossing == self.crossings[0]:
+            return None  # Nothing has happened yet.
+        return self._find(Order((0, 1), crossing, kills=True), crossing, self._harm_of_killing)
+
+    def _run(self, order: Order) -> Outcome:
+        return run_trial(self._calls, order, self._settings, self._timeout_s)
+
+    @cached_property
+    def _serial(self) -> list[Outcome]:
+        return [self._run(order) for order in self._serial_orders]
+
+    def _find(
+        self, order: Order, crossing: Step, harm_of: Callable[[Outcome], Harm | None]
+    ) -> Finding | None:
+        middleware = crossing.location.middleware
+        references = self._serial
+        outcome = self._run(order)
+        if crossing not in outcome.crossings:
+            raise NotTried("it takes another path each time")
+        harm = harm_of(outcome)
+        for _ in range(_CONFIRMATIONS):
+            if harm is None or (harm, middleware) in self._found or not harm.fails_run:
+                break
+            self._learn_noise(order, outcome)
+            for serial_order, reference in zip(self._serial_orders, references, strict=True):
+                self._learn_noise(serial_order, reference)
+            harm = harm_of(outcome)
+        if harm is None or (harm, middleware) in self._found:
+            return None
+        self._found.add((harm, middleware))
+        expected = nearest(references, outcome, self._noise)
+        return Finding(
+            harm=harm,
+            crossing=crossing,
+            steps=outcome.steps,
+            answers=outcome.answers,
+            expected_answers=list(expected.answers.values()),
+            later_error=outcome.later_error,
+            differences=differences(expected, outcome, self._noise),
+        )
+
+    def _learn_noise(self, order: Order, earlier: Outcome) -> None:
+        self._noise.update(each.fact for each in differences(earlier, self._run(order)))
+
+    def _harm_of_overtaking(self, outcome: Outcome) -> Harm | None:
+        if self._fails_for_good(outcome):
+            return Harm.FAILS_FOR_GOOD
+        is_right = self._ends_as_one_of(self._serial + self._without_refused_call(outcome), outcome)
+        if not is_right and self._has_surplus(outcome):
+            return Harm.DONE_TWICE
+        if all(outcome.errors > each.errors for each in self._serial):
+            return Harm.FAILS_ONCE
+        if not is_right:
+            return Harm.WRONG_VALUE
+        return None
+
+    def _harm_of_killing(self, outcome: Outcome) -> Harm | None:
+        if self._fails_for_good(outcome) or not self._ends_as_one_of(self._serial + self._alone, outcome):
+            return Harm.HALF_DONE
+        return None
+
+    def _fails_for_good(self, outcome: Outcome) -> bool:
+        return bool(outcome.later_error) and not any(each.later_error for each in self._serial)
+
+    def _ends_as_one_of(self, references: list[Outcome], outcome: Outcome) -> bool:
+        return any(not differences(each, outcome, self._noise) for each in references)
+
+    def _has_surplus(self, outcome: Outcome) -> bool:
+        """Return whether there are more rows or messages of some kind than in any other order."""
+        surpluses = []
+        for reference in self._serial + self._alone:
+            found = differences(reference, outcome, self._noise)
+            surpluses.append({each.fact for each in found if each.is_surplus})
+        return bool(set.intersection(*surpluses))
+
+    def _without_refused_call(self, outcome: Outcome) -> list[Outcome]:
+        """Return the outcome of one call alone, if the other has told its caller that it lost the race.
+
+        That is how optimistic locking works. The sign is an answer that no serial order gives.
+        """
+        usual = {answer for each in self._serial for answer in each.answers.values()}
+        are_repeatable = all(usual.issuperset(each.answers.values()) for each in self._alone)
+        other_alone = (self._alone[-1], self._alone[0])
+        references = []
+        for caller, answer in outcome.answers.items():
+            if answer not in usual and (answer.is_error or are_repeatable):
+                references.append(other_alone[caller])
+        return references

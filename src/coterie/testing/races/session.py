@@ -1,0 +1,101 @@
+"""Decides which calls of a test run are tried, so that the cost follows the views and not the tests."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+
+from .database import has_database
+from .outcomes import NotTried, TimedOut, WritesNothing
+from .report import Report
+from .results import Attempt, Results
+from .search import Search
+from .settings import Settings
+from .trial import Trial
+
+__all__ = ["Session"]
+
+_MAX_MISSES = 12
+"""A view is left alone after this many calls that have reached nothing new, such as invalid forms."""
+_MAX_MISSES_OF_READS = 2
+_READS = ("GET ", "HEAD ", "OPTIONS ")
+_PROGRESS_S = 15.0
+
+
+class Session:
+    """The search in one process of a test run. With `kills`, calls are also killed between commits."""
+
+    def __init__(self, settings: Settings, results: Results, *, kills: bool) -> None:
+        self._settings = settings
+        self._results = results
+        self._kills = kills
+        self._test = ""
+        self._thread = threading.current_thread()
+        self._progress_at = os.times().elapsed
+
+    @contextmanager
+    def in_test(self, name: str) -> Generator[None, None, None]:
+        """Try the calls in this block, on behalf of a test."""
+        self._test = name
+        self._thread = threading.current_thread()
+        try:
+            yield
+        finally:
+            self._test = ""
+
+    def wants(self, subject: str) -> bool:
+        """Return whether the next call of a view or a task should be tried."""
+        if Trial.is_running or not self._test:
+            return False
+        if threading.current_thread() is not self._thread:  # A rollback might disturb the other threads.
+            if not subject.startswith(_READS):
+                self._results.add(Attempt(subject, self._test, obstacle="it is called on another thread"))
+            return False
+        self._results.refresh()
+        return self._misses_left(subject) > 0 and subject not in self._results.hung and has_database()
+
+    def _misses_left(self, subject: str) -> int:
+        if subject.startswith(_READS):
+            return _MAX_MISSES_OF_READS - self._results.misses[subject]
+        return _MAX_MISSES - self._results.misses[subject]
+
+    def try_call(self, subject: str, call: Callable[[], object]) -> None:
+        """Race a call against itself, and record the result."""
+        attempt = Attempt(subject, self._test)
+        began = os.times().elapsed
+        try:
+            self._search(attempt, Search([call], self._settings))
+        except NotTried as error:
+            attempt.obstacle = str(error)
+            attempt.has_hung = isinstance(error, TimedOut)
+            attempt.writes_nothing = isinstance(error, WritesNothing)
+        except Exception as error:  # noqa: BLE001 - the test may have mocked anything, and must still pass
+            attempt.obstacle = f"it broke the trial with {error!r:.200}"
+        attempt.seconds = os.times().elapsed - began
+        self._results.add(attempt)
+
+    def _search(self, attempt: Attempt, search: Search) -> None:
+        if search.fails_alone or not attempt.subject.startswith(_READS):
+            search.check_has_effects()
+        for crossing in search.crossings:
+            if (attempt.subject_at(crossing), crossing) in self._results.tried:
+                continue
+            findings = [search.overtake(crossing)]
+            if self._kills:
+                findings.append(search.kill(crossing))
+            attempt.findings += filter(None, findings)
+            attempt.crossings.append(crossing)
+
+    def report(self) -> Report:
+        """Return what all processes have found so far."""
+        self._results.refresh()
+        return Report(self._results.attempts, self._settings)
+
+    def progress(self) -> str:
+        """Return a line about the progress if one is due, or else an empty string."""
+        if os.times().elapsed < self._progress_at + _PROGRESS_S:
+            return ""
+        self._progress_at = os.times().elapsed
+        return f"races so far: {self.report().summary()}"

@@ -1,0 +1,65 @@
+"""Says what an SQL statement does, as far as a trial needs to know. No I/O."""
+
+from __future__ import annotations
+
+import enum
+import re
+from typing import NamedTuple
+
+__all__ = ["Statement", "Verb", "parse_statement"]
+
+
+class Verb(enum.StrEnum):
+    """What a statement does, in the words of the report."""
+
+    READ = "reads"
+    LOCK_ROWS = "locks rows of"
+    LOCK = "takes a lock"
+    LOCK_FOR_SESSION = "takes an advisory lock"
+    UNLOCK = "releases an advisory lock"
+    INSERT = "inserts into"
+    UPDATE = "updates"
+    DELETE = "deletes from"
+    SAVEPOINT = "uses a savepoint"
+    TRANSACTION = "controls its transaction with raw SQL"
+
+
+class Statement(NamedTuple):
+    """`tables` has those that the statement writes, or else the first that it reads, in lowercase."""
+
+    verb: Verb
+    tables: list[str]
+
+    @property
+    def is_write(self) -> bool:
+        """Whether the statement changes rows."""
+        return self.verb in {Verb.INSERT, Verb.UPDATE, Verb.DELETE}
+
+
+_COMMENTS_AND_STRINGS = re.compile(r"'[^']*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
+_TABLE = r'(?:"?\w+"?\.)?"?([\w-]+)'
+_TRANSACTION = re.compile(r"(^|;) ?(begin|start|commit|end|abort|rollback(?! to)|set transaction)\b")
+_WRITE = re.compile(rf"(?:^|[;()]) ?(insert|update|delete) (?:or \w+ )?(?:into |from )?{_TABLE}")
+_FROM = re.compile(rf"\bfrom {_TABLE}")
+_OTHERS = {
+    Verb.SAVEPOINT: re.compile(r"^(savepoint|release|rollback to) "),
+    Verb.UNLOCK: re.compile(r"_advisory_unlock"),
+    Verb.LOCK_FOR_SESSION: re.compile(r"_advisory_lock"),
+    Verb.LOCK: re.compile(r"_advisory_xact_lock"),
+    Verb.LOCK_ROWS: re.compile(r" for (no key |key )?(update|share)\b"),
+    Verb.READ: re.compile(r"^[( ]*(select|with|values|show|set|explain|pragma)\b"),
+}
+
+
+def parse_statement(sql: str) -> Statement:
+    """Classify a statement. An unknown one is assumed to take a lock, which can only hide a race."""
+    text = " ".join(_COMMENTS_AND_STRINGS.sub(" ", sql).lower().split())
+    if _TRANSACTION.search(text):
+        return Statement(Verb.TRANSACTION, [])
+    writes = _WRITE.findall(text)
+    if writes:
+        return Statement(Verb[writes[0][0].upper()], [table for _, table in writes])
+    for verb, pattern in _OTHERS.items():
+        if pattern.search(text):
+            return Statement(verb, _FROM.findall(text)[:1])
+    return Statement(Verb.LOCK, [])

@@ -1,0 +1,62 @@
+"""Coterie's options for pytest.
+
+pytest imports this package in every project that has Coterie installed. It is therefore outside `coterie`,
+and loads the real plugins only when they are needed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from functools import partial
+from importlib.util import find_spec
+
+import pytest
+
+__all__ = ["pytest_addoption", "pytest_collection_finish", "pytest_sessionstart"]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the options for races and for `@universe` tests."""
+    group = parser.getgroup("races", "races in a Django project (coterie)")
+    group.addoption(
+        "--races",
+        action="store_true",
+        help="send the tests' requests twice at once, and fail if that ends worse than one after the other",
+    )
+    group.addoption(
+        "--races-kill", action="store_true", help="like --races, and also kill requests between their commits"
+    )
+    positive = partial(_at_least, 1)
+    group = parser.getgroup("universes", "tests in many universes (coterie)")
+    group.addoption("--universes", type=positive, metavar="N", help="how many universes each test runs in")
+    group.addoption(
+        "--universe-seed", type=partial(_at_least, 0), metavar="S", help="the first universe (default 0)"
+    )
+    group.addoption(
+        "--universe-jobs", type=positive, metavar="J", help="universes at a time (default: one a processor)"
+    )
+
+
+def _at_least(least: int, text: str) -> int:
+    if not text.isdecimal() or int(text) < least:
+        raise argparse.ArgumentTypeError(f"{text!r} is no whole number from {least} on")
+    return int(text)
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Load the plugin for races, if it was asked for."""
+    config = session.config
+    if not config.getoption("races") and not config.getoption("races_kill"):
+        return
+    if find_spec("django") is None:
+        raise pytest.UsageError("--races needs a Django project. For other programs, use `coterie sim`.")
+    from coterie.testing.races.plugin import RacesPlugin
+
+    config.pluginmanager.register(RacesPlugin(config))
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Load the plugin for universes, if the tests have imported the simulator."""
+    if "coterie.testing.simulation" in sys.modules:
+        session.config.pluginmanager.import_plugin("coterie.testing.simulation.plugin")
