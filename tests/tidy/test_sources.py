@@ -45,7 +45,7 @@ EXTRAS += [
 NEED_A_PROJECT = {
     f"coterie.django.{name}"
     for name in ("admin", "admin_actions", "backend", "models", "setup", "simulation")
-}
+} | {"coterie.testing.races.runner"}
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-all` installs that."""
 LATE_IMPORTS = {
@@ -58,6 +58,7 @@ LATE_IMPORTS = {
     "_core/sql/declarations.py": {"tables"},
     "types.py": {"_ops.mount"},
     "celery/node_process.py": {"node"},
+    "testing/races/__init__.py": {"functions"},
     "django/admin.py": {"admin_actions", "admin_pages"},
 }
 """What each file imports late or only for types, because many processes never use it. See test_imports.py."""
@@ -149,6 +150,7 @@ def test_an_engine_is_named_only_by_itself() -> None:
                 "_core/engines/",
                 "django/database_url.py",
                 "testing/postgres/",
+                "testing/races/",  # It names the backends of Django.
                 "testing/simulation/database/",
             )
         )

@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
 from typing import Any
 
+from django.conf import settings
 from django.core.management import call_command
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -117,7 +118,9 @@ class DjangoConnector(Connector):
         return f'add "coterie.django" to INSTALLED_APPS, and run manage.py migrate --database {self._using}'
 
     def create_tables(self) -> None:
-        call_command("migrate", "coterie", database=self._using, verbosity=0)
+        modules = settings.MIGRATION_MODULES  # Test settings often have an object with only `in` and `[]`.
+        is_unmigrated = "coterie" in modules and modules["coterie"] is None
+        call_command("migrate", "coterie", database=self._using, run_syncdb=is_unmigrated, verbosity=0)
 
     def _thread_connection(self) -> BaseDatabaseWrapper:
         if self._using not in connections:

@@ -187,3 +187,23 @@ def test_a_folder_that_the_program_made_has_nothing_of_the_real_disk(tmp_path: P
 
     run(main)
     assert sorted(os.listdir(tmp_path)) == ["data", "template"]
+
+
+def test_a_folder_of_the_project_exists_already(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    Path("data/prices").write_text("tea,3")
+
+    async def program() -> None:
+        os.makedirs("data", exist_ok=True)
+        assert (tmp_path / "data/prices").read_text() == "tea,3"
+        with pytest.raises(FileExistsError):
+            (tmp_path / "data").mkdir()
+        os.makedirs("data/new")
+        assert os.listdir("data") == ["new", "prices"]
+
+    async def main(world: World) -> None:
+        await world.start("a", program)
+
+    run(main)
+    assert os.listdir("data") == ["prices"]

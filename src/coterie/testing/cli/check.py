@@ -99,11 +99,6 @@ def _old_version(target: str, against: str) -> Generator[str, None, None]:
     if not against.startswith(_REVISION):
         yield against
         return
-    if target.startswith(_DJANGO):
-        raise InvalidArgument(
-            "an upgrade of a Django project cannot be simulated",
-            hint=f"compare the versions with: manage.py coterie check --against {against}",
-        )
     where, colon, attribute = target.partition(":")
     path = Path(where if where.endswith(".py") else f"{where.replace('.', '/')}.py").resolve()
     with _checked_out(path.parent, against) as (root, old):

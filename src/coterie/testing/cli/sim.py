@@ -20,6 +20,7 @@ from coterie._ops.cli.options import as_json, load
 from coterie.errors import InvalidArgument
 
 from ..simulation import Edits
+from ..simulation.host import django_project
 from ..simulation.program import Campaign, Trial, importable
 from ..simulation.program.aim import FAULTS
 from ..simulation.program.stage import plugins_for
@@ -102,7 +103,8 @@ def command(
         coterie sim examples/shop.py --replay 42
     """
     synced = ",".join(sync)
-    app, folder = run_sealed(lambda: _check(Trial(app=target, edges=edges, sync=synced, judges=judges)))
+    requested = Trial(app=target, edges=edges, sync=synced, judges=judges, old_name=old or "")
+    app, folder = run_sealed(lambda: _check(requested))
     with (
         contextlib.nullcontext(())
         if old is None
@@ -140,6 +142,8 @@ def _check(trial: Trial) -> tuple[str, str]:
     This runs the application's code, so the process must be sealed off from real servers.
     """
     app = load(trial.app, {})[0]
+    if trial.old_name:
+        django_project.refuse_second_version()
     if bool(trial.sync.strip(", ")) != bool(trial.edges):
         raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
     found = importable(trial.app)

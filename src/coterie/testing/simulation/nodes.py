@@ -8,7 +8,7 @@
         await shop.buy(order)
 
 The app is given as an `App`, which all hosts then share, or as `module:attribute`, of which each
-host executes its own copy.
+host executes its own copy, except in a Django project.
 """
 
 from __future__ import annotations

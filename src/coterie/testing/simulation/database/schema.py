@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
+from importlib import import_module
 
 from coterie._core.node import App
 from coterie._core.sql.tables import BaseTables
 from coterie.errors import NotRunning
 
 from ...declarations import SimulationDeclarations
+from ..host import django_project
 
 __all__ = ["create_schema"]
 
@@ -45,9 +46,10 @@ async def _create_tables(app: App, url: str) -> None:
 
 
 def _migrate() -> None:
-    """Run the migrations of a Django project. These imports find the Django of the running host."""
-    if "django.apps" in sys.modules and __import__("django.apps").apps.apps.ready:
-        django = __import__("django.core.management")
-        for alias, options in django.conf.settings.DATABASES.items():
-            if not options.get("ENGINE", "dummy").endswith("dummy"):
-                django.core.management.call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
+    """Run the migrations, if the program is a Django project."""
+    if not django_project.is_set_up():
+        return
+    call_command = import_module("django.core.management").call_command
+    for alias, options in import_module("django.conf").settings.DATABASES.items():
+        if not options.get("ENGINE", "dummy").endswith("dummy"):
+            call_command("migrate", database=alias, run_syncdb=True, verbosity=0)

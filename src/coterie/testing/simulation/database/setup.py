@@ -1,4 +1,4 @@
-"""Gives the universes of a program their SQLite files, and PostgreSQL if it has imported a driver."""
+"""Gives the universes of a program their SQLite files, and PostgreSQL and Redis if it uses their drivers."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from coterie.errors import InvalidConfiguration
 
 from ...declarations import SimulationDeclarations
 from ..errors import without_simulator
-from ..host import sqlite_files
+from ..host import django_project, sqlite_files
 from ..host.patches import Patches
 from ..nodes import load_app
 from ..program.stage import Stage
 from ..program.trial import Trial
 from ..universes.forks import run_forked
-from ..universes.universe import UniverseRequest, Verdict
+from ..universes.universe import UniverseRequest, UniverseSettings, Verdict
 from ..world import World
+from . import fake_redis
 from .drivers import DRIVERS, Drivers, refuse_others
 from .host import HOST, URL, SimulatedDatabase
 from .schema import create_schema
@@ -30,6 +31,8 @@ from .sqlite import attach
 __all__ = ["make_template", "own_database"]
 
 _SETUP = "setup"
+_SETUP_LIMITS = UniverseSettings(timeout_s=3600.0)
+"""The migrations of a large project take far longer than a universe. This only ends an endless loop."""
 
 
 class Templates(NamedTuple):
@@ -50,7 +53,7 @@ def make_template(trial: Trial, app: App) -> Templates:
         template.postgres
         or app.state(SimulationDeclarations).schema
         or app.declared(BaseTables)
-        or "django.apps" in sys.modules
+        or django_project.is_set_up()
     ):
         return template
 
@@ -71,7 +74,7 @@ def make_template(trial: Trial, app: App) -> Templates:
             raise error
         return world.sqlite.contents()
 
-    result = run_forked(fill, UniverseRequest(seed=0))
+    result = run_forked(fill, UniverseRequest(seed=0), _SETUP_LIMITS)
     if result.verdict is not Verdict.OK:
         trace = "" if result.promise == "Refused" else f"\n{without_simulator(result.detail)}"
         raise InvalidConfiguration(f"the tables could not be created: {result.message}{trace}")
@@ -85,6 +88,7 @@ async def own_database(
     """Run the host `db` within the block, on a copy of `template`; or `in_place`, to fill that."""
     attach(stage, template.sqlite)
     with closing(Patches()) as patches:
+        fake_redis.patch(patches)
         refuse_others(patches, () if template.postgres is None else DRIVERS)
         if template.postgres is not None:
             server = PostgresServer(template.postgres, in_place=in_place)

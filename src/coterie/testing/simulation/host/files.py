@@ -3,7 +3,8 @@
 Writing goes to the host's `Disk`, never to the real one. A file that is not on the simulated disk is
 read from the real one, so that a program finds its templates and certificates. Renaming or removing such
 a file is refused, and `open` with `w` or `a` hides it behind an empty one. In a directory that the program
-made, it sees only what is on the simulated disk.
+made, it sees only what is on the simulated disk. The project's own directories exist already, so they
+cannot be made.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import errno
 import io
 import os
 import stat
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Any, Self
@@ -304,7 +306,7 @@ class Files:
         return sorted(names - {""})
 
     def mkdir(self, where: str) -> None:
-        if self.has(where):
+        if self.has(where) or _exists_in_project(where):
             raise os_error(errno.EEXIST, f"File exists: {where!r}")
         self.disk.directories.add(where)
 
@@ -334,6 +336,16 @@ class Files:
     def _own(self, where: str) -> None:
         if not self.has(where) and not self.hides_real(where) and os.path.lexists(where):
             raise refuse(f"changing the real file {where!r}", "write it within the simulation first")
+
+
+def _exists_in_project(where: str) -> bool:
+    """Return whether a path exists in the working directory, or in a directory of the import path.
+
+    Other real directories differ between machines, and may hold the data of real runs.
+    """
+    path = Path(where)
+    roots = (Path(root).absolute() for root in (".", *sys.path))
+    return path.exists() and any(path.is_relative_to(root) for root in roots)
 
 
 def describe(file: File) -> os.stat_result:

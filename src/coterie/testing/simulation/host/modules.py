@@ -2,8 +2,8 @@
 
 A host that runs a program by its name, `module:function`, executes each module of that program for itself,
 so that a cache or a registry at module level is not shared by accident. The program is every module that is
-not of the standard library, not installed and not Coterie's own; and Django, see `djangos`, and Prometheus's
-client. All hosts share the others.
+not of the standard library, not installed and not Coterie's own; and Celery and Prometheus's client. All
+hosts share the others. In a Django project they share all modules: see `django_project`.
 
 While a host imports, `sys.modules` holds its copies. At all other times it holds a `_Dispatcher` for each
 module that has copies, by which pickle, `typing` and others find the copy of the host that runs them.
@@ -15,7 +15,8 @@ import builtins
 import contextlib
 import sys
 import threading
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable
+from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
@@ -24,14 +25,15 @@ from typing import Any, TypeAlias, cast
 from coterie.errors import InvalidArgument
 
 from ..errors import refuse
-from . import djangos
+from . import django_project, patched_sets
+from .patches import Patches
 from .process import Host, Process
 
 __all__ = ["PrivateModules"]
 
 _OURS = __name__.partition(".")[0]
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
-_PER_HOST = (*djangos.PACKAGES, "prometheus_client.", "celery.", "kombu.", f"{_OURS}.celery.")
+_PER_HOST = ("prometheus_client.", "celery.", "kombu.", f"{_OURS}.celery.")
 """Installed packages in whose modules a program registers things, which it can do only once."""
 
 Copies: TypeAlias = dict[str, ModuleType]
@@ -45,6 +47,7 @@ class PrivateModules:
 
     def __init__(self, names: Iterable[str], current: Callable[[], object]) -> None:
         self._named: tuple[str, ...] = tuple(f"{name}." for name in names)
+        self._shares_all = django_project.is_set_up() and not self._named
         self._current = current
         self._import: Any = builtins.__import__
         self._by_user: dict[str, bool] = {}
@@ -62,10 +65,14 @@ class PrivateModules:
 
     def find(self, host: Host, target: Any) -> Any:
         """Return a function, or `module:attribute`, as `host` has it."""
+        if self._shares_all and host.path:
+            django_project.refuse_second_version()
         if isinstance(target, str):
             module, colon, path = target.partition(":")
             if not colon:
                 raise InvalidArgument(f"a program is named as module:function, not {target!r}")
+            if self._shares_all:
+                return attrgetter(path)(import_module(module))
             if not self._is_named(module):
                 self._named += (f"{module}.",)
                 self._public.clear()
@@ -73,13 +80,23 @@ class PrivateModules:
             module, path = getattr(target, "__module__", ""), getattr(target, "__qualname__", "")
             if "<" in path or not self._is_named(module):
                 return target
-        if not host.modules:
-            host.modules.update(djangos.take_spare())
         with self._mount(host.modules, host.path):
             return attrgetter(path)(self._import(module, fromlist=("__name__",)))
 
     @contextlib.contextmanager
     def installed(self) -> Generator[None, None, None]:
+        """Keep the modules of hosts apart while the block runs, or in a Django project their connections."""
+        with contextlib.closing(Patches()) as patches:
+            if self._shares_all:
+                django_project.patch(patches)
+                yield
+                return
+            patched_sets.compile_on_hosts(patches)
+            with self._importing_copies():
+                yield
+
+    @contextlib.contextmanager
+    def _importing_copies(self) -> Generator[None, None, None]:
         """Let `import` find a host's own modules while the block runs."""
         before: Any = builtins.__import__
         self._import = before
@@ -90,7 +107,7 @@ class PrivateModules:
             builtins.__import__ = before
             if self._split:
                 self._take()
-                _publish(self._shared)
+                sys.modules.update(self._shared)
 
     def _is_named(self, name: str) -> bool:
         return f"{name}.".startswith(self._named)
@@ -100,7 +117,7 @@ class PrivateModules:
         top = name.partition(".")[0]
         by_user = self._by_user.get(top)
         if by_user is None:
-            by_user = self._by_user[top] = _is_by_user(top, sys.modules.get(top)) or djangos.uses_django(top)
+            by_user = self._by_user[top] = _is_by_user(top, sys.modules.get(top))
         return by_user or self._is_named(name) or f"{name}.".startswith(_PER_HOST)
 
     def _import_for_host(
@@ -158,8 +175,11 @@ class PrivateModules:
             copies.clear()
             copies.update(self._take())
             self._mounted = outer
-            names = before.keys() | copies.keys()
-            _publish({name: _Dispatcher(name, self.copy) for name in names} if outer is None else before)
+            if outer is None:
+                names = before.keys() | copies.keys()
+                sys.modules.update({name: _Dispatcher(name, self.copy) for name in names})
+            else:
+                sys.modules.update(before)
 
     def _take(self) -> Copies:
         """Remove from `sys.modules` what hosts have copies of, and return it."""
@@ -190,13 +210,6 @@ class _Dispatcher(ModuleType):
 
     def __delattr__(self, attribute: str) -> None:
         delattr(_copy(self), attribute)
-
-
-def _publish(modules: Mapping[str, ModuleType]) -> None:
-    """Put modules into `sys.modules`. One of them may be an attribute of a package that hosts share."""
-    sys.modules.update(modules)
-    if f"{_OURS}.django" in modules:
-        vars(sys.modules[_OURS])["django"] = modules[f"{_OURS}.django"]
 
 
 def _copy(dispatcher: _Dispatcher) -> ModuleType:

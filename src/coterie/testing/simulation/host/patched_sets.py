@@ -26,7 +26,7 @@ from ..errors import is_own
 from .environment import Environment
 from .patches import Patches, current_environment
 
-__all__ = ["compile_ahead", "patch"]
+__all__ = ["compile_ahead", "compile_on_hosts", "patch"]
 
 _WALK, _CALL = "__coterie_walk__", "__coterie_call__"
 _WALKERS = {
@@ -36,9 +36,13 @@ _METHODS = frozenset({"join", "extend", "pop"})
 _SALTED = frozenset(each.__hash__ for each in (str, bytes, enum.Enum, dt.date, dt.datetime))
 
 
-def patch(patches: Patches) -> None:
+def compile_on_hosts(patches: Patches) -> None:
     """Let hosts compile the modules of the program in this way."""
     patches.simulate(SourceFileLoader, {"get_code": _get_code})
+
+
+def patch(patches: Patches) -> None:
+    """Provide the functions that the compiled modules call."""
     for name, function in ((_WALK, _walk), (_CALL, _call)):
         setattr(builtins, name, function)
         patches.on_close(delattr, builtins, name)

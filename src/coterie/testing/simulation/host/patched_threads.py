@@ -8,6 +8,7 @@ import concurrent.futures.thread
 import sys
 import threading
 import time
+import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -22,8 +23,9 @@ from ..loop.threads import SimulatedThread, running_thread, wait_until
 from .environment import Environment
 from .patches import Patches, current_environment, outside, refused
 
-__all__ = ["patch"]
+__all__ = ["after_round_trip", "patch"]
 
+_ROUND_TRIP_S = 0.001
 _RAW = refused("a thread of the module _thread", "use threading.Thread")
 _CONNECTION = refused(
     "a connection of .sync", "use handles in what a node runs, or in a workload, and not at import"
@@ -36,9 +38,10 @@ _C_ARES = refused(
 _LIBRARIES: dict[str, Callable[[Patches, Any], None]] = {
     "aiohttp.resolver": lambda patches, module: patches.replace(module, "DefaultResolver", _by_the_loop),
     "anyio.lowlevel": lambda patches, module: patches.replace(module.RunVar, "_current_vars", _by_host),
+    "kombu.common": lambda patches, module: patches.simulate(module, {"generate_oid": _celery_oid}),
     "pycares": lambda patches, module: patches.simulate(module.Channel, {"__init__": _C_ARES}),
 }
-"""The modules that would look names up outside of the simulation, or share threads among its hosts."""
+"""The modules that would look names up outside of the simulation, share threads, or use real thread ids."""
 
 
 def patch(patches: Patches) -> None:
@@ -80,9 +83,28 @@ def _sleep(_here: Environment, _original: Any, seconds: float) -> None:
     thread.wait(seconds)
 
 
+def after_round_trip(_here: Environment, original: Any, *args: object, **options: object) -> object:
+    """Call an in-memory fake of a server after a short wait, in which other threads can overtake this one."""
+    thread = running_thread()
+    if thread is not None:
+        thread.wait(_ROUND_TRIP_S)
+    return original(*args, **options)
+
+
 def _ident() -> int:
     """Return a number for the running thread that is the same in each run. Django names savepoints by it."""
     return threading.get_ident() if (thread := running_thread()) is None else thread.number
+
+
+def _celery_oid(
+    here: Environment, _original: Any, _node: int, _pid: int, thread_id: int, _app: object
+) -> str:
+    """Return the `reply_to` of Celery's messages. The real one depends on addresses, which do not repeat."""
+    name = str(here.pid)
+    thread = running_thread()
+    if thread_id and thread is not None:
+        name += f"-{thread.number}"
+    return str(uuid.uuid5(uuid.NAMESPACE_OID, name))
 
 
 def _submit(here: Environment, original: Any, pool: Any, /, *args: Any, **options: Any) -> Any:

@@ -119,10 +119,9 @@ class Patches:
                 method.__defaults__ = tuple(self._substitutes.get(id(value), value) for value in defaults)
 
     def when_imported(self, name: str, adapt: Callable[[ModuleType], object]) -> None:
-        """Call `adapt` with a module: at once if it has been imported, or else when it is."""
+        """Call `adapt` with a module: at once if it has been imported, and whenever a copy is imported."""
         if name in sys.modules:
             adapt(sys.modules[name])
-            return
         if not self._adapting.modules:
             sys.meta_path.insert(0, self._adapting)
             self.on_close(sys.meta_path.remove, self._adapting)

@@ -46,6 +46,8 @@ class Aim:
     """Decides on aimed faults. A site is a place in the program, such as the maps that a commit changes."""
 
     def __init__(self, world: World) -> None:
+        self.clients: set[str] = set()
+        """The hosts that run workloads."""
         self._world = world
         self._storm: Storm | None = None
         self._began_s = self._down_until_s = 0.0
@@ -117,7 +119,14 @@ class Aim:
         return stream.spread(self._longest_delay_s / 10, self._longest_delay_s)
 
     def can_kill(self, host: str) -> bool:
-        """Return whether `host` is a node. Clients are never killed: what they know is the evidence."""
+        """Return whether `host` may be killed at an SQL commit. Clients may, because web views run on them.
+
+        At requests to Coterie only nodes are killed, because the responses that clients get are the evidence.
+        """
+        return self.is_node(host) or host in self.clients
+
+    def is_node(self, host: str) -> bool:
+        """Return whether `host` is a node of the cluster."""
         return self._world.members is not None and host in self._world.members.present
 
     def kill(self, host: str, hit: Hit) -> None:

@@ -72,7 +72,7 @@ class _Sender:
     async def exposed(self, site: str, send: Callable[[], Awaitable[T]]) -> T:
         """Send a request that changes something, with the fault that is drawn for it."""
         aim, host = self._aim, self._host
-        hit = aim.draw(host, site, _OF_NODES if aim.can_kill(host) else _OF_CLIENTS, brief=(_REFUSED, _LOST))
+        hit = aim.draw(host, site, _OF_NODES if aim.is_node(host) else _OF_CLIENTS, brief=(_REFUSED, _LOST))
         if hit is None:
             return await self.delayed(send)
         if hit.action == _HELD_UP:

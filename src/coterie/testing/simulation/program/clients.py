@@ -38,11 +38,14 @@ class WorkloadClient:
         self._stage = stage
         self._has_raised = False
         self._number = number
+        self._run_numbers = count()
+        """Continues after a restart, so that each run has its own streams of the tape."""
         self._stopping = False
 
     async def main(self) -> None:
         """The main coroutine of its host."""
         stage = self._stage
+        self.running = False  # The previous process may have been killed during a run.
         async with connected(stage.engine, stage.trial.app, watch=stage.watch(self.name, client=True)) as app:
             declared = next(
                 (each for each in app.state(SimulationDeclarations).workloads if each.name == self.workload),
@@ -51,7 +54,7 @@ class WorkloadClient:
             if declared is None:
                 return  # This host runs an old version of the program, which has no such users.
             tape = stage.world.tape
-            for number in count():
+            for number in self._run_numbers:
                 # A seed for each run keeps it as it is when shrinking takes others away.
                 if (seed := tape.stream(f"pause/{self.name}/{number}").fraction()) is not None:
                     random.seed(f"{stage.workload_seed}/{seed}")

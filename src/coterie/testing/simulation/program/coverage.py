@@ -52,7 +52,7 @@ class Coverage(Observer):
 
 def parts_of(app: App) -> list[str]:
     """Return the parts of an app that the core runs, such as `schedule nightly` and `undo refund`."""
-    workflows = app.declared(Workflow).values()
+    workflows = [each for each in app.declared(Workflow).values() if not each.is_built_in]
     modules = dict.fromkeys(sys.modules.get(each.__module__) for each in workflows)
     return [
         *(f"schedule {name}" for name, each in app.declared(Schedule).items() if not each.starts_runs),

@@ -17,13 +17,16 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from importlib import import_module
 from typing import Any
 
+from coterie._core.node import App
 from coterie._core.tasks.workflow import Workflow
 
 from ...declarations import SimulationDeclarations
+from ..database import fake_redis
 from ..database.host import HOST
 from ..database.setup import make_template, own_database
+from ..host import django_project
 from ..host.deadlocks import blocked_for_good
-from ..host.djangos import import_spares
+from ..host.install import installed
 from ..host.patched_sets import compile_ahead
 from ..nodes import load_app, run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
@@ -47,19 +50,15 @@ from .upgrade import begin_with_old, upgrade
 __all__ = ["NETWORK_FAULTS", "scenario"]
 
 NETWORK_FAULTS = ("partition", "latency", "loss", "bandwidth", "fragment", "reset")
-"""The classes of faults that hit clients too. They are never killed: what they know is the evidence."""
-_MORE_STARTS = 6
-"""How often hosts commonly start in a universe, besides nodes and clients at its beginning."""
+"""The classes of faults that hit clients too. Clients are killed only at SQL commits: see `Aim.can_kill`."""
 
 
 def scenario(trial: Trial) -> Scenario:
     """Return the scenario for an app; raise `InvalidConfiguration` if it has no workload."""
-    app = find_app(trial.app)
+    app = _import_program(trial)
     declared, plugins = app.state(SimulationDeclarations), plugins_for(trial, app)
     parts = [*parts_of(app), *(part for plugin in plugins for part in plugin.parts(app))]
-    import_spares(trial.nodes + sum(each.clients for each in declared.workloads) + _MORE_STARTS)
     template = make_template(trial, app)
-    compile_ahead()
     if declared.stand_ins:
         import_module("aiohttp.web")  # Once, and not in each universe.
 
@@ -84,6 +83,19 @@ def scenario(trial: Trial) -> Scenario:
     return universe
 
 
+def _import_program(trial: Trial) -> App:
+    """Import what all universes inherit, and return the app."""
+    with installed():  # A function that a shared module keeps, as in `default=time.time`, must be simulated.
+        app = find_app(trial.app)
+        app.presence.load()
+        if django_project.is_set_up():
+            django_project.prepare()
+        else:
+            compile_ahead()
+        fake_redis.import_ahead()
+    return app
+
+
 async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
     world, trial = stage.world, stage.trial
     members = world.members = Members(world, trial.nodes, _node, stage)
@@ -92,6 +104,7 @@ async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
         for index, declared in enumerate(stage.declared.workloads)
         for number in range(declared.clients)
     ]
+    stage.aim.clients.update(client.name for client in clients)
     observer = PromiseChecker(stage)
     begin_with_old(stage, [client.name for client in clients])
     await stage.engine.start()

@@ -43,7 +43,7 @@ class Stage:
         self.world = world
         self.trial = trial
         self.app = app
-        """The app with its declarations. Hosts run copies of their own."""
+        """The app with its declarations. Hosts run copies of their own, except in a Django project."""
         self.declared: SimulationDeclarations = app.state(SimulationDeclarations)
         self.engine: StandIn = StandIn(world, weak=trial.weak)
         self.notebook: Notebook = Notebook(app.name, lambda: round(world.time * 1e9))

@@ -1,16 +1,16 @@
-"""The recipe for redis-py in docs/simulator.md finds a race between two commands."""
+"""With fakeredis installed, the simulator finds a race between two commands of redis-py."""
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-GUIDE = Path(__file__).parents[3] / "docs/simulator.md"
 PROGRAM = """
+import redis
+
 from coterie import App, step_key
 from coterie.testing import Simulation
 
@@ -41,9 +41,8 @@ ATOMIC = 'cache.append("seen", step_key())'
 
 @pytest.mark.slow
 @pytest.mark.parametrize("write", [RACY, ATOMIC], ids=["racy", "atomic"])
-def test_the_recipe_finds_a_race_and_raises_no_false_alarm(tmp_path: Path, write: str) -> None:
-    (recipe,) = re.findall(r"```python\n([^`]*import fakeredis[^`]*)```", GUIDE.read_text())
-    (tmp_path / "counted.py").write_text(recipe + PROGRAM.format(write=write))
+def test_the_simulator_finds_a_race_and_raises_no_false_alarm(tmp_path: Path, write: str) -> None:
+    (tmp_path / "counted.py").write_text(PROGRAM.format(write=write))
     words = ["sim", "counted.py", "--universes", "2", "--time", "3s", "--shrink", "0"]
     ran = subprocess.run(
         [sys.executable, "-m", "coterie", *words], cwd=tmp_path, capture_output=True, text=True, check=False
