@@ -55,6 +55,8 @@ class TrialConnection(BaseDatabaseWrapper):
         self.channel: Channel = channel
         self.next_read_locks: bool = False
         """Set by `select_for_update`, which leaves no trace in SQLite's statements."""
+        self.changed_tables: set[str] = set()
+        """The tables in which a committed statement has affected a row."""
         self._before_statement = before_statement
         self._transaction_has_locks = False
         self._session_locks = 0
@@ -116,7 +118,7 @@ class TrialConnection(BaseDatabaseWrapper):
         return options.get("isolation_level") in {IsolationLevel.REPEATABLE_READ, IsolationLevel.SERIALIZABLE}
 
     def _track_locks(self, statement: Statement, result: Result) -> None:
-        if statement.is_write:
+        if statement.is_write and (result.rowcount or result.rows):
             self._written.update(statement.tables)
         match statement.verb:
             case Verb.READ | Verb.SAVEPOINT:
@@ -145,6 +147,7 @@ class TrialConnection(BaseDatabaseWrapper):
     def _commit(self) -> None:
         if self._transaction_has_locks:
             self.channel.request("commit", sorted(self._written))
+        self.changed_tables |= self._written
         self._end_transaction()
 
     def _rollback(self) -> None:

@@ -11,7 +11,7 @@ from asgiref.sync import async_to_sync
 from coterie.errors import InvalidArgument, Unsupported
 
 from .database import has_database
-from .outcomes import NotTried
+from .outcomes import Harm, NotTried
 from .report import describe_finding
 from .search import Search
 from .settings import read_settings
@@ -35,7 +35,7 @@ def find_harmful_races(first: Callable[[], object], second: Callable[[], object]
         findings = [search.overtake(crossing) for crossing in search.crossings]
     except NotTried as error:
         raise Unsupported(f"race() could not try a function, because {error}") from None
-    harmful = [finding for finding in findings if finding is not None and finding.harm.fails_run]
+    harmful = [finding for finding in findings if finding is not None and finding.harm is not Harm.FAILS_ONCE]
     reports = ["\n".join([finding.harm, *describe_finding(finding)]) for finding in harmful]
     return "\n\n".join(reports)
 

@@ -57,6 +57,8 @@ class Answer(NamedTuple):
 
     text: str
     is_error: bool = False
+    is_refusal: bool = False
+    """Whether it is an error, a status from 400 on, or False."""
 
 
 class Fact(NamedTuple):
@@ -78,12 +80,19 @@ class Outcome:
     """How one more call has failed, after the others had ended."""
     before: dict[Fact, Value] = field(default_factory=dict)
     after: dict[Fact, Value] = field(default_factory=dict)
-    """The facts that have changed. `before` has the same keys."""
+    """The facts about the written tables and the messages. `before` has the same keys."""
     steps: list[Step] = field(default_factory=list)
     crossings: list[Step] = field(default_factory=list)
     """The steps before which a call could be overtaken."""
     has_effects: bool = False
     """Whether a call has sent a message, or written to a table that is not ignored."""
+    effective_callers: set[int] = field(default_factory=set)
+    """The callers that have sent a message, or committed a change of at least one such row."""
+
+    @property
+    def refusals(self) -> int:
+        """How many calls have told their caller that they did not succeed."""
+        return sum(answer.is_refusal for answer in self.answers.values())
 
     @property
     def errors(self) -> int:
@@ -111,12 +120,13 @@ class Harm(enum.StrEnum):
     DONE_TWICE = "done twice"
     WRONG_VALUE = "wrong value"
     HALF_DONE = "half done after a crash"
+    BOTH_SUCCEED = "both succeed"
     FAILS_ONCE = "fails once"
 
     @property
     def fails_run(self) -> bool:
-        """Whether the damage lasts."""
-        return self is not Harm.FAILS_ONCE
+        """Whether a trial has seen lasting damage."""
+        return self not in {Harm.BOTH_SUCCEED, Harm.FAILS_ONCE}
 
 
 @dataclass(frozen=True)

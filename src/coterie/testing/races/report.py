@@ -30,6 +30,8 @@ _CURES = {
     "UniqueConstraint.",
     Harm.WRONG_VALUE: "One call acts on a value that the other has changed since. Read it inside atomic() "
     "with select_for_update(), or use one filter(...).update(...) with F().",
+    Harm.BOTH_SUCCEED: "Act only if filter(...).update(...) changes a row, or check inside atomic() with "
+    "select_for_update().",
     Harm.HALF_DONE: "Put the writes into one atomic() block. Send mail and tasks from a row that this block "
     "writes (a transactional outbox).",
 }
@@ -50,7 +52,7 @@ class Report:
             for finding in attempt.findings:
                 title = f"{finding.harm}: {attempt.subject_at(finding.crossing)}"
                 entries.setdefault(title, _Entry(title, attempt, finding))
-        new = [entry for entry in entries.values() if entry.title not in settings.accepted]
+        new = [entry for entry in entries.values() if not settings.accepts(entry.title)]
         new.sort(key=lambda entry: (list(Harm).index(entry.finding.harm), entry.title))
         self._harmful = [entry for entry in new if entry.finding.harm.fails_run]
         self._harmless = [entry for entry in new if not entry.finding.harm.fails_run]
@@ -58,7 +60,7 @@ class Report:
         self._tried = {attempt.subject for attempt in attempts if attempt.crossings}
         self._seconds = sum(attempt.seconds for attempt in attempts)
         self._not_tried: dict[str, Attempt] = {}
-        for attempt in sorted(attempts, key=lambda each: each.writes_nothing):
+        for attempt in sorted(attempts, key=lambda each: (each.writes_nothing, each.subject)):
             if attempt.obstacle and not (attempt.writes_nothing and attempt.subject in self._tried):
                 self._not_tried.setdefault(attempt.subject, attempt)
 
@@ -79,16 +81,17 @@ class Report:
         """Yield all but the summary. `command_for` returns the command that repeats a test."""
         if self._not_tried:
             yield "Not tried:"
-            for subject, attempt in sorted(self._not_tried.items()):
+            for subject, attempt in self._not_tried.items():
                 yield f"  {subject}: {attempt.obstacle}"
-                yield f"    in {attempt.test}"
+                if not attempt.writes_nothing:
+                    yield f"    in {attempt.test}"
             yield ""
         if self._harmless:
-            yield "One of two calls fails, but the next call works. This does not fail the run:"
+            yield "These races leave no damage that a trial can see, so they do not fail the run:"
             for title, attempt, finding in self._harmless:
-                error = next(answer.text for answer in finding.answers.values() if answer.is_error)
+                answers = " and ".join(answer.text for answer in finding.answers.values())
                 yield f"  {title}"
-                yield f"    {error} if overtaken at {_short(finding.crossing.location)}, in {attempt.test}"
+                yield f"    {answers} if overtaken at {_short(finding.crossing.location)}, in {attempt.test}"
             yield ""
         yield from self._harmful_lines(command_for)
         if not self._tried:
@@ -132,8 +135,8 @@ def describe_finding(finding: Finding) -> Iterator[str]:
 
 
 def _describe_differences(finding: Finding) -> Iterator[str]:
-    if finding.harm is Harm.FAILS_FOR_GOOD or not finding.differences:
-        yield f"  Afterwards, the same call {finding.later_error}. After one call at a time, it works."
+    if finding.harm in {Harm.FAILS_FOR_GOOD, Harm.HALF_DONE} and finding.later_error:
+        yield f"  Afterwards, the same call {finding.later_error}."
     main = _main_differences(finding)
     for fact, expected, actual in main[:_MAX_DIFFERENCES]:
         yield f"  {fact.description}: {actual}, but {expected} one after the other"

@@ -99,7 +99,7 @@ class Sandbox:
         # Some calls change a symbolic link, and others its target.
         for each in {path.parent.resolve() / path.name, path.resolve()}:
             if not self._is_temporary(each):
-                self._channel.refuse(f"it changes {each}, which is not in a temporary folder")
+                self._channel.refuse(f"it changes {each}, so let the tests use a temporary folder for that")
             self._channel.request("back up", each)
 
     def _is_temporary(self, path: Path) -> bool:

@@ -71,7 +71,10 @@ class Search:
 
     @cached_property
     def _serial(self) -> list[Outcome]:
-        return [self._run(order) for order in self._serial_orders]
+        outcomes = [self._run(order) for order in self._serial_orders]
+        if any(answer.text == "raises StopIteration" for answer in outcomes[0].answers.values()):
+            raise NotTried("it raises StopIteration the second time, as when a mock runs out of values")
+        return outcomes
 
     def _find(
         self, order: Order, crossing: Step, harm_of: Callable[[Outcome], Harm | None]
@@ -109,13 +112,15 @@ class Search:
     def _harm_of_overtaking(self, outcome: Outcome) -> Harm | None:
         if self._fails_for_good(outcome):
             return Harm.FAILS_FOR_GOOD
-        is_right = self._ends_as_one_of(self._serial + self._without_refused_call(outcome), outcome)
+        is_right = self._ends_as_one_of(self._serial + self._without_the_loser(outcome), outcome)
         if not is_right and self._has_surplus(outcome):
             return Harm.DONE_TWICE
         if all(outcome.errors > each.errors for each in self._serial):
             return Harm.FAILS_ONCE
         if not is_right:
             return Harm.WRONG_VALUE
+        if self._has_two_winners(outcome):
+            return Harm.BOTH_SUCCEED
         return None
 
     def _harm_of_killing(self, outcome: Outcome) -> Harm | None:
@@ -137,16 +142,21 @@ class Search:
             surpluses.append({each.fact for each in found if each.is_surplus})
         return bool(set.intersection(*surpluses))
 
-    def _without_refused_call(self, outcome: Outcome) -> list[Outcome]:
-        """Return the outcome of one call alone, if the other has told its caller that it lost the race.
+    def _without_the_loser(self, outcome: Outcome) -> list[Outcome]:
+        """Return the outcome of one call alone, if the other has backed out, as with optimistic locking.
 
-        That is how optimistic locking works. The sign is an answer that no serial order gives.
+        Such a call has changed nothing, or gives a refusal that no serial order gives.
         """
         usual = {answer for each in self._serial for answer in each.answers.values()}
-        are_repeatable = all(usual.issuperset(each.answers.values()) for each in self._alone)
         other_alone = (self._alone[-1], self._alone[0])
         references = []
         for caller, answer in outcome.answers.items():
-            if answer not in usual and (answer.is_error or are_repeatable):
+            if caller not in outcome.effective_callers or (answer.is_refusal and answer not in usual):
                 references.append(other_alone[caller])
         return references
+
+    def _has_two_winners(self, outcome: Outcome) -> bool:
+        """Return whether both calls have acted, although every serial order refuses one."""
+        if outcome.refusals or len(outcome.effective_callers) < 2:
+            return False
+        return all(each.refusals for each in self._serial)

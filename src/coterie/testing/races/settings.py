@@ -27,8 +27,11 @@ class Settings:
 
     root: Path
     accepted: tuple[str, ...] = ()
-    """The titles of the findings that do not fail the run."""
     ignored_tables: tuple[str, ...] = ()
+
+    def accepts(self, title: str) -> bool:
+        """Return whether a finding is known, and does not fail the run."""
+        return any(fnmatchcase(title, pattern) for pattern in self.accepted)
 
     def ignores(self, table: str) -> bool:
         """Return whether differences in a table do not count."""

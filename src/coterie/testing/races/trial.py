@@ -43,6 +43,8 @@ class _Call(threading.Thread):
         self.caller = caller
         self.answer = Answer("is killed")
         self.view_has_acted = False
+        self.changed: set[str] = set()
+        """The tables in which the call has changed a row, and the messages that it has sent."""
         self.has_ended = threading.Event()
         self._function = function
         self._variables = context
@@ -54,16 +56,21 @@ class _Call(threading.Thread):
         try:
             self.answer = _answer_for(self._variables.run(self._function))
         except BaseException as error:  # noqa: BLE001 - it is the call's answer
-            self.answer = Answer(f"raises {type(error).__name__}", is_error=True)
+            self.answer = Answer(f"raises {type(error).__name__}", is_error=True, is_refusal=True)
+        self.changed |= _own_connection().changed_tables
         self.has_ended.set()
+
+
+def _own_connection() -> TrialConnection:
+    return cast("TrialConnection", connections[DEFAULT_DB_ALIAS])
 
 
 def _answer_for(result: object) -> Answer:
     status = getattr(result, "status_code", None)
     if isinstance(status, int):
-        return Answer(f"responds with {status}", is_error=status >= 500)
+        return Answer(f"responds with {status}", is_error=status >= 500, is_refusal=status >= 400)
     if isinstance(result, int | str | None):
-        return Answer(f"returns {result!r:.40}")
+        return Answer(f"returns {result!r:.40}", is_refusal=result is False)
     return Answer(f"returns a {type(result).__name__}")
 
 
@@ -112,6 +119,8 @@ class Trial:
         call = _Call(caller, self._calls[caller], self._context.copy())
         call.start()
         call.has_ended.wait()
+        if not self._is_measured and not all(map(self._settings.ignores, call.changed)):
+            self._outcome.effective_callers.add(caller)
         return call.answer
 
     def _measure(self) -> None:
@@ -138,11 +147,16 @@ class Trial:
         self._before_step("sends", target)
         self._outcome.has_effects = True
         self._sent[target] += 1
+        self._current_call().changed.add(target)
 
-    def _before_step(self, verb: str, target: str) -> None:
+    def _current_call(self) -> _Call:
         call = threading.current_thread()
         if not isinstance(call, _Call):
-            self.channel.refuse(f"it {verb} {target} on another thread")
+            self.channel.refuse("it uses the database, or sends a message, on another thread")
+        return call
+
+    def _before_step(self, verb: str, target: str) -> None:
+        call = self._current_call()
         if self._is_measured:
             return
         location = current_location()
@@ -151,7 +165,7 @@ class Trial:
         if call.view_has_acted:  # From here on, a race is the view's own.
             location = location._replace(middleware="")
         step = Step(call.caller, str(verb), target, location)
-        connection = cast("TrialConnection", connections[DEFAULT_DB_ALIAS])
+        connection = _own_connection()
         if verb != Verb.READ and not connection.has_locks and step not in self._outcome.crossings:
             self._outcome.crossings.append(step)
             if step == self._order.crossing:

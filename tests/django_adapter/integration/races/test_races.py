@@ -76,6 +76,7 @@ def check_whole_report(output: str) -> None:
     assert titles(output) == HARMFUL, output
     assert "cured" not in output.replace("cured_task", "")
     assert "  fails once: POST shop.views.harmless_signup" in output
+    assert "  both succeed: POST shop.views.harmless_unless_it_charges" in output
     for way, reason in REFUSED.items():
         assert f"POST shop.views.escapes_by_{way}: {reason}" in output
 
@@ -120,7 +121,7 @@ def test_the_report_shows_both_calls_and_a_command_that_repeats_it(site: Site) -
 def test_accepted_ignored_and_harmless_findings_do_not_fail_the_run(site: Site) -> None:
     site.configure('accept = ["done twice: POST shop.views.faulty_mail"]\nignore-tables = ["shop_pay*"]')
     output = site.run(f"{PYTEST} -k 'faulty_mail or faulty_payment or harmless'", status=0)
-    assert "0 harmful, 1 harmless and 1 accepted" in output
+    assert "0 harmful, 2 harmless and 1 accepted" in output
 
 
 @pytest.mark.exhaustive

@@ -91,6 +91,10 @@ class Functions(WithOrder):
             with pytest.raises(AssertionError, match=r"is_paid of row \d+: False, but True"):
                 race(*pair)
 
+    def test_only_one_function_may_win(self):
+        with pytest.raises(AssertionError, match="both succeed"):
+            race(lambda: views.harmless_unless_it_charges() == 200)
+
     def test_either_serial_order_is_right(self):
         race(views.cured_payment, views.cured_mail)
 

@@ -113,6 +113,14 @@ def harmless_signup():
 
 
 @view
+def harmless_unless_it_charges():
+    if Order.objects.get().is_paid:
+        return 409
+    Order.objects.update(is_paid=True)
+    return 200
+
+
+@view
 def faulty_raw_sql():
     with connection.cursor() as cursor:
         cursor.execute("select reserved from shop_order")
@@ -130,7 +138,7 @@ def cured_optimistically():
 @view
 def cured_by_the_cache():
     if not cache.add("lock", 1):
-        return 429
+        return 200
     take_one()
     cache.delete("lock")
     return 200
