@@ -47,7 +47,7 @@ INTERNAL = {
     "ActorSpec": "__init__ method method_at",
     "BaseLedger": "tile signer policy",
     "BaseTopic": "address restore make_internal is_like with_dead_letters staged outgoing key_for binding",
-    "BaseView": "load save show call retried",
+    "BaseView": "load save write_result call retried",
     "Broker": "send_patiently is_transactional check_engine send call_on_sender_thread "
     "close_connections publish call "
     "starter queues task revocations attach_worker",

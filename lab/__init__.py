@@ -1,8 +1,11 @@
 """The tools with which Coterie itself is tested. They are in the repository, but not in the wheel.
 
-`lab.servers` starts clusters of real engines on this machine and injects faults into them; its main names
-are also here. `lab.conformance` checks an engine against its port, and `lab.verify` checks a running cluster
-under faults. `python -m lab` is the command line.
+`lab.servers` starts clusters of real engines on this machine and injects faults into them. Start reading
+there; its main names are also exported here. `lab.conformance` checks an engine against the contract of its
+port. `lab.verify` runs clients against a cluster under faults, and checks their history. `lab.judges` checks
+Coterie's own guarantees in the simulator. `lab.cli` is the command line, `python -m lab`.
+
+See docs/lab.md, and the decisions 0083 (the tiers of tests) and 0085 (what is in the wheel).
 
     import lab
 

@@ -68,11 +68,11 @@ def start(
         settings=engine_settings(settings),
         folder=folder,
     )
-    run_async(_keep(cluster, as_json=terminal.json))
+    run_async(_run_until_signal(cluster, as_json=terminal.json))
 
 
 def engine_settings(pairs: tuple[str, ...]) -> dict[str, str]:
-    """Return what the options `--set NAME=VALUE` say. A value may be empty."""
+    """Parse the options `--set NAME=VALUE` into a dict. A value may be empty."""
     settings = {}
     for pair in pairs:
         name, equals, value = pair.partition("=")
@@ -82,15 +82,15 @@ def engine_settings(pairs: tuple[str, ...]) -> dict[str, str]:
     return settings
 
 
-async def _keep(cluster: lab.Cluster, *, as_json: bool) -> None:
+async def _run_until_signal(cluster: lab.Cluster, *, as_json: bool) -> None:
     if not as_json:
         echo("Starting ... (Ctrl-C ends it)", err=True)
-    keeping = asyncio.create_task(_run(cluster, as_json=as_json))
+    task = asyncio.create_task(_run(cluster, as_json=as_json))
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        loop.add_signal_handler(number, keeping.cancel)
+        loop.add_signal_handler(number, task.cancel)
     with suppress(asyncio.CancelledError):
-        await keeping
+        await task
 
 
 async def _run(cluster: lab.Cluster, *, as_json: bool) -> None:
@@ -100,15 +100,18 @@ async def _run(cluster: lab.Cluster, *, as_json: bool) -> None:
 
 
 def _show(cluster: lab.Cluster, *, as_json: bool) -> None:
-    binary, made = cluster.binary, cluster.certificates
+    binary = cluster.binary
+    certificates = cluster.certificates
     if as_json:
         members = [
             {"name": m.name, "address": str(m.address), "pid": m.pid, "log": str(m.log), "data": str(m.data)}
             for m in cluster.members
         ]
-        certificates = {"ca": made.ca, "certificate": made.certificate, "key": made.key} if made else None
+        files = None
+        if certificates is not None:
+            files = {"ca": certificates.ca, "certificate": certificates.certificate, "key": certificates.key}
         facts = {"engine": binary.engine, "version": binary.version, "origin": binary.origin}
-        print_json({"event": "ready", "url": cluster.url, **facts, "members": members, "tls": certificates})
+        print_json({"event": "ready", "url": cluster.url, **facts, "members": members, "tls": files})
         return
     echo(f"{binary.engine} {binary.version} ({binary.origin})")
     echo(cluster.url)
@@ -116,8 +119,11 @@ def _show(cluster: lab.Cluster, *, as_json: bool) -> None:
         ["member", "address", "pid", "log"],
         [(member.name, str(member.address), str(member.pid), str(member.log)) for member in cluster.members],
     )
-    if made is not None:
-        echo(f"TLS: authority {made.ca}, certificate {made.certificate}, key {made.key}")
+    if certificates is not None:
+        echo(
+            f"TLS: authority {certificates.ca}, certificate {certificates.certificate}, "
+            f"key {certificates.key}"
+        )
 
 
 async def _watch(cluster: lab.Cluster, member: lab.Member, as_json: bool) -> None:
@@ -154,7 +160,8 @@ def install(
             binary = lab.install(engine, tls=tls, report=lambda line: echo(f"+ {line}", err=True))
         except lab.LabError as error:  # the others are installed all the same
             echo(f"{engine}: {error}", err=True)
-            failed |= bool(engines) or not recipe_of(engine).by_hand
+            if engines or not recipe_of(engine).by_hand:
+                failed = True
         else:
             echo(f"{engine} {binary.version} ({binary.origin}): {binary.path}")
     sys.exit(failed)
@@ -167,18 +174,14 @@ def list_(terminal: Terminal) -> None:
     Examples:
         python -m lab list
     """
-    found: list[lab.Binary | lab.LabError] = []
+    rows = []
     for engine in lab.ENGINES:
         try:
-            found.append(lab.find(engine))
+            binary = lab.find(engine)
         except lab.LabError as error:
-            found.append(error)
-    rows = [
-        (engine, one.version, one.origin, str(one.path))
-        if isinstance(one, lab.Binary)
-        else (engine, "-", one.message, one.hint or "")
-        for engine, one in zip(lab.ENGINES, found, strict=True)
-    ]
+            rows.append((engine, "-", error.message, error.hint or ""))
+        else:
+            rows.append((engine, binary.version, binary.origin, str(binary.path)))
     columns = ["engine", "version", "origin", "program"]
     if terminal.json:
         print_json([dict(zip(columns, row, strict=True)) for row in rows])

@@ -26,7 +26,7 @@ from coterie.errors import InvalidArgument
 
 from ..verify import Report, Run, VerifyConfig, verify
 from ..verify.plan import DEFAULT_CLASSES
-from ..verify.suites import Places
+from ..verify.suites import ScratchNamespaces
 from ..verify.workloads import DEFAULT_WORKLOADS
 from .servers import engine_settings
 from .verify_report import JsonReport, TextReport, VerifyReport
@@ -54,12 +54,12 @@ def command(
     conformance: bool = False,
     only: str = "",
 ) -> None:
-    """Put ENGINE under load and faults, and hold what clients saw against what is promised.
+    """Put ENGINE under load and faults, and check what clients saw against the engine's guarantees.
 
-    ENGINE is the name of an engine, such as sqlite or etcd: then a cluster of it is started, and ends with
-    the run. Or it is the URL of an engine that runs, to which no faults are done. Exits with 1 if a promise
-    was broken, and with 3 if one could not be judged. What is not promised and was violated all the same is
-    shown, and fails only with --strict.
+    ENGINE is the name of an engine, such as sqlite or etcd, of which a cluster is started for the run. It can
+    also be the URL of a running engine, which gets no faults. Exits with 1 if a guarantee was broken, and
+    with 3 if one could not be decided. A violation of a property that the engine does not guarantee is
+    shown, but fails only with --strict.
 
     Options:
         --nodes: How many members the engine has.
@@ -72,9 +72,9 @@ def command(
         --rate: How many actions a client begins in a second, at most.
         --seed: The seed of the plan of faults and work; by default a new one.
         --set NAME=VALUE: A setting of the engine's own.
-        --strict: Fail for what is violated though it is not promised, too.
+        --strict: Also fail if a property is violated that the engine does not guarantee.
         --history: Where the history is kept; of several workloads, with the name of each before the suffix.
-        --conformance: Instead of all that, run the conformance suites at the URL, each check in a new place.
+        --conformance: Only run the conformance suites at the URL, each check in a new schema or prefix.
         --only TEXT: With --conformance, only the checks that have this in their names.
 
     Examples:
@@ -89,10 +89,11 @@ def command(
     # uvloop forks to start a node. Once an engine has used gRPC, its fork handlers can abort the child.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     if conformance:
-        sys.exit(run_async(_conform(terminal, Places(engine), only)))
+        sys.exit(run_async(_run_conformance(terminal, ScratchNamespaces(engine), only)))
     if only:
         raise InvalidArgument("--only chooses among the checks of --conformance", hint="add that")
-    chosen = random.SystemRandom().randrange(1_000_000) if seed is None else seed
+    if seed is None:
+        seed = random.SystemRandom().randrange(1_000_000)
     config = VerifyConfig(
         engine=engine,
         members=members,
@@ -101,28 +102,28 @@ def command(
         time_s=time_s,
         clients=clients,
         rate_per_s=rate,
-        seed=chosen,
+        seed=seed,
         settings=engine_settings(settings),
     )
     if history is not None and not history.absolute().parent.is_dir():
         raise InvalidArgument(f"there is no folder {history.absolute().parent}", hint="make it first")
     # The engines would log each lost connection. Those are expected, and the report counts the errors.
     logging.getLogger("coterie").addHandler(logging.NullHandler())
-    teller: VerifyReport = (JsonReport if terminal.json else TextReport)(config)
-    report = run_async(_run(config, teller, _kept(config, history)))
-    teller.tell(report, strict=strict)
+    printer: VerifyReport = JsonReport(config) if terminal.json else TextReport(config)
+    report = run_async(_run(config, printer, _history_paths(config, history)))
+    printer.print_report(report, strict=strict)
     sys.exit(report.exit_code(strict=strict))
 
 
-async def _conform(terminal: Terminal, places: Places, only: str) -> int:
+async def _run_conformance(terminal: Terminal, namespaces: ScratchNamespaces, only: str) -> int:
     """Run the conformance suites, and return the exit code."""
-    names = f"{places.option}={places.stem}*"
+    names = f"{namespaces.option}={namespaces.stem}*"
     if not terminal.json:  # First, since the run may be interrupted.
         note(
             f"Each check has a new place, {names}, whose entries and topics are deleted afterwards. What the "
             "engine has made for itself there stays, such as tables or streams: remove that by hand."
         )
-    reports = [report async for report in places.run_suites(re.escape(only))]
+    reports = [report async for report in namespaces.run_suites(re.escape(only))]
     if not any(each.passed or each.failed for each in reports):
         raise InvalidArgument(f"no check of this engine has {only!r} in its name")
     ports = {
@@ -137,7 +138,7 @@ async def _conform(terminal: Terminal, places: Places, only: str) -> int:
     return 0 if all(each.ok for each in reports) else 1
 
 
-def _kept(config: VerifyConfig, history: Path | None) -> Callable[[str], Path]:
+def _history_paths(config: VerifyConfig, history: Path | None) -> Callable[[str], Path]:
     """Return a function that gives the path of the history of a workload."""
     engine = re.sub(r"[^A-Za-z0-9]+", "-", config.engine.rpartition("@")[2]).strip("-")[:60]
     folder = _FOLDER / f"{engine}-{config.seed}"
@@ -152,10 +153,10 @@ def _kept(config: VerifyConfig, history: Path | None) -> Callable[[str], Path]:
     return path
 
 
-async def _run(config: VerifyConfig, teller: VerifyReport, kept: Callable[[str], Path]) -> Report:
-    """Run; the first Ctrl-C ends it with what there is to judge, the second at once."""
+async def _run(config: VerifyConfig, printer: VerifyReport, history_path: Callable[[str], Path]) -> Report:
+    """Run `verify`. The first Ctrl-C ends the run and checks its history so far; the second aborts."""
     runs: list[Run] = []
-    running = asyncio.create_task(verify(config, histories=kept, watch=runs.append))
+    running = asyncio.create_task(verify(config, histories=history_path, watch=runs.append))
 
     def interrupt() -> None:
         if runs and not runs[0].interrupted:
@@ -166,10 +167,10 @@ async def _run(config: VerifyConfig, teller: VerifyReport, kept: Callable[[str],
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         loop.add_signal_handler(number, interrupt)
-    with teller.running():
+    with printer.running():
         while not running.done():
             await asyncio.wait([running], timeout=0.1)
-            teller.step(runs[0] if runs else None)
+            printer.show_progress(runs[0] if runs else None)
     try:
         return running.result()
     except asyncio.CancelledError:

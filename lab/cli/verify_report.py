@@ -1,4 +1,4 @@
-"""What `python -m lab verify` tells: to people while it runs and after it, to machines as one object."""
+"""The output of `python -m lab verify`: a progress bar and a text report, or one JSON object."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import contextlib
 import shlex
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
 from coterie._core.ports import mask_url
 from coterie._ops.cli.output import Cell, console, echo, print_json, print_styled, print_table
 
 from ..verify import Judgement, Report, Run, VerifyConfig
-from ..verify.report import Part
+from ..verify.report import WorkloadReport
 from ..verify.tally import sparkline
 
 __all__ = ["JsonReport", "TextReport", "VerifyReport"]
 
-_PIECES = 40
+_TIMELINE_WIDTH = 40
 """How many characters a timeline has."""
 _STYLES = {"KEPT": "green", "BROKEN": "bold red", "OBSERVED": "yellow", "UNDECIDED": "yellow"}
 _WORDS = {
@@ -32,14 +32,16 @@ _WORDS = {
 
 
 class TextReport:
-    """For people."""
+    """Shows a progress bar during a run, and prints the report as text afterwards."""
+
+    # Both are set by `running`.
+    _bar: Progress
+    _task: TaskID
 
     def __init__(self, config: VerifyConfig) -> None:
         self._config = config
         self.command: str = _command(config)
-        self._told = False
-        self._bar: Any = None
-        self._task: Any = None
+        self._has_announced = False
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -49,42 +51,44 @@ class TextReport:
             TimeElapsedColumn(),
             TextColumn("{task.fields[facts]}", style="dim"),
         )
-        on = console()
-        with Progress(*columns, console=on, transient=True, disable=not on.is_terminal) as bar:
+        terminal = console()
+        with Progress(*columns, console=terminal, transient=True, disable=not terminal.is_terminal) as bar:
             name = self._config.engine.partition(":")[0]
             self._bar = bar
             self._task = bar.add_task(f"starting {name}", total=self._config.time_s, facts="")
             yield
 
-    def step(self, run: Run | None) -> None:
+    def show_progress(self, run: Run | None) -> None:
         if run is None:
             return
-        if run.workloads and not self._told:
-            self._told = True
+        if run.workloads and not self._has_announced:
+            self._has_announced = True
             if not console().is_terminal:
                 what = f"{run.system.name} {run.system.version}".strip()
                 echo(f"{what}: {self._config.time_s:g} s of work; Ctrl-C judges what there is", err=True)
         counts = run.counts
         current = run.nemesis.current
         facts = f"{counts['ok']:,} ok, {counts['failed']:,} failed, {counts['unknown']:,} unknown"
-        working = run.phase in {"faults", "work"}
+        description = run.phase
+        if current is not None and run.phase in {"faults", "work"}:
+            description = str(current)
         self._bar.update(
             self._task,
-            description=str(current) if current is not None and working else run.phase,
+            description=description,
             completed=min(run.now(), self._config.time_s) if run.workloads else 0,
             facts=facts,
         )
 
-    def tell(self, report: Report, *, strict: bool) -> None:
-        print_styled(_what(report), "bold")
-        for line in _facts(report):
+    def print_report(self, report: Report, *, strict: bool) -> None:
+        print_styled(_title(report), "bold")
+        for line in _summary_lines(report):
             print_styled(line)
         if report.trouble:
             print_styled(f"The cluster could not be healed: {report.trouble}", "red")
-        _timelines(report)
-        _promises(report)
+        _print_timelines(report)
+        _print_judgements(report)
         for part, judgement in report.findings:
-            _witness(part, judgement)
+            _print_finding(part, judgement)
         print_styled("Histories", "bold")
         for part in report.parts:
             if part.path is not None:
@@ -95,7 +99,7 @@ class TextReport:
 
 
 class JsonReport:
-    """For machines: one object at the end."""
+    """Prints nothing during a run, and the report as one JSON object afterwards."""
 
     def __init__(self, config: VerifyConfig) -> None:
         self.command: str = _command(config)
@@ -103,24 +107,25 @@ class JsonReport:
     def running(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 
-    def step(self, run: Run | None) -> None: ...
+    def show_progress(self, run: Run | None) -> None: ...
 
-    def tell(self, report: Report, *, strict: bool) -> None:
+    def print_report(self, report: Report, *, strict: bool) -> None:
         print_json({**report.to_json(), "exit_code": report.exit_code(strict=strict), "again": self.command})
 
 
 VerifyReport: TypeAlias = TextReport | JsonReport
-"""Whoever is told how a run goes."""
+"""Prints the progress and the report of a run, in either format."""
 
 
-def _what(report: Report) -> str:
+def _title(report: Report) -> str:
     origin = f" ({report.origin})" if report.origin else ""
     name = f"{report.engine} {report.version}".strip()
     return f"{name}{origin}, {report.what}, seed {report.config.seed}"
 
 
-def _facts(report: Report) -> Iterator[str]:
-    counts, config = report.counts, report.config
+def _summary_lines(report: Report) -> Iterator[str]:
+    counts = report.counts
+    config = report.config
     cut = ", interrupted" if report.interrupted else ""
     yield (
         f"{counts['ok']:,} ok, {counts['failed']:,} failed and {counts['unknown']:,} unknown operations of "
@@ -136,12 +141,14 @@ def _facts(report: Report) -> Iterator[str]:
     yield from report.remarks
 
 
-def _timelines(report: Report) -> None:
+def _print_timelines(report: Report) -> None:
     rows: list[list[Cell]] = []
     for part in report.parts:
         tally = part.tally
-        each = len(tally.buckets) // _PIECES
-        successes = [sum(b.ok for b in tally.buckets[n * each : (n + 1) * each]) for n in range(_PIECES)]
+        each = len(tally.buckets) // _TIMELINE_WIDTH
+        successes = [
+            sum(b.ok for b in tally.buckets[n * each : (n + 1) * each]) for n in range(_TIMELINE_WIDTH)
+        ]
         rows.append(
             [
                 part.workload.name,
@@ -158,18 +165,19 @@ def _timelines(report: Report) -> None:
 
 
 def _fault_line(report: Report) -> str:
-    """Return a letter for each piece of time in which a fault lasted: K for a kill."""
-    line = [" "] * _PIECES
-    width_s = report.elapsed_s / _PIECES
+    """Return the timeline of faults: `=` during a partition, else the fault's initial, such as K for kill."""
+    line = [" "] * _TIMELINE_WIDTH
+    width_s = report.elapsed_s / _TIMELINE_WIDTH
     for fault in report.faults:
         end_s = report.elapsed_s if fault.end_s is None else fault.end_s
-        first, last = (min(int(moment / width_s), _PIECES - 1) for moment in (fault.start_s, end_s))
-        for place in range(first, last + 1):
-            line[place] = fault.kind[0].upper() if fault.kind != "partition" else "="
+        first = min(int(fault.start_s / width_s), _TIMELINE_WIDTH - 1)
+        last = min(int(end_s / width_s), _TIMELINE_WIDTH - 1)
+        for column in range(first, last + 1):
+            line[column] = fault.kind[0].upper() if fault.kind != "partition" else "="
     return "".join(line)
 
 
-def _promises(report: Report) -> None:
+def _print_judgements(report: Report) -> None:
     rows: list[list[Cell]] = []
     for judgement in report.judgements:
         name = judgement.standing.name
@@ -184,7 +192,7 @@ def _promises(report: Report) -> None:
     print_table(("workload", "promise", "verdict", ""), rows)
 
 
-def _witness(part: Part, judgement: Judgement) -> None:
+def _print_finding(part: WorkloadReport, judgement: Judgement) -> None:
     verdict = judgement.verdict
     print_styled(f"{part.workload.name}, {judgement.promise.name}: {verdict.anomaly or 'undecided'}", "bold")
     print_styled(f"  {verdict.sentence[:1].upper()}{verdict.sentence[1:]}.")
@@ -220,8 +228,9 @@ def _command(config: VerifyConfig) -> str:
         ("--clients", str(config.clients), config.clients == default.clients),
         ("--rate", f"{config.rate_per_s:g}", config.rate_per_s == default.rate_per_s),
     )
-    for option, value, usual in pairs:
-        words += [] if usual else [option, value]
+    for option, value, is_default in pairs:
+        if not is_default:
+            words += [option, value]
     for name, value in config.settings.items():
         words += ["--set", f"{name}={value}"]
     return shlex.join([*words, "--seed", str(config.seed)])

@@ -1,4 +1,9 @@
-"""A conformance suite for each port. It needs no test framework, so you can run it on your own engine."""
+"""A conformance suite for each port. They need no test framework, so you can run them on your own engine.
+
+A suite is a list of checks, one for each guarantee of the port. `run_suite` gives each check a new fixture
+around the engine under test, and collects the results in a `Report`. `engine.py` makes such fixtures from a
+URL. Start reading at `suite.py`. See docs/extending.md, and decision 0083 for when the suites are run.
+"""
 
 from .clock import ClockSuite
 from .engine import log_fixture, store_fixture

@@ -87,7 +87,7 @@ async def the_time_is_in_seconds(clock: Clock) -> None:
 
 
 class ClockSuite(Suite[Clock]):
-    """Every promise of `coterie._core.ports.clock`."""
+    """The checks for the contract in `coterie._core.ports.clock`."""
 
     port = "clock"
     modules: ClassVar[tuple[ModuleType, ...]] = (sys.modules[__name__],)

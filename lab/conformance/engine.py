@@ -44,7 +44,7 @@ class _Clients:
         return self._engines[0]
 
     async def open(self) -> Engine:
-        """Return another client, or the same one if others of its process cannot reach its data."""
+        """Open another client. An engine whose data lives in one object has only one, which is reused."""
         if self._engines:
             port: Store | Log | None = self.first.store or self.first.log
             if port is not None and port.guarantees.scope is SharingScope.PROCESS:

@@ -64,7 +64,7 @@ async def secrets_have_their_length(entropy: Entropy) -> None:
 
 
 class EntropySuite(Suite[Entropy]):
-    """Every promise of `coterie._core.ports.entropy`."""
+    """The checks for the contract in `coterie._core.ports.entropy`."""
 
     port = "entropy"
     modules: ClassVar[tuple[ModuleType, ...]] = (sys.modules[__name__],)

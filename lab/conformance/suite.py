@@ -44,7 +44,7 @@ F = TypeVar("F")
 T = TypeVar("T")
 
 HANG_S = 15.0
-"""How long a check waits for what must come. It bounds a hang and is no promise of speed."""
+"""The timeout for an event that a check expects. It only detects hangs, and does not test speed."""
 _POLL_S = 0.005
 _QUIET_S = 0.15
 
@@ -57,7 +57,7 @@ class Check(Generic[F]):
     promise: str
     """One sentence: what holds for every engine that conforms."""
     run: Callable[[F], Awaitable[None]]
-    """Raises `Violation`, or whatever the engine raised out of turn, when the promise is broken."""
+    """Runs the check. Raises `Violation`, or an unexpected error of the engine, if the check fails."""
     applies: Callable[[F], bool]
     """Whether the engine makes this promise at all, by its declared guarantees."""
 
@@ -68,8 +68,8 @@ def check(function: Callable[[F], Awaitable[None]], /) -> Check[F]: ...
 def check(*, when: Callable[[F], bool]) -> Callable[[Callable[[F], Awaitable[None]]], Check[F]]: ...
 def check(
     function: Callable[[F], Awaitable[None]] | None = None, /, *, when: Callable[[F], bool] | None = None
-) -> Any:
-    """Make a check of an async function: its name is the check's, its docstring the promise."""
+) -> Check[F] | Callable[[Callable[[F], Awaitable[None]]], Check[F]]:
+    """Turn an async function into a `Check`, with the function's name, and its docstring as the promise."""
 
     def decorate(function: Callable[[F], Awaitable[None]]) -> Check[F]:
         name = function.__name__
@@ -88,15 +88,16 @@ class Suite(Generic[F]):
     modules: ClassVar[tuple[ModuleType, ...]]
 
     def checks(self) -> list[Check[F]]:
-        """Return every check, in the order in which the contract is best read."""
-        return [
-            value for module in self.modules for value in vars(module).values() if isinstance(value, Check)
-        ]
+        """Return every check, in the order of the modules and of the definitions in each."""
+        checks: list[Check[F]] = []
+        for module in self.modules:
+            checks += [value for value in vars(module).values() if isinstance(value, Check)]
+        return checks
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """A promise that was broken, and how."""
+    """A check that failed, with the error that it raised."""
 
     name: str
     promise: str
@@ -108,13 +109,13 @@ class Failed:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Report:
-    """What a suite found out about an engine, in the order of its checks."""
+    """The results of one suite on one engine, in the order of the checks."""
 
     port: str
     passed: tuple[str, ...]
     failed: tuple[Failed, ...]
     not_promised: tuple[str, ...]
-    """Checks of what the engine's declared guarantees leave out."""
+    """The names of the checks that were skipped, because the engine does not declare their guarantee."""
 
     @property
     def ok(self) -> bool:
@@ -157,10 +158,10 @@ async def run_suite(
     fixtures must therefore not share data.
     """
     chosen = [check for check in suite.checks() if re.search(only, check.name)]
-    turns = asyncio.Semaphore(concurrency)
+    slots = asyncio.Semaphore(concurrency)
 
     async def attempt(check: Check[F]) -> bool | Exception:
-        async with turns:
+        async with slots:
             try:
                 return await run_check(check, factory, timeout_s=timeout_s)
             except Exception as error:  # noqa: BLE001 - whatever it is, it is reported
@@ -180,7 +181,7 @@ async def run_suite(
     )
 
 
-# What checks are written with. `assert` would do nothing under `python -O`.
+# Assertions for checks. `assert` would do nothing under `python -O`.
 
 
 class Violation(AssertionError):
@@ -203,7 +204,7 @@ def expect_equal(actual: object, wanted: object, what: str) -> None:
 def raises(
     error: type[CoterieError], outcome: Outcome | None = None, *, what: str = "the call"
 ) -> Iterator[None]:
-    """Demand that the block raises `error`, with `outcome` if one is given."""
+    """Raise `Violation` unless the `with` block raises `error`, with `outcome` if one is given."""
     try:
         yield
     except error as raised:
@@ -230,17 +231,20 @@ async def eventually(condition: Callable[[], Awaitable[bool]], what: str) -> Non
 async def settle(measure: Callable[[], int]) -> int:
     """Return `measure()` once it has stayed the same for a moment."""
     loop = asyncio.get_running_loop()
-    value, since = measure(), loop.time()
+    value = measure()
+    since = loop.time()
     while loop.time() - since < _QUIET_S:
         await asyncio.sleep(_POLL_S)
-        if (now := measure()) != value:
-            value, since = now, loop.time()
+        now = measure()
+        if now != value:
+            value = now
+            since = loop.time()
     return value
 
 
 @asynccontextmanager
 async def background(coroutine: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
-    """Run `coroutine` beside the block, and cancel it at the end if it still runs."""
+    """Run `coroutine` as a task during the `with` block, and cancel the task at the end."""
     task = asyncio.ensure_future(coroutine)
     try:
         yield task

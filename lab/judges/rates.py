@@ -1,4 +1,4 @@
-"""Checks what rate limits let through. Pure.
+"""Checks that rate limits admitted no more units than they allow. Does no I/O.
 
 In any period, the units that pass under one key are at most
 
@@ -21,63 +21,65 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from coterie.testing.simulation.host.environment import Stretch
-from coterie.testing.simulation.program.broken import Broken
-from coterie.testing.simulation.program.evidence import Passed, Rated
-from coterie.testing.simulation.program.notebook import Notebook
+from coterie.testing.simulation.program.checks.broken import BrokenPromise
+from coterie.testing.simulation.program.recording.entries import RateGrant, RateHistory
+from coterie.testing.simulation.program.recording.history import SimulationHistory
 
 __all__ = ["judge_rates", "not_judged"]
 
-_AGREE_S = 60.0
-"""Clocks that are further apart than this are not judged; `resilience.rate` forgives as much."""
+_MAX_SKEW_S = 60.0
+"""The largest clock skew at which rate limits are checked. The rate limiter tolerates as much."""
 _ROUNDING_S = 2.5e-7
 """The rounding error of seconds since 1970 in a float."""
 _LEASE_S = 60.0
-"""The Store keeps the record of a key for as long as a burst takes to earn, and at least so long."""
+"""The minimum lifetime of a rate limit's record in the Store. It is longer if a burst refills slowly."""
 _DRIFT = 0.03
-"""By which share drifting clocks may shorten that: those of the node and of the engine count twice."""
+"""The fraction by which clock drift of the node and the engine may shorten the lifetime of a record."""
 _SHOWN = 16
-"""How many of the excess operations are shown as the witness."""
+"""The maximum number of operations that the report of a violation shows."""
 
 
-def judge_rates(notebook: Notebook) -> Iterator[Broken]:
-    """Yield each time in which a rate limit let too much through."""
-    for (name, key), rated in notebook.rated.items():
-        for period in _periods(notebook.clocks, rated):
-            span = period.first_excess() if period.spread_s <= _AGREE_S else None
+def judge_rates(history: SimulationHistory) -> Iterator[BrokenPromise]:
+    """Yield a violation for each rate limit and key that admitted too many units."""
+    for (name, key), rated in history.rated.items():
+        for period in _periods(history.clocks, rated):
+            if period.spread_s > _MAX_SKEW_S:
+                continue
+            span = period.first_excess()
             if span is not None:
                 yield _broken(name, key, period, span)
                 break
 
 
-def not_judged(notebook: Notebook) -> list[str]:
-    """Return the rate limits that let something through while clocks were too far apart."""
-    return sorted(
-        {
-            name
-            for (name, _), rated in notebook.rated.items()
-            for period in _periods(notebook.clocks, rated)[1:]
-            if period.passed and period.spread_s > _AGREE_S
-        }
-    )
+def not_judged(history: SimulationHistory) -> list[str]:
+    """Return the names of the rate limits that admitted calls while clock skew was too large to check."""
+    names = set()
+    for (name, _), rated in history.rated.items():
+        for period in _periods(history.clocks, rated)[1:]:
+            if period.passed and period.spread_s > _MAX_SKEW_S:
+                names.add(name)
+    return sorted(names)
 
 
 @dataclass(slots=True, frozen=True)
 class _Period:
-    """What passed under a key in a period in which clocks differed by at most `spread_s`."""
+    """The calls that a rate limit admitted for one key, while the clock skew was at most `spread_s`."""
 
-    rated: Rated
-    passed: Sequence[Passed]
+    rated: RateHistory
+    passed: Sequence[RateGrant]
     spread_s: float
 
     def most(self, span_s: float) -> float:
         """Return how many units may pass within `span_s` seconds."""
         return self._at_once() + self._per_s() * span_s
 
-    def first_excess(self) -> Sequence[Passed] | None:
+    def first_excess(self) -> Sequence[RateGrant] | None:
         """Return the operations of the first, shortest span with too many units, or None."""
-        at_once, per_s = self._at_once(), self._per_s()
+        at_once = self._at_once()
+        per_s = self._per_s()
         # Units that passed before, less those earned until then. The lowest value is the worst beginning.
-        before, lowest = 0, math.inf
+        before = 0
+        lowest = math.inf
         for end, last in enumerate(self.passed):
             lowest = min(lowest, before - per_s * _time_s(last))
             before += last.units
@@ -85,7 +87,7 @@ class _Period:
                 return self._shortest(end)
         return None
 
-    def _shortest(self, end: int) -> Sequence[Passed]:
+    def _shortest(self, end: int) -> Sequence[RateGrant]:
         units = 0
         for begin in range(end, -1, -1):
             units += self.passed[begin].units
@@ -95,16 +97,17 @@ class _Period:
 
     def held(self) -> int:
         """Return how many unspent units the hosts may hold at one time."""
-        rate, most = self.rated.rate, self.rated.most
+        rate = self.rated.rate
+        most = self.rated.most
         return len(self.rated.hosts) * (max(most, rate.burst // 4) + most - 1)
 
     def _at_once(self) -> float:
         rate = self.rated.rate
-        unsure_s = self.spread_s + _ROUNDING_S * len(self.passed)
-        return rate.burst + self.held() + unsure_s / rate.interval_s + 1
+        uncertainty_s = self.spread_s + _ROUNDING_S * len(self.passed)
+        return rate.burst + self.held() + uncertainty_s / rate.interval_s + 1
 
     def _per_s(self) -> float:
-        """Return the rate, raised by what the Store grants again when it forgets a record too early."""
+        """Return the allowed units per second, plus those granted twice if their record expires early."""
         rate = self.rated.rate
         burst_s = rate.interval_s * rate.burst
         if burst_s + self.spread_s < (1 - _DRIFT) * _LEASE_S:
@@ -114,12 +117,12 @@ class _Period:
         return (1 + again) / rate.interval_s
 
 
-def _time_s(passed: Passed) -> float:
+def _time_s(passed: RateGrant) -> float:
     return (passed.noted.end_ns or 0) / 1e9
 
 
-def _periods(clocks: Mapping[str, Sequence[Stretch]], rated: Rated) -> list[_Period]:
-    """Return one period for everything, and one for each span between two changes of a clock."""
+def _periods(clocks: Mapping[str, Sequence[Stretch]], rated: RateHistory) -> list[_Period]:
+    """Return a period for the whole simulation, then one for each span between two changes of a clock."""
     stretches = [each for host in rated.hosts for each in clocks.get(host, ())]
     whole = _Period(rated, rated.passed, _spread_s(stretches))
     edges = sorted({each.begin_s for each in stretches})
@@ -128,7 +131,7 @@ def _periods(clocks: Mapping[str, Sequence[Stretch]], rated: Rated) -> list[_Per
     return [whole, *(_between(rated, stretches, *ends) for ends in pairwise([*edges, math.inf]))]
 
 
-def _between(rated: Rated, stretches: Sequence[Stretch], begin_s: float, end_s: float) -> _Period:
+def _between(rated: RateHistory, stretches: Sequence[Stretch], begin_s: float, end_s: float) -> _Period:
     # An operation at the moment of the change may have seen the clock before or after it.
     first = bisect_right(rated.passed, begin_s, key=_time_s)
     last = bisect_left(rated.passed, end_s, key=_time_s)
@@ -141,26 +144,29 @@ def _spread_s(stretches: Sequence[Stretch]) -> float:
     return max(ahead) - min(ahead) if ahead else 0.0
 
 
-def _broken(name: str, key: str, period: _Period, span: Sequence[Passed]) -> Broken:
+def _broken(name: str, key: str, period: _Period, span: Sequence[RateGrant]) -> BrokenPromise:
     units = sum(each.units for each in span)
     span_s = _time_s(span[-1]) - _time_s(span[0])
     shares = Counter[str]()
     for each in span:
         shares[each.noted.host] += each.units
-    apart = (
-        f", the clocks of which were up to {period.spread_s:.3f} s apart" if period.spread_s > 1e-3 else ""
-    )
-    shown = span if len(span) <= _SHOWN else (*span[: _SHOWN // 2], *span[-_SHOWN // 2 :])
-    return Broken(
+    apart = ""
+    if period.spread_s > 1e-3:
+        apart = f", the clocks of which were up to {period.spread_s:.3f} s apart"
+    shown = span
+    if len(span) > _SHOWN:
+        shown = (*span[: _SHOWN // 2], *span[-_SHOWN // 2 :])
+    of_key = f" of {key!r}" if key else ""
+    by_host = ", ".join(f"{host} {count}" for host, count in sorted(shares.items()))
+    return BrokenPromise(
         "rate limits",
-        f"the rate limit {name!r} let {units} units{f' of {key!r}' if key else ''} through in {span_s:.3f} s "
-        f"({', '.join(f'{host} {count}' for host, count in sorted(shares.items()))}), "
-        f"and no more than {math.floor(period.most(span_s))} may pass: {_terms(period)}{apart}",
+        f"the rate limit {name!r} let {units} units{of_key} through in {span_s:.3f} s ({by_host}), "
+        f"and no more than {math.floor(period.most(span_s))} may pass: {_describe_limit(period)}{apart}",
         tuple(each.noted.interval() for each in shown),
     )
 
 
-def _terms(period: _Period) -> str:
+def _describe_limit(period: _Period) -> str:
     rate = period.rated.rate
     count = len(period.rated.hosts)
     hosts = "1 host" if count == 1 else f"{count} hosts"

@@ -21,12 +21,12 @@ from coterie._core.ports.log import Record
 from coterie.errors import NotFound
 from coterie.events import Subscription
 from coterie.events.events import ID, NUMBER, TIME, header
-from coterie.events.publishing import IDS_S
+from coterie.events.publishing.publisher import IDS_S
 from coterie.testing.history import MODELS, Interval
 from coterie.testing.history.operations import NEVER
-from coterie.testing.simulation.program.broken import Broken
+from coterie.testing.simulation.program.checks.broken import BrokenPromise
 from coterie.testing.simulation.program.extensions.events import EventLedger, Handled
-from coterie.testing.simulation.program.notebook import text_of
+from coterie.testing.simulation.program.recording.history import text_of
 
 __all__ = ["judge_topics"]
 
@@ -36,24 +36,26 @@ _Stored: TypeAlias = Mapping[tuple[int, int], Record]
 
 class _Event(NamedTuple):
     stream: str
-    """Events of one stream are in order."""
+    """The event's ordering group: its key and how it was published. Empty if it has no order."""
     label: str
     first_ns: int = 0
-    """When it was first published."""
+    """When the event was first published."""
 
 
-async def judge_topics(app: App, ledger: EventLedger, log: Log) -> Broken | None:
-    """Return the first broken promise. `log` is the engine's own."""
+async def judge_topics(app: App, ledger: EventLedger, log: Log) -> BrokenPromise | None:
+    """Return the first violation of the guarantees of topics. `log` is the simulated engine's log."""
     for zombie in ledger.zombies:
         sentence = (
             f"{zombie.noted.host} committed events of {zombie.noted.key} after it had lost the partition"
         )
-        return Broken("topics: zombie", sentence, (zombie.noted.interval(),))
+        return BrokenPromise("topics: zombie", sentence, (zombie.noted.interval(),))
     for name, group in app.declared(Subscription).items():
         stored = await _read(log, f"{app.name}.{group.topic.name}", group.topic.partitions)
         if stored is None:
             ledger.drains.pop(name, None)
-        elif broken := next(_judge_group(group, ledger, stored), None):
+            continue
+        broken = next(_judge_group(group, ledger, stored), None)
+        if broken is not None:
             return broken
     return None
 
@@ -74,27 +76,29 @@ async def _read(log: Log, topic: str, partitions: int) -> _Stored | None:
     return stored
 
 
-def _judge_group(group: Subscription[Any], ledger: EventLedger, stored: _Stored) -> Iterator[Broken]:
+def _judge_group(group: Subscription[Any], ledger: EventLedger, stored: _Stored) -> Iterator[BrokenPromise]:
     events, publishes = _publishes(ledger, group.topic.name)
     effects: dict[str, list[tuple[str, Handled]]] = defaultdict(list)
     places: dict[_Event, tuple[int, int]] = {}
     for effect in ledger.effects[group.name]:
         for place in effect.places:
-            if (record := stored.get(place)) is not None:  # Otherwise it is newer than what was read.
-                event = (
-                    events.get(id(record))
-                    or events.get(_content(record))
-                    or _Event("", text_of(record.value))
-                )
-                is_copy = places.setdefault(event, place) != place
-                if not (
-                    is_copy and header(record, ID) and effect.noted.start_ns > event.first_ns + IDS_S * 1e9
-                ):
-                    effects[event.stream].append((event.label, effect))  # Else its id had been forgotten.
+            record = stored.get(place)
+            if record is None:  # The record was appended after the topic was read.
+                continue
+            event = events.get(id(record))
+            if event is None:
+                event = events.get(_content(record))
+            if event is None:
+                event = _Event("", text_of(record.value))
+            is_copy = places.setdefault(event, place) != place
+            if is_copy and header(record, ID) and effect.noted.start_ns > event.first_ns + IDS_S * 1e9:
+                continue  # The event's id had expired, so a duplicate is allowed.
+            effects[event.stream].append((event.label, effect))
     drain = ledger.drains.get(group.name)
     for stream in publishes | effects:
         labels = [label for label, _ in effects[stream]]
-        f, start = ("read", 0) if drain is None else ("drain", drain.start)
+        f = "read" if drain is None else "drain"
+        start = 0 if drain is None else drain.start
         verdict = MODELS["topic"].decide(
             [*publishes[stream], Interval("observer", f, stream, None, labels, "ok", start, NEVER)],
             ordered=group.ordered and bool(stream),
@@ -105,7 +109,7 @@ def _judge_group(group: Subscription[Any], ledger: EventLedger, stored: _Stored)
             involved = {label for each in witness for label in each.argument}
             witness += [effect.noted.interval() for label, effect in effects[stream] if label in involved]
             sentence = f"in the group {group.name}, {verdict.sentence}"
-            yield Broken(
+            yield BrokenPromise(
                 f"topics: {verdict.anomaly}", sentence, tuple(sorted(witness, key=attrgetter("start")))
             )
 
@@ -117,10 +121,12 @@ def _publishes(ledger: EventLedger, topic: str) -> tuple[dict[Hashable, _Event],
     for noted, records, route in ledger.published[topic]:
         labels: dict[str, list[str]] = defaultdict(list)
         for record in records:
-            # Direct events may be equal, but the stand-in engine keeps the very objects. The others have ids.
+            # Direct events may be equal, but the simulated engine keeps their objects. The others have ids.
             identity = id(record) if route == "direct" else _content(record)
             if identity not in events and id(record) not in ledger.diverted:
-                stream = f"{record.key} ({route})" if record.key and route != "delayed" else ""
+                stream = ""
+                if record.key and route != "delayed":
+                    stream = f"{record.key} ({route})"
                 events[identity] = _Event(
                     stream, f"#{len(events) + 1} {text_of(record.value)}", noted.start_ns
                 )

@@ -1,4 +1,4 @@
-"""Watches of the simulated engine that note evidence which only the judges need."""
+"""Watches of the simulated Store that record repeated steps and finished ticks, for the checkers."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from coterie._core.runs.payloads import is_verbatim
 from coterie._core.schedules import TickStatus
 from coterie._core.schedules.policy import read_record
 from coterie._core.storage.names import unquoted
-from coterie.events.parked import BATCH, PARKED
-from coterie.testing.simulation.program.notebook import Notebook
+from coterie.events.consuming.parked import BATCH, PARKED
+from coterie.testing.simulation.program.recording.history import SimulationHistory
 
 __all__ = ["Journal", "RunRecords", "Schedules"]
 
-_HEAD = re.compile(r"/run/[^~][^/]*/[^/]+/$")
+_RUN_RECORD_KEY = re.compile(r"/run/[^~][^/]*/[^/]+/$")
 
 
 class Journal(MemoryWatch):
-    """Notes the steps of executions that were committed again, as the engine itself has them."""
+    """Watches a journal's keys in the Store, and records each step that is committed a second time."""
 
-    __slots__ = ("_committed", "_notebook")
+    __slots__ = ("_committed", "_history")
 
-    def __init__(self, store: MemoryStore, prefix: str, notebook: Notebook) -> None:
+    def __init__(self, store: MemoryStore, prefix: str, history: SimulationHistory) -> None:
         super().__init__(store, prefix)
-        self._notebook = notebook
+        self._history = history
         self._committed: set[str] = set()
 
     def offer(self, batch: ChangeBatch) -> None:
@@ -43,53 +43,58 @@ class Journal(MemoryWatch):
                 continue  # These are no steps, and are rewritten.
             elif change.key in self._committed:
                 execution, _, step = change.key[len(self.prefix) :].rpartition("/")
-                self._notebook.repeated_steps.append(f"step {step.lstrip('0')} of {execution}")
+                self._history.repeated_steps.append(f"step {step.lstrip('0')} of {execution}")
             else:
                 self._committed.add(change.key)
 
 
 class RunRecords(MemoryWatch):
-    """Notes the steps of runs whose record was replaced by another. A record is in the run, or in a page."""
+    """Watches the journals of runs, inline or in pages, and records each step whose result is replaced."""
 
-    __slots__ = ("_keys", "_notebook", "_turns")
+    __slots__ = ("_history", "_journals", "_keys")
 
-    def __init__(self, store: MemoryStore, app: str, notebook: Notebook) -> None:
-        self._keys, self._notebook = RunKeys(app), notebook
+    def __init__(self, store: MemoryStore, app: str, history: SimulationHistory) -> None:
+        self._keys = RunKeys(app)
+        self._history = history
         super().__init__(store, self._keys.all)
-        self._turns: dict[str, tuple[str, dict[str, StepDetail]]] = {}
-        """By the prefix of the journal of an open turn: its run, and the details of its records."""
+        self._journals: dict[str, tuple[str, dict[str, StepDetail]]] = {}
+        """For the journal prefix of each unfinished run: the run's key, and its steps by position."""
 
     def offer(self, batch: ChangeBatch) -> None:
         for change in batch.changes:
             if change.value is None:
                 continue
-            if _HEAD.search(change.key):
+            if _RUN_RECORD_KEY.search(change.key):
                 run = decode_run(change.value)
                 prefix = self._keys.journal(run.path, run.progress.generation)
-                self._turns.setdefault(prefix, (run.path, {}))
-                self._note(prefix, run.progress.journal)
+                self._journals.setdefault(prefix, (run.path, {}))
+                self._check_steps(prefix, run.progress.journal)
                 if run.has_ended:
-                    del self._turns[prefix]
-            elif (prefix := change.key.rpartition("/")[0] + "/") in self._turns:
-                self._note(prefix, change.value)
+                    del self._journals[prefix]
+            else:
+                prefix = change.key.rpartition("/")[0] + "/"
+                if prefix in self._journals:
+                    self._check_steps(prefix, change.value)
 
-    def _note(self, prefix: str, journal: bytes) -> None:
-        path, details = self._turns[prefix]
-        for position, record in read_journal(journal).items() if journal and is_verbatim(journal) else ():
+    def _check_steps(self, prefix: str, journal: bytes) -> None:
+        path, details = self._journals[prefix]
+        if not journal or not is_verbatim(journal):
+            return
+        for position, record in read_journal(journal).items():
             # The end of a failed run marks some records for a retry, which is no second commit of the step.
             detail = replace(read_detail(record.detail), on_retry=None)
             if not position.endswith(START_SUFFIX) and details.setdefault(position, detail) != detail:
-                self._notebook.repeated_steps.append(f"step {record.name} of {path}")
+                self._history.repeated_steps.append(f"step {record.name} of {path}")
 
 
 class Schedules(MemoryWatch):
-    """Notes which ticks are over, as the engine itself has it."""
+    """Watches the records of schedules in the Store, and records which ticks have finished."""
 
-    __slots__ = ("_notebook",)
+    __slots__ = ("_history",)
 
-    def __init__(self, store: MemoryStore, app: str, notebook: Notebook) -> None:
+    def __init__(self, store: MemoryStore, app: str, history: SimulationHistory) -> None:
         super().__init__(store, f"{app}/schedule/")
-        self._notebook = notebook
+        self._history = history
 
     def offer(self, batch: ChangeBatch) -> None:
         for change in batch.changes:
@@ -104,4 +109,4 @@ class Schedules(MemoryWatch):
                     TickStatus.PARKED,
                     TickStatus.MISSED,
                 }:
-                    self._notebook.note_over(unquoted(name), run.tick, change.version)
+                    self._history.record_tick_finished(unquoted(name), run.tick, change.version)

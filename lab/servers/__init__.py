@@ -1,4 +1,14 @@
-"""Clusters of real engines on this machine, to test against and to inject faults into."""
+"""Clusters of real engines on this machine, to test against and to inject faults into.
+
+`start` returns a `Cluster`; start reading at `cluster.py`. A cluster uses these parts:
+
+    driver     configures and queries the servers of one engine; `registry` lists the drivers
+    binaries   finds the engine's executable, which `install` can download or build
+    network    assigns addresses, and injects network faults through a `proxy` or `namespaces`
+    keeper     a supervisor process that owns the servers and proxies, so that none outlives its test
+
+See docs/lab.md, and decision 0085 for why this package is not in the wheel.
+"""
 
 from __future__ import annotations
 

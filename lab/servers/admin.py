@@ -1,4 +1,4 @@
-"""Requests of the laboratory to members, without any client library."""
+"""Minimal HTTP, Redis, ZooKeeper and Kafka clients, so that health checks need no client library."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _TIMEOUT_S = 2.0
 
 
 class NotYet(Exception):
-    """The member does not answer, or says that it is not ready. The text is its answer."""
+    """A server does not respond, or is not ready yet. The message contains its response."""
 
 
 async def http_json(
     address: Address,
     path: str,
-    body: Mapping[str, Any] | None = None,
+    body: Mapping[str, object] | None = None,
     *,
     tls: ssl.SSLContext | None = None,
     headers: Mapping[str, str] | None = None,
@@ -35,7 +35,8 @@ async def http_json(
         NotYet: no connection, no reply in two seconds, or a status other than 200.
     """
     content = b"" if body is None else json.dumps(body).encode()
-    lines = [f"{'GET' if body is None else 'POST'} {path} HTTP/1.1", f"Host: {address}", "Connection: close"]
+    method = "GET" if body is None else "POST"
+    lines = [f"{method} {path} HTTP/1.1", f"Host: {address}", "Connection: close"]
     lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
     if body is not None:
         lines += ["Content-Type: application/json", f"Content-Length: {len(content)}"]
@@ -93,7 +94,10 @@ async def redis_command(
     """
     async with _connection(address, tls) as (reader, writer):
         reply = "+OK"
-        for command in [("AUTH", *login), words] if login else [words]:
+        commands = [words]
+        if login:
+            commands.insert(0, ("AUTH", *login))
+        for command in commands:
             parts = [word.encode() for word in command]
             writer.write(b"*%d\r\n" % len(parts) + b"".join(b"$%d\r\n%s\r\n" % (len(p), p) for p in parts))
             reply = (await reader.readline()).decode().rstrip()
@@ -126,12 +130,13 @@ async def kafka_brokers(address: Address) -> set[int]:
         request = struct.pack(">hhihi?", 3, 5, 0, -1, 0, False)
         writer.write(struct.pack(">i", len(request)) + request)
         reply = await reader.readexactly(*struct.unpack(">i", await reader.readexactly(4)))
-    (count,), place = struct.unpack_from(">i", reply, 8), 12
+    (count,) = struct.unpack_from(">i", reply, 8)
+    offset = 12
     brokers = set()
     for _ in range(count):  # Each has a number, a host, a port, and a rack or none.
-        number, host_bytes = struct.unpack_from(">ih", reply, place)
-        place += 10 + host_bytes
-        (rack_bytes,) = struct.unpack_from(">h", reply, place)
-        place += 2 + max(0, rack_bytes)
+        number, host_bytes = struct.unpack_from(">ih", reply, offset)
+        offset += 10 + host_bytes
+        (rack_bytes,) = struct.unpack_from(">h", reply, offset)
+        offset += 2 + max(0, rack_bytes)
         brokers.add(number)
     return brokers

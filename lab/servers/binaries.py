@@ -1,4 +1,4 @@
-"""Finds the programs of engines."""
+"""Finds the server executables of engines on this machine."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class Recipe:
     """Where the program of an engine comes from. The first source that has it is used.
 
     `go_module` at `version` is built with Go's toolchain. `jars` are artifacts of Maven Central, which the
-    laboratory downloads and gives a program that runs their classes. `conda` is a package of conda-forge,
+    lab downloads and gives a program that runs their classes. `conda` is a package of conda-forge,
     which micromamba installs at `version`. `wheel` is a package whose wheel contains the program, in `folder`
     of `wheel_module`, or among the scripts if that is None. `debian` is a package of Debian. If it is
-    installed, the program is on the PATH or in a folder that matches one of `globs`; otherwise the laboratory
+    installed, the program is on the PATH or in a folder that matches one of `globs`; otherwise the lab
     unpacks it into a folder of its own.
     """
 
@@ -48,14 +48,14 @@ class Recipe:
     globs: tuple[str, ...] = ()
     note: str = ""
     by_hand: str = ""
-    """How to get a program that the laboratory cannot install."""
+    """Instructions for installing the program manually, if the lab cannot install it."""
     read_version: Callable[[Path], str] | None = None
     """Returns the version of a program that has no option `--version`."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Binary:
-    """A program that was found.
+    """An engine's executable that was found on this machine.
 
     `origin` is the source that it came from, and `libraries` are folders of shared libraries that it needs.
     """
@@ -78,7 +78,7 @@ class Binary:
         return _environment(self.libraries)
 
 
-class _Place(NamedTuple):
+class _Candidate(NamedTuple):
     path: Path
     origin: str
     speaks_tls: bool = True
@@ -96,44 +96,48 @@ def unpacked(engine: str) -> Path:
     return home() / f"{engine}-debian"
 
 
-def _places(engine: str, recipe: Recipe) -> Iterator[_Place]:
+def _candidates(engine: str, recipe: Recipe) -> Iterator[_Candidate]:
     variable = f"COTERIE_LAB_{engine.upper()}"
-    if given := os.environ.get(variable):
-        yield _Place(Path(given), variable)
+    given = os.environ.get(variable)
+    if given:
+        yield _Candidate(Path(given), variable)
         return
     if recipe.conda is not None:
-        yield _Place(home() / f"{engine}-{recipe.version}" / "bin" / recipe.program, "conda-forge")
+        yield _Candidate(home() / f"{engine}-{recipe.version}" / "bin" / recipe.program, "conda-forge")
     elif recipe.version:
         origin = "Maven Central" if recipe.jars else "built from Go modules"
-        yield _Place(home() / f"{engine}-{recipe.version}" / recipe.program, origin)
+        yield _Candidate(home() / f"{engine}-{recipe.version}" / recipe.program, origin)
     yield from _in_wheel(recipe)
-    if (found := shutil.which(recipe.program)) is not None:
-        yield _Place(Path(found), "PATH")
+    found = shutil.which(recipe.program)
+    if found is not None:
+        yield _Candidate(Path(found), "PATH")
     for pattern in recipe.globs:
         for folder in newest_first(Path("/").glob(pattern.lstrip("/"))):
-            yield _Place(folder / recipe.program, str(folder))
+            yield _Candidate(folder / recipe.program, str(folder))
     root = unpacked(engine)
     libraries = tuple(path for path in root.glob("usr/lib/*-linux-*") if path.is_dir())
     for pattern in ("usr/bin", *recipe.globs):
         for path in newest_first(root.glob(f"{pattern.lstrip('/')}/{recipe.program}")):
-            yield _Place(path, f"Debian's {recipe.debian}", libraries=libraries)
+            yield _Candidate(path, f"Debian's {recipe.debian}", libraries=libraries)
 
 
-def _in_wheel(recipe: Recipe) -> Iterator[_Place]:
+def _in_wheel(recipe: Recipe) -> Iterator[_Candidate]:
     origin = f"wheel {recipe.wheel}"
     if recipe.wheel is None:
         return
     if recipe.wheel_module is None:
-        yield _Place(Path(sysconfig.get_path("scripts")) / recipe.program, origin)
-    elif (spec := importlib.util.find_spec(recipe.wheel_module)) is not None:
-        for place in spec.submodule_search_locations or []:
-            for path in sorted(Path(place).glob(f"{recipe.folder}/{recipe.program}")):
-                yield _Place(path, origin, recipe.wheel_speaks_tls)
+        yield _Candidate(Path(sysconfig.get_path("scripts")) / recipe.program, origin)
+        return
+    spec = importlib.util.find_spec(recipe.wheel_module)
+    if spec is not None:
+        for location in spec.submodule_search_locations or []:
+            for path in sorted(Path(location).glob(f"{recipe.folder}/{recipe.program}")):
+                yield _Candidate(path, origin, recipe.wheel_speaks_tls)
 
 
 def locate(engine: str, recipe: Recipe, *, tls: bool) -> Binary:
     """Return the first program that the sources of `recipe` have. Raises `LabError` if there is none."""
-    for path, origin, speaks_tls, libraries in _places(engine, recipe):
+    for path, origin, speaks_tls, libraries in _candidates(engine, recipe):
         if tls and not speaks_tls:
             continue
         if path.is_file() and os.access(path, os.X_OK):
@@ -141,13 +145,15 @@ def locate(engine: str, recipe: Recipe, *, tls: bool) -> Binary:
             return Binary(engine=engine, path=path, origin=origin, version=version, libraries=libraries)
         if origin.startswith("COTERIE_LAB_"):
             raise LabError(f"{origin}={path} is not an executable program")
+    message = f"{recipe.program} is not installed"
+    if tls:
+        message += ", or in a build without TLS"
     option = " --tls" if tls else ""
-    raise LabError(
-        f"{recipe.program} is not installed" + (", or in a build without TLS" if tls else ""),
-        hint=(f"{recipe.by_hand}, or " if recipe.by_hand else f"python -m lab install{option} {engine}, or ")
-        + (f"apt-get install {recipe.debian}, or " if recipe.debian else "")
-        + f"set COTERIE_LAB_{engine.upper()} to the path of one",
-    )
+    remedies = [recipe.by_hand or f"python -m lab install{option} {engine}"]
+    if recipe.debian:
+        remedies.append(f"apt-get install {recipe.debian}")
+    remedies.append(f"set COTERIE_LAB_{engine.upper()} to the path of one")
+    raise LabError(message, hint=", or ".join(remedies))
 
 
 def _environment(libraries: tuple[Path, ...]) -> dict[str, str]:

@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from .admin import NotYet
 from .binaries import Recipe
@@ -32,7 +32,7 @@ _OPENED = (
     "java.sql/java.sql",
     "jdk.management/com.sun.management.internal",
 )
-"""The packages whose private parts Cassandra uses."""
+"""The Java packages that need `--add-opens`, because Cassandra uses their internals."""
 _LOGBACK = """<configuration><appender name="out" class="ch.qos.logback.core.ConsoleAppender">
 <encoder><pattern>%level %date %msg%n</pattern></encoder></appender>
 <root level="INFO"><appender-ref ref="out"/></root></configuration>
@@ -40,7 +40,7 @@ _LOGBACK = """<configuration><appender name="out" class="ch.qos.logback.core.Con
 
 
 class Cassandra(Driver):
-    """`CassandraDaemon`. Settings are those of cassandra.yaml. TLS and passwords are for clients."""
+    """Runs Cassandra. Settings are those of cassandra.yaml. TLS and passwords apply only to clients."""
 
     name = "cassandra"
     recipe: ClassVar[Recipe] = Recipe(
@@ -54,11 +54,13 @@ class Cassandra(Driver):
     timeout_s: ClassVar[float] = 400.0  # Three JVMs start slowly on a busy machine.
 
     async def prepare(self, member: Member) -> None:
-        network, folder = self.site.network, member.data.parent
+        network = self.site.network
+        folder = member.data.parent
         peers = [await network.peer(None, each.name, "peer") for each in self.site.members]
-        peer, client = (network.listening(member.name, port) for port in ("peer", "client"))
+        peer = network.listening(member.name, "peer")
+        client = network.listening(member.name, "client")
         seeds = {"seeds": ",".join(map(str, peers))}
-        settings: dict[str, Any] = {
+        settings: dict[str, object] = {
             "cluster_name": "coterie-lab",
             # With fixed tokens and no data to fetch, all members can start at once.
             "num_tokens": 1,
@@ -82,15 +84,16 @@ class Cassandra(Driver):
         }
         if self.site.options.user is not None:
             settings["authenticator"] = "PasswordAuthenticator"
-        if (made := self.site.certificates) is not None:
+        certificates = self.site.certificates
+        if certificates is not None:
             settings["client_encryption_options"] = {
                 "enabled": True,
                 "require_client_auth": True,
                 "ssl_context_factory": {
                     "class_name": "org.apache.cassandra.security.PEMBasedSslContextFactory"
                 },
-                "keystore": str(made.bundle(folder)),
-                "truststore": str(made.ca),
+                "keystore": str(certificates.bundle(folder)),
+                "truststore": str(certificates.ca),
             }
         (folder / "cassandra.yaml").write_text(
             json.dumps({**settings, **self.site.options.settings}, indent=1)
@@ -98,7 +101,8 @@ class Cassandra(Driver):
         (folder / "logback.xml").write_text(_LOGBACK)
 
     async def command(self, member: Member) -> list[str]:
-        folder, (agent,) = member.data.parent, self.binary.path.parent.glob("jars/jamm*.jar")
+        folder = member.data.parent
+        (agent,) = self.binary.path.parent.glob("jars/jamm*.jar")
         properties = {
             "cassandra.config": (folder / "cassandra.yaml").as_uri(),
             "cassandra.storagedir": member.data,
@@ -118,7 +122,7 @@ class Cassandra(Driver):
         ]
 
     async def check_ready(self, member: Member) -> None:
-        """Return if the log says that a member serves clients, and sees all that it can reach."""
+        """Raise `NotYet` until the member's log shows that it serves clients and sees its reachable peers."""
         since_start = member.log.read_text(errors="replace").rpartition("Configuration location")[2]
         if "Starting listening for CQL clients" not in since_start or not await self._listens(member):
             raise NotYet(f"{member.name} does not serve clients yet")
@@ -147,13 +151,14 @@ class Cassandra(Driver):
             await asyncio.to_thread(self._add_user)
 
     def _add_user(self) -> None:
-        """Log in as the superuser of every new cluster, who appears a moment after the start."""
+        """Create the configured user, retrying until Cassandra has created its default superuser."""
         from cassandra.cluster import NoHostAvailable
 
         from coterie.engines.cassandra.config import CassandraConfig
         from coterie.engines.cassandra.session import cluster_of
 
-        config, options = CassandraConfig.from_url(self.engine_url(self.site.members)), self.site.options
+        config = CassandraConfig.from_url(self.engine_url(self.site.members))
+        options = self.site.options
         for _ in range(60):
             with cluster_of(replace(config, user="cassandra", password="cassandra")) as cluster:  # noqa: S106
                 try:
@@ -171,5 +176,8 @@ class Cassandra(Driver):
         raise LabError("Cassandra has no leader")
 
     def engine_url(self, members: Sequence[Member]) -> str:
-        made = self.site.certificates
-        return f"{self.url(members)}?replicas={self.size}" + ("" if made is None else f"&{made.query()}")
+        certificates = self.site.certificates
+        url = f"{self.url(members)}?replicas={self.size}"
+        if certificates is not None:
+            url += f"&{certificates.query()}"
+        return url

@@ -15,16 +15,17 @@ from .admin import NotYet
 from .binaries import Binary
 from .driver import Driver, Member, Options, Site
 from .errors import LabError
+from .keeper_client import KeeperHandle, tail
 from .network import CLIENT, Address, Conditions, Network, NetworkKind
-from .process import KeeperHandle, tail
 from .tls import Certificates, make_certificates
 
 __all__ = ["Cluster"]
 
 T = TypeVar("T")
 
-# Asking costs something, with PostgreSQL a new process, so the pauses between two attempts grow.
-_POLL_S = (0.02, 0.25)
+# A poll is not free (with PostgreSQL it starts a process), so the pauses between polls grow.
+_FIRST_POLL_S = 0.02
+_LONGEST_POLL_S = 0.25
 _POLL_GROWTH = 1.4
 _STOP_S = 10.0
 _SIZES = (1, 3)
@@ -85,14 +86,13 @@ class Cluster:
         if self._temporary is not None:  # the keeper has removed it, unless it was killed
             shutil.rmtree(self._temporary, ignore_errors=True)
         for member in self._members:
-            member.state, member.pid = "stopped", None
+            member.mark_stopped()
 
     async def _start(self) -> None:
         await self._keeper.start()
         if self._given_folder is None:
-            folder = self._temporary = Path(
-                tempfile.mkdtemp(prefix=f"coterie-lab-{self._driver_class.name}-")
-            )
+            folder = Path(tempfile.mkdtemp(prefix=f"coterie-lab-{self._driver_class.name}-"))
+            self._temporary = folder
             await self._keeper.call("remove_at_end", path=str(folder))
         else:
             folder = self._given_folder.absolute()
@@ -101,12 +101,18 @@ class Cluster:
             folder.mkdir(parents=True, exist_ok=True)
         await self._network.setup()
         for index, name in enumerate(self._names):
-            place = folder / name
-            place.mkdir()
-            (place / "data").mkdir(mode=0o700)
+            member_folder = folder / name
+            member_folder.mkdir()
+            (member_folder / "data").mkdir(mode=0o700)
             address = await self._network.client(name, "client")
             self._members.append(
-                Member(index=index, name=name, data=place / "data", log=place / "log", address=address)
+                Member(
+                    index=index,
+                    name=name,
+                    data=member_folder / "data",
+                    log=member_folder / "log",
+                    address=address,
+                )
             )
         if self._options.tls:
             hosts = [self._network.listening(name, "client").host for name in self._names]
@@ -119,7 +125,8 @@ class Cluster:
             certificates=self._certificates,
             folder=folder,
         )
-        self._driver = driver = self._driver_class(site)
+        driver = self._driver_class(site)
+        self._driver = driver
         for member in self._members:
             await driver.prepare(member)
         for member in self._members:  # at once, since most need each other to become ready
@@ -129,7 +136,7 @@ class Cluster:
 
     @property
     def driver(self) -> Driver:
-        """What runs the engine's servers."""
+        """The engine's driver, which configures and queries the servers."""
         if self._driver is None:
             raise LabError("the cluster is not running", hint="use it inside `async with lab.start(...)`")
         return self._driver
@@ -151,7 +158,7 @@ class Cluster:
 
     @property
     def engine_url(self) -> str:
-        """The URL for Coterie's engine, with which it can also check the settings of the members."""
+        """The URL to pass to Coterie: `url`, plus any parameters that only Coterie's engine understands."""
         return self.driver.engine_url(self._members)
 
     @property
@@ -176,7 +183,7 @@ class Cluster:
 
     @property
     def keeper_pid(self) -> int:
-        """The process id of the keeper, of which all members are descendants."""
+        """The process id of the cluster's supervisor process, from which all members descend."""
         return self._keeper.pid
 
     def logs(self, member: int, lines: int = 50) -> str:
@@ -189,7 +196,7 @@ class Cluster:
         """Kill members by SIGKILL, with all their processes. Everything they wrote to files stays."""
         for member in self._chosen(members):
             await self._keeper.call("destroy", name=member.name)
-            member.state, member.pid = "stopped", None
+            member.mark_stopped()
 
     async def stop(self, *members: int) -> None:
         """Stop members in an orderly way, and kill those that take longer than 10 s."""
@@ -198,7 +205,7 @@ class Cluster:
                 await self.resume(member.index)
             if member.state == "running":
                 await self._keeper.stop_member(member.name, self.driver.stop_signal, _STOP_S)
-            member.state, member.pid = "stopped", None
+            member.mark_stopped()
 
     async def pause(self, *members: int) -> None:
         """Pause members by SIGSTOP: their connections stay open, but they do not answer."""
@@ -230,7 +237,7 @@ class Cluster:
         """Wait until a member has ended for any reason, and return its exit code, negative for a signal."""
         (chosen,) = self._chosen([member])
         code = await self._keeper.wait_exit(chosen.name)
-        chosen.state, chosen.pid = "stopped", None
+        chosen.mark_stopped()
         return code
 
     async def _launch(self, member: Member) -> None:
@@ -247,7 +254,7 @@ class Cluster:
 
     async def _wait_ready(self, members: Iterable[Member]) -> None:
         async def one(member: Member) -> None:
-            await self._until(lambda: self.driver.check_ready(member), f"{member.name} to serve", [member])
+            await self._poll(lambda: self.driver.check_ready(member), f"{member.name} to serve", [member])
 
         try:
             async with asyncio.TaskGroup() as group:
@@ -272,10 +279,10 @@ class Cluster:
     async def leader(self, *, within_s: float | None = None) -> int:
         """Return the member that leads now. Waits for one that runs and is not cut off from the majority."""
 
-        async def ask() -> int:
+        async def query() -> int:
             return (await self.driver.find_leader(self._candidates())).index
 
-        return await self._until(ask, "a leader of the cluster", self._members, within_s)
+        return await self._poll(query, "a leader of the cluster", self._members, within_s)
 
     async def wait_ready(self, *members: int) -> None:
         """Wait until members, by default all that run, serve clients."""
@@ -294,8 +301,13 @@ class Cluster:
         running = [member for member in self._members if member.state == "running"]
         if self._kind == "direct" or len(self._members) == 1 or not self.driver.votes:
             return running
-        majority, connects = len(self._members) // 2 + 1, self._network.connects
-        return [m for m in running if sum(connects(m.name, other.name) for other in running) >= majority]
+        majority = len(self._members) // 2 + 1
+        candidates = []
+        for member in running:
+            reachable = [other for other in running if self._network.connects(member.name, other.name)]
+            if len(reachable) >= majority:
+                candidates.append(member)
+        return candidates
 
     # The network
 
@@ -304,8 +316,10 @@ class Cluster:
 
         Clients reach all members, unless a group contains the word "client": then only those in that group.
         """
-        named = [{self._host(host) for host in group} for group in groups]
-        hosts = [*self._names, *([CLIENT] if any(CLIENT in group for group in named) else [])]
+        named = [set(map(self._host, group)) for group in groups]
+        hosts = list(self._names)
+        if any(CLIENT in group for group in named):
+            hosts.append(CLIENT)
         changes = []
         for a, b in itertools.permutations(hosts, 2):
             together = any(a in group and b in group for group in named)
@@ -358,34 +372,36 @@ class Cluster:
 
     # Waiting
 
-    async def _until(
+    async def _poll(
         self,
-        ask: Callable[[], Awaitable[T]],
+        query: Callable[[], Awaitable[T]],
         what: str,
         members: Sequence[Member],
         within_s: float | None = None,
     ) -> T:
         limit_s = self._timeout_s if within_s is None else within_s
-        said = "nothing"
-        pause_s, longest_s = _POLL_S
+        response = "nothing"
+        pause_s = _FIRST_POLL_S
         try:
             async with asyncio.timeout(limit_s):
                 while True:
                     try:
-                        return await ask()
+                        return await query()
                     except NotYet as error:
-                        said = str(error)
+                        response = str(error)
                     self._check_alive(members, what)
                     await asyncio.sleep(pause_s)
-                    pause_s = min(pause_s * _POLL_GROWTH, longest_s)
+                    pause_s = min(pause_s * _POLL_GROWTH, _LONGEST_POLL_S)
         except TimeoutError:
             logs = "\n".join(tail(member.log) for member in members)
-            raise LabError(f"waited {limit_s:g} s for {what}; the last answer was: {said}\n{logs}") from None
+            raise LabError(
+                f"waited {limit_s:g} s for {what}; the last answer was: {response}\n{logs}"
+            ) from None
 
     def _check_alive(self, members: Sequence[Member], what: str) -> None:
         for member in members:
             code = self._keeper.exit_code(member.name)
             if member.state == "running" and code is not None:
-                member.state, member.pid = "stopped", None
+                member.mark_stopped()
                 if len(members) == 1:
                     raise LabError(f"{member.name} ended with {code}, awaited was {what}\n{tail(member.log)}")

@@ -10,16 +10,16 @@ from urllib.parse import quote
 
 from .admin import NotYet, http_json
 from .binaries import Recipe
-from .driver import Driver, Member, Site, newest_leader
+from .driver import Driver, Leadership, Member, Site, newest_leader
 from .errors import LabError
 
 __all__ = ["Consul"]
 
 
 class Consul(Driver):
-    """`consul agent -server`. Settings are the outer keys of its configuration, with values in JSON.
+    """Runs `consul agent -server`. Settings are the top-level keys of its configuration, with JSON values.
 
-    TLS is for clients. A `token` switches ACLs on, and may do everything.
+    TLS applies only to clients. A `token` switches ACLs on, and has all permissions.
     """
 
     name = "consul"
@@ -37,12 +37,14 @@ class Consul(Driver):
         super().__init__(site)
 
     async def prepare(self, member: Member) -> None:
-        network, made = self.site.network, self.site.certificates
-        client, gossip = (network.listening(member.name, port) for port in ("client", "gossip"))
+        network = self.site.network
+        certificates = self.site.certificates
+        client = network.listening(member.name, "client")
+        gossip = network.listening(member.name, "gossip")
         peer = await network.peer(None, member.name, "peer")
         others = [await network.peer(None, each.name, "gossip") for each in self.site.members]
         ports = {"server": peer.port, "serf_lan": gossip.port, "http": -1, "dns": -1, "serf_wan": -1}
-        settings: dict[str, Any] = {
+        settings: dict[str, object] = {
             "server": True,
             "node_name": member.name,
             "data_dir": str(member.data),
@@ -50,7 +52,7 @@ class Consul(Driver):
             "bind_addr": client.host,
             "client_addr": client.host,
             "advertise_addr": peer.host,
-            "ports": {**ports, "http" if made is None else "https": client.port},
+            "ports": {**ports, "http" if certificates is None else "https": client.port},
             "retry_join": [str(each) for each in others if each.port != gossip.port],
             "retry_interval": "200ms",
             "performance": {"raft_multiplier": 1},
@@ -62,46 +64,52 @@ class Consul(Driver):
             "disable_coordinates": True,
             "log_level": "warn",
         }
-        if (token := self.site.options.token) is not None:
+        token = self.site.options.token
+        if token is not None:
             tokens = {"master": token, "agent": token}
             settings["acl"] = {"enabled": True, "default_policy": "deny", "tokens": tokens}
-        if made is not None:
-            settings |= {"ca_file": str(made.ca), "verify_incoming_https": True}
-            settings |= {"cert_file": str(made.certificate), "key_file": str(made.key)}
+        if certificates is not None:
+            settings |= {"ca_file": str(certificates.ca), "verify_incoming_https": True}
+            settings |= {"cert_file": str(certificates.certificate), "key_file": str(certificates.key)}
         for name, value in self.site.options.settings.items():
             settings[name] = value
             with suppress(ValueError):  # A text needs no quotes.
                 settings[name] = json.loads(value)
-        (file := member.data.parent / "consul.json").touch(mode=0o600)
+        file = member.data.parent / "consul.json"
+        file.touch(mode=0o600)
         file.write_text(json.dumps(settings, indent=1))
 
     async def command(self, member: Member) -> list[str]:
         return [str(self.binary.path), "agent", f"-config-file={member.data.parent / 'consul.json'}"]
 
-    async def _ask(self, member: Member, path: str) -> Any:
-        address, token = await self.site.network.admin(member.name, "client"), self.site.options.token
+    async def _request(self, member: Member, path: str) -> Any:
+        address = await self.site.network.admin(member.name, "client")
+        token = self.site.options.token
         headers = {} if token is None else {"X-Consul-Token": token}
-        return await http_json(address, f"/v1/{path}", tls=self.site.trust(), headers=headers)
+        return await http_json(address, f"/v1/{path}", tls=self.site.tls_context(), headers=headers)
 
     async def check_ready(self, member: Member) -> None:
-        """Return if the leader answers through this member. It lists itself when it is done taking over."""
-        if not await self._ask(member, "catalog/nodes?consistent"):
+        """Raise `NotYet` until a consistent read through this member finds a node in Consul's catalog."""
+        if not await self._request(member, "catalog/nodes?consistent"):
             raise NotYet("the leader is still taking over")
 
     async def find_leader(self, candidates: Sequence[Member]) -> Member:
-        async def ask(member: Member) -> tuple[int, bool]:
+        async def query(member: Member) -> Leadership:
             try:
-                raft = (await self._ask(member, "agent/self"))["Stats"]["raft"]
+                raft = (await self._request(member, "agent/self"))["Stats"]["raft"]
             except NotYet:
-                return 0, False
-            return int(raft["term"]), raft["state"] == "Leader"
+                return Leadership(term=0, is_leader=False)
+            return Leadership(term=int(raft["term"]), is_leader=raft["state"] == "Leader")
 
-        return await newest_leader(candidates, ask)
+        return await newest_leader(candidates, query)
 
     def login(self) -> str:
         token = self.site.options.token
         return "" if token is None else f":{quote(token, safe='')}@"
 
     def engine_url(self, members: Sequence[Member]) -> str:
-        made = self.site.certificates
-        return self.url(members) + ("" if made is None else f"?{made.query()}")
+        certificates = self.site.certificates
+        url = self.url(members)
+        if certificates is not None:
+            url += f"?{certificates.query()}"
+        return url

@@ -1,4 +1,4 @@
-"""What the laboratory must know of an engine: how to prepare, start and ask its servers."""
+"""The base class of drivers, which configure, start and query the servers of one engine."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 from urllib.parse import quote
 
 from .admin import NotYet
 from .binaries import Binary, Recipe, locate
 from .errors import LabError
+from .keeper_client import KeeperHandle
 from .network import Address, Network
-from .process import KeeperHandle
 from .tls import Certificates
 
-__all__ = ["Driver", "Member", "Options", "Site", "newest_leader"]
+__all__ = ["Driver", "Leadership", "Member", "Options", "Site", "newest_leader"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +28,7 @@ class Options:
 
     Clients log in with `user` and `password`, or with a `token` (Consul). With `tls`, clients and
     members use TLS, with certificates made for the cluster. `settings` are the engine's, by its own names.
-    They override those of the laboratory, which keep every acknowledged write.
+    They override those of the lab, which keep every acknowledged write.
     """
 
     user: str | None = None
@@ -53,17 +53,22 @@ class Member:
     data: Path
     log: Path
     address: Address
-    """Where clients reach it."""
+    """The address at which clients reach this member."""
 
     state: str = "stopped"
     """`running`, `paused` (by SIGSTOP) or `stopped`."""
 
     pid: int | None = None
 
+    def mark_stopped(self) -> None:
+        """Record that the member's process has ended."""
+        self.state = "stopped"
+        self.pid = None
+
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """What a driver works with: the members, their network, and the keeper that runs programs."""
+    """The parts of a cluster that a driver uses: its members, network, options and supervisor process."""
 
     members: Sequence[Member]
     network: Network
@@ -72,7 +77,7 @@ class Site:
     certificates: Certificates | None
     folder: Path
 
-    def trust(self) -> ssl.SSLContext | None:
+    def tls_context(self) -> ssl.SSLContext | None:
         """Return the TLS context of a client of this cluster; None without TLS."""
         return self.certificates.client_context() if self.certificates is not None else None
 
@@ -82,12 +87,12 @@ class Driver(abc.ABC):
 
     name: ClassVar[str]
     recipe: ClassVar[Recipe]
-    """Where the program comes from."""
+    """How to find or install the server's executable."""
     scheme: ClassVar[str]
     tls_scheme: ClassVar[str] = ""
-    """The scheme of its URLs with TLS, if that is another one."""
+    """The URL scheme with TLS, if it differs from `scheme`."""
     namespace: ClassVar[str] = "prefix"
-    """The parameter of Coterie's URL that keeps the data of programs on one cluster apart."""
+    """The name of the URL parameter that separates the data of applications which share a cluster."""
     sheds_root: ClassVar[bool] = False
     """Whether the program refuses to run as root."""
     takes_token: ClassVar[bool] = False
@@ -96,11 +101,11 @@ class Driver(abc.ABC):
     one_address: ClassVar[bool] = False
     """Whether clients are told the address of the primary, and no other."""
     emulates: ClassVar[bool] = False
-    """Whether it only stands in for a service. It then has one member, whose data ends with its process."""
+    """Whether the server is an emulator. An emulator has one member, whose data ends with its process."""
     fixed_ports: ClassVar[bool] = False
-    """Whether a member can tell others another address than it listens on, but not another port."""
+    """Whether a member must advertise the port that it listens on, so that its proxy needs the same port."""
     timeout_s: ClassVar[float] = 30.0
-    """How long the laboratory waits for members, unless its caller says otherwise."""
+    """The default timeout for members to become ready or to elect a leader."""
 
     stop_signal: ClassVar[signal.Signals] = signal.SIGTERM
 
@@ -116,7 +121,7 @@ class Driver(abc.ABC):
         return len(self.site.members)
 
     async def prepare(self, member: Member) -> None:  # noqa: B027 - some drivers have nothing to do
-        """Create what is in the folder of a member before its first start. Called for one after the other."""
+        """Create a member's files before its first start. Members are prepared one at a time."""
 
     async def prepare_again(self, member: Member) -> None:  # noqa: B027 - most drivers have nothing to do
         """Prepare the folder of a member that ran before for its next start."""
@@ -127,7 +132,7 @@ class Driver(abc.ABC):
 
     @abc.abstractmethod
     async def check_ready(self, member: Member) -> None:
-        """Return if a member serves clients. Raises `NotYet` if it does not yet."""
+        """Raise `NotYet` unless the member serves clients."""
 
     @abc.abstractmethod
     async def find_leader(self, candidates: Sequence[Member]) -> Member:
@@ -158,21 +163,27 @@ class Driver(abc.ABC):
         return f"{scheme}://{self.login()}{hosts}{self.path(members)}"
 
     def engine_url(self, members: Sequence[Member]) -> str:
-        """Return the URL for Coterie's engine, which may name more than other clients need."""
+        """Return `url`, plus any parameters that only Coterie's engine understands."""
         return self.url(members)
 
 
+class Leadership(NamedTuple):
+    """The latest election term that a member knows, and whether the member believes that it is the leader."""
+
+    term: int
+    is_leader: bool
+
+
 async def newest_leader(
-    candidates: Sequence[Member], ask: Callable[[Member], Awaitable[tuple[int, bool]]]
+    candidates: Sequence[Member], query: Callable[[Member], Awaitable[Leadership]]
 ) -> Member:
     """Return the member that leads in the newest term. Raises `NotYet` if none does.
 
-    `ask` returns the term that a member knows, and whether it says that it leads. A leader that was cut off
-    may still believe that it leads, but in an older term.
+    A leader that was cut off may still believe that it leads, but in an older term.
     """
-    answers = await asyncio.gather(*map(ask, candidates))
-    newest = max((term for term, _ in answers), default=0)
-    for member, (term, leads) in zip(candidates, answers, strict=True):
-        if leads and term == newest:
+    answers = await asyncio.gather(*map(query, candidates))
+    newest = max((answer.term for answer in answers), default=0)
+    for member, answer in zip(candidates, answers, strict=True):
+        if answer.is_leader and answer.term == newest:
             return member
     raise NotYet("no member says that it leads")

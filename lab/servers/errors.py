@@ -1,4 +1,4 @@
-"""The error of the laboratory."""
+"""The exception that `lab.servers` raises."""
 
 from __future__ import annotations
 

@@ -7,14 +7,14 @@ from typing import Any, ClassVar
 
 from .admin import NotYet, http_json
 from .binaries import Recipe
-from .driver import Driver, Member, newest_leader
+from .driver import Driver, Leadership, Member, newest_leader
 from .errors import LabError
 
 __all__ = ["Etcd"]
 
 
 class Etcd(Driver):
-    """`etcd`. Settings are flags without their dashes, such as `heartbeat-interval`."""
+    """Runs `etcd`. Settings are its flags without the leading dashes, such as `heartbeat-interval`."""
 
     name = "etcd"
     recipe: ClassVar[Recipe] = Recipe(
@@ -32,8 +32,9 @@ class Etcd(Driver):
     _token: str | None = None
 
     async def command(self, member: Member) -> list[str]:
-        network, made = self.site.network, self.site.certificates
-        http = "https" if made is not None else "http"
+        network = self.site.network
+        certificates = self.site.certificates
+        http = "https" if certificates is not None else "http"
         # etcd wants the same address of a member from all others, so they share one proxy to it.
         peers = {
             other.name: f"{http}://{await network.peer(None, other.name, 'peer')}"
@@ -51,34 +52,37 @@ class Etcd(Driver):
             "initial-cluster-token": "coterie-lab",
             "log-level": "warn",
         }
-        if made is not None:
+        if certificates is not None:
             for kind in ("", "peer-"):
-                flags[f"{kind}cert-file"], flags[f"{kind}key-file"] = str(made.certificate), str(made.key)
-                flags[f"{kind}trusted-ca-file"], flags[f"{kind}client-cert-auth"] = str(made.ca), "true"
+                flags[f"{kind}cert-file"] = str(certificates.certificate)
+                flags[f"{kind}key-file"] = str(certificates.key)
+                flags[f"{kind}trusted-ca-file"] = str(certificates.ca)
+                flags[f"{kind}client-cert-auth"] = "true"
         flags |= self.site.options.settings
         return [str(self.binary.path), *(f"--{flag}={value}" for flag, value in flags.items())]
 
-    async def _ask(self, member: Member, path: str, body: dict[str, Any]) -> dict[str, Any]:
+    async def _request(self, member: Member, path: str, body: dict[str, Any]) -> dict[str, Any]:
         address = await self.site.network.admin(member.name, "client")
         headers = {"Authorization": self._token} if self._token is not None else {}
-        return dict(await http_json(address, path, body, tls=self.site.trust(), headers=headers))
+        return dict(await http_json(address, path, body, tls=self.site.tls_context(), headers=headers))
 
     async def check_ready(self, member: Member) -> None:
-        status = await self._ask(member, "/v3/maintenance/status", {})
+        status = await self._request(member, "/v3/maintenance/status", {})
         if not int(status.get("leader", 0)):
             raise NotYet(f"no leader yet: {status}")
         if status.get("errors"):
             raise NotYet(f"errors: {status['errors']}")
 
     async def find_leader(self, candidates: Sequence[Member]) -> Member:
-        async def ask(member: Member) -> tuple[int, bool]:
+        async def query(member: Member) -> Leadership:
             try:
-                status = await self._ask(member, "/v3/maintenance/status", {})
+                status = await self._request(member, "/v3/maintenance/status", {})
             except NotYet:
-                return (0, False)
-            return int(status.get("raftTerm", 0)), status.get("leader") == status["header"]["member_id"]
+                return Leadership(term=0, is_leader=False)
+            term = int(status.get("raftTerm", 0))
+            return Leadership(term, is_leader=status.get("leader") == status["header"]["member_id"])
 
-        return await newest_leader(candidates, ask)
+        return await newest_leader(candidates, query)
 
     async def finish(self) -> None:
         """Add the user, with the rights of `root`, and require passwords."""
@@ -88,12 +92,12 @@ class Etcd(Driver):
         first = self.site.members[0]
         names = dict.fromkeys(["root", options.user])
         try:
-            await self._ask(first, "/v3/auth/role/add", {"name": "root"})
+            await self._request(first, "/v3/auth/role/add", {"name": "root"})
             for name in names:
-                await self._ask(first, "/v3/auth/user/add", {"name": name, "password": options.password})
-                await self._ask(first, "/v3/auth/user/grant", {"user": name, "role": "root"})
-            await self._ask(first, "/v3/auth/enable", {})
+                await self._request(first, "/v3/auth/user/add", {"name": name, "password": options.password})
+                await self._request(first, "/v3/auth/user/grant", {"user": name, "role": "root"})
+            await self._request(first, "/v3/auth/enable", {})
             login = {"name": options.user, "password": options.password}
-            self._token = (await self._ask(first, "/v3/auth/authenticate", login))["token"]
+            self._token = (await self._request(first, "/v3/auth/authenticate", login))["token"]
         except NotYet as error:
             raise LabError(f"etcd's users could not be set up: {error}") from error

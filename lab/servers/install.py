@@ -36,7 +36,7 @@ _RUN_CLASS = """#!/bin/sh
 [ "$1" = --version ] && exec echo {version}
 exec java $KAFKA_HEAP_OPTS $KAFKA_JVM_PERFORMANCE_OPTS $KAFKA_OPTS -cp "$(dirname "$0")/jars/*" "$@"
 """
-"""Takes the same variables as Kafka's own script of this kind."""
+"""A shell script that runs a Java class. It reads the JVM's options as Kafka's `kafka-run-class.sh` does."""
 
 
 def install(engine: str, *, tls: bool = False, report: Callable[[str], None] = lambda _: None) -> Binary:
@@ -112,8 +112,8 @@ def _build(engine: str, recipe: Recipe, report: Callable[[str], None]) -> None:
 
     `go install` refuses modules with `replace` directives, but `go build` ignores those of a dependency.
     """
-    place = home() / f"{engine}-{recipe.version}"
-    place.mkdir(parents=True, exist_ok=True)
+    destination = home() / f"{engine}-{recipe.version}"
+    destination.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="coterie-lab-") as folder:
         _run(["go", "mod", "init", "lab"], report, folder)
         _run(["go", "get", f"{recipe.go_module}@{recipe.version}"], report, folder)
@@ -124,9 +124,9 @@ def _build(engine: str, recipe: Recipe, report: Callable[[str], None]) -> None:
             folder,
         )
         # Renamed as the last step, so that an interrupted build leaves no incomplete program behind.
-        partial = place / f".{recipe.program}.{os.getpid()}"
+        partial = destination / f".{recipe.program}.{os.getpid()}"
         shutil.copy2(built, partial)
-        partial.replace(place / recipe.program)
+        partial.replace(destination / recipe.program)
 
 
 def _download_jars(engine: str, recipe: Recipe, report: Callable[[str], None]) -> None:
@@ -137,7 +137,7 @@ def _download_jars(engine: str, recipe: Recipe, report: Callable[[str], None]) -
                 f"{engine} runs on Java and comes from Maven Central, and there is no {program} here",
                 hint="apt-get install default-jre-headless maven",
             )
-    place = home() / f"{engine}-{recipe.version}"
+    destination = home() / f"{engine}-{recipe.version}"
     artifacts = (jar.split(":") for jar in recipe.jars)
     parts = "".join(
         f"<dependency><groupId>{group}</groupId><artifactId>{name}</artifactId><version>{version}</version>"
@@ -147,9 +147,9 @@ def _download_jars(engine: str, recipe: Recipe, report: Callable[[str], None]) -
     with tempfile.TemporaryDirectory(prefix="coterie-lab-") as folder:
         (Path(folder) / "pom.xml").write_text(_POM.format(parts))
         copy = ["mvn", "-q", "-B", "dependency:copy-dependencies", "-DincludeScope=runtime"]
-        _run([*copy, f"-DoutputDirectory={place / 'jars'}"], report, folder)
+        _run([*copy, f"-DoutputDirectory={destination / 'jars'}"], report, folder)
     # Written last, so that an interrupted download leaves no program behind.
-    script = place / recipe.program
+    script = destination / recipe.program
     script.write_text(_RUN_CLASS.format(version=recipe.version))
     script.chmod(0o755)
 
@@ -161,9 +161,10 @@ def _create_environment(engine: str, recipe: Recipe, report: Callable[[str], Non
             f"{engine} comes from conda-forge, and there is no micromamba here",
             hint=f"install it (https://mamba.readthedocs.io), or put {recipe.program} on the PATH",
         )
-    place, package = home() / f"{engine}-{recipe.version}", f"{recipe.conda}={recipe.version}"
+    destination = home() / f"{engine}-{recipe.version}"
+    package = f"{recipe.conda}={recipe.version}"
     channel = ["--override-channels", "-c", "conda-forge"]
-    _run(["micromamba", "create", "-q", "-y", "-p", str(place), *channel, package], report)
+    _run(["micromamba", "create", "-q", "-y", "-p", str(destination), *channel, package], report)
 
 
 def _run(command: Sequence[str], report: Callable[[str], None], folder: str | None = None) -> None:

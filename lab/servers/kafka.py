@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from .admin import NotYet, kafka_brokers
 from .binaries import Recipe
-from .driver import Driver, Member, newest_leader
+from .driver import Driver, Leadership, Member, newest_leader
 
 __all__ = ["Kafka"]
 
@@ -19,7 +19,7 @@ _LISTENERS = {"CLIENT": "client", "PEER": "peer", "CONTROLLER": "controller"}
 
 
 class Kafka(Driver):
-    """`kafka.Kafka`. Settings are those of server.properties. The leader is the active controller.
+    """Runs Kafka. Settings are those of server.properties. The leader is the active controller.
 
     TLS and passwords are for clients; members talk to each other without them.
     """
@@ -35,7 +35,7 @@ class Kafka(Driver):
     timeout_s: ClassVar[float] = 240.0  # Three JVMs start slowly on a busy machine.
 
     def _run_class(self, name: str, *arguments: str) -> list[str]:
-        # Small heaps and a quick start: the laboratory is no place for long runs.
+        # Small heaps and a quick start: the lab is no place for long runs.
         machine = "-XX:+UseSerialGC -XX:TieredStopAtLevel=1"
         # The proxies look up who calls among the IPv4 sockets.
         options = "-Djava.net.preferIPv4Stack=true -Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
@@ -48,7 +48,8 @@ class Kafka(Driver):
         return ["env", *given, str(self.binary.path), name, *arguments]
 
     async def prepare(self, member: Member) -> None:
-        network, replicas = self.site.network, str(self.size)
+        network = self.site.network
+        replicas = str(self.size)
         listening = {name: network.listening(member.name, port) for name, port in _LISTENERS.items()}
         voters = [
             # A member reaches itself without a proxy.
@@ -94,16 +95,18 @@ class Kafka(Driver):
 
     def _login_settings(self, folder: Path) -> dict[str, str]:
         """Return the settings that demand a password and a certificate from clients, if any."""
-        options, made, found = self.site.options, self.site.certificates, dict[str, str]()
+        options = self.site.options
+        certificates = self.site.certificates
+        found = dict[str, str]()
         if options.user is not None:
             module = "org.apache.kafka.common.security.plain.PlainLoginModule"
             found["sasl.enabled.mechanisms"] = "PLAIN"
             found["listener.name.client.plain.sasl.jaas.config"] = (
                 f'{module} required user_{options.user}="{options.password}";'
             )
-        if made is not None:
-            found |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": str(made.bundle(folder))}
-            found |= {"ssl.truststore.type": "PEM", "ssl.truststore.location": str(made.ca)}
+        if certificates is not None:
+            found |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": str(certificates.bundle(folder))}
+            found |= {"ssl.truststore.type": "PEM", "ssl.truststore.location": str(certificates.ca)}
             found["listener.name.client.ssl.client.auth"] = "required"
         return found
 
@@ -111,7 +114,7 @@ class Kafka(Driver):
         return self._run_class("kafka.Kafka", str(member.data.parent / "server.properties"))
 
     async def check_ready(self, member: Member) -> None:
-        """Return if a member knows of all that it can reach, itself included: then it serves clients."""
+        """Raise `NotYet` until the member's metadata lists all running brokers that it can reach."""
         brokers = await kafka_brokers(await self.site.network.admin(member.name, "peer"))
         missing = {
             other.index
@@ -122,11 +125,11 @@ class Kafka(Driver):
             raise NotYet(f"{member.name} does not know the brokers {sorted(missing)} yet")
 
     async def find_leader(self, candidates: Sequence[Member]) -> Member:
-        async def ask(member: Member) -> tuple[int, bool]:
-            try:  # Each member notes its last vote.
+        async def query(member: Member) -> Leadership:
+            try:  # Each member stores its last vote in this file.
                 state = json.loads((member.data / "__cluster_metadata-0" / "quorum-state").read_text())
             except (OSError, ValueError):
-                return 0, False
-            return int(state["leaderEpoch"]), state["leaderId"] == member.index
+                return Leadership(term=0, is_leader=False)
+            return Leadership(term=int(state["leaderEpoch"]), is_leader=state["leaderId"] == member.index)
 
-        return await newest_leader(candidates, ask)
+        return await newest_leader(candidates, query)

@@ -1,10 +1,10 @@
-"""The keeper: a process that owns everything of one cluster, so that nothing is left behind.
+"""The keeper: a supervisor process that owns all resources of one cluster, so that nothing is left behind.
 
 It starts and signals members, runs the proxies and makes the namespaces. It ends everything when the process
 that started it ends, for whatever reason. If the keeper itself is killed, the kernel ends the members.
 
 It reads one JSON object a line, `{"id", "op", ...arguments}`, and answers `{"id", "value"}` or
-`{"id", "error"}`. Unasked it reports `{"exited": member, "code"}`. Its only client is `process.py`.
+`{"id", "error"}`. When a member ends, it sends `{"exited": member, "code"}`. See `keeper_client.py`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = ["Keeper", "main"]
 class Keeper:
     """The processes, proxies and namespaces of one cluster."""
 
-    def __init__(self, report: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(self, report: Callable[[dict[str, object]], None]) -> None:
         self._report = report
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._exits: dict[int, asyncio.Future[int]] = {}
@@ -48,7 +48,8 @@ class Keeper:
 
     async def handle(self, request: dict[str, Any]) -> None:
         """Carry out one request and report its result."""
-        identity, operation = request.pop("id"), request.pop("op")
+        identity = request.pop("id")
+        operation = request.pop("op")
         try:
             value = await self._operations[operation](**request)
         except (OSError, ValueError, LookupError, subprocess.SubprocessError) as error:
@@ -93,14 +94,16 @@ class Keeper:
                 return
             if pid == 0:
                 return
-            if (future := self._exits.pop(pid, None)) is not None:
+            future = self._exits.pop(pid, None)
+            if future is not None:
                 future.set_result(os.waitstatus_to_exitcode(status))
 
-    async def op_spawn(self, name: str, **how: Any) -> int:
+    async def op_spawn(self, name: str, **options: Any) -> int:
         """Start a member and return its process id."""
         if name in self._processes:
             raise ValueError(f"{name} runs already")
-        process = self._processes[name] = self._start(**how)
+        process = self._start(**options)
+        self._processes[name] = process
         self._exits[process.pid].add_done_callback(partial(self._exited, name, process))
         return process.pid
 
@@ -126,14 +129,15 @@ class Keeper:
 
     async def op_destroy(self, name: str) -> None:
         """Kill a member and its descendants, and wait until they are gone."""
-        if (process := self._processes.get(name)) is not None:
+        process = self._processes.get(name)
+        if process is not None:
             exit_ = self._exits[process.pid]
             process_tree.destroy(process.pid)
             await exit_
 
-    async def op_run(self, timeout_s: float, **how: Any) -> int:
+    async def op_run(self, timeout_s: float, **options: Any) -> int:
         """Run a program to its end and return its exit code."""
-        process = self._start(**how)
+        process = self._start(**options)
         exit_ = self._exits[process.pid]
         try:
             async with asyncio.timeout(timeout_s):
@@ -148,7 +152,8 @@ class Keeper:
 
     async def op_namespaces(self, hosts: list[str]) -> dict[str, str]:
         """Make a namespace for each host and return their addresses."""
-        if (reason := find_obstacle()) is not None:
+        reason = find_obstacle()
+        if reason is not None:
             raise ValueError(f"network namespaces cannot be had: {reason}")
         self._namespaces = Namespaces(hosts)
         return {host: self._namespaces.address(host) for host in hosts}
@@ -221,24 +226,25 @@ class Keeper:
 async def _serve() -> None:
     loop = asyncio.get_running_loop()
     # Members must inherit neither pipe: they would keep it open after the keeper has ended.
-    requests, replies = os.dup(0), os.dup(1)
+    requests = os.dup(0)
+    replies = os.dup(1)
     null = os.open(os.devnull, os.O_RDWR)
     os.dup2(null, 0)
     os.dup2(null, 1)
     os.close(null)
 
-    def report(message: dict[str, Any]) -> None:
+    def report(message: dict[str, object]) -> None:
         with suppress(BrokenPipeError):
             os.write(replies, json.dumps(message).encode() + b"\n")
 
     keeper = Keeper(report)
-    over = asyncio.Event()
+    stopping = asyncio.Event()
     loop.add_signal_handler(signal.SIGCHLD, keeper.reap)
-    loop.add_signal_handler(signal.SIGTERM, over.set)
-    loop.add_signal_handler(signal.SIGINT, over.set)
+    loop.add_signal_handler(signal.SIGTERM, stopping.set)
+    loop.add_signal_handler(signal.SIGINT, stopping.set)
     reader = asyncio.StreamReader(limit=1 << 20)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(requests, "rb", 0))
-    watched = _watch_parent(loop, over)
+    watched = _watch_parent(loop, stopping)
     tasks: set[asyncio.Task[None]] = set()
 
     async def read() -> None:
@@ -246,10 +252,10 @@ async def _serve() -> None:
             task = asyncio.create_task(keeper.handle(json.loads(line)))
             tasks.add(task)
             task.add_done_callback(tasks.discard)
-        over.set()
+        stopping.set()
 
     reading = asyncio.create_task(read())
-    await over.wait()
+    await stopping.wait()
     reading.cancel()
     for task in tuple(tasks):
         task.cancel()
@@ -259,7 +265,7 @@ async def _serve() -> None:
         os.close(watched)
 
 
-def _watch_parent(loop: asyncio.AbstractEventLoop, over: asyncio.Event) -> int | None:
+def _watch_parent(loop: asyncio.AbstractEventLoop, stopping: asyncio.Event) -> int | None:
     """Notice the end of the parent process, even if a fork of it keeps the pipe open."""
     if not hasattr(os, "pidfd_open"):
         return None
@@ -268,12 +274,12 @@ def _watch_parent(loop: asyncio.AbstractEventLoop, over: asyncio.Event) -> int |
         descriptor = os.pidfd_open(parent)
     except OSError:  # an old kernel; or it is gone, and then the pipe is closed
         return None
-    loop.add_reader(descriptor, over.set)
+    loop.add_reader(descriptor, stopping.set)
     return descriptor
 
 
 def main() -> None:
-    """Keep a cluster until standard input ends."""
+    """Serve requests until standard input closes or the parent process ends, then destroy the cluster."""
     with suppress(OSError, AttributeError):
         linux.reap_orphans()
     # Not uvloop: it handles SIGCHLD itself, and this process needs it to notice orphans.

@@ -1,4 +1,4 @@
-"""What Python 3.11 has no function for: network namespaces, and adopting orphaned processes."""
+"""Linux system calls that Python 3.11 lacks: network namespaces, and adopting orphaned processes."""
 
 from __future__ import annotations
 

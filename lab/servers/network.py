@@ -7,7 +7,7 @@
 | `namespaces` | root      | a bridge, and for clients a | cuts and loss in the kernel; latency and   |
 |              |           | proxy that enters it        | resets on the links of clients             |
 
-The laboratory asks members whether they are ready and who leads in a way that no fault affects.
+The lab's own health checks and leader queries bypass all network faults.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from typing import Literal, NamedTuple
 
 from .errors import LabError
-from .process import KeeperHandle
+from .keeper_client import KeeperHandle
 
 __all__ = ["CLEAR", "CLIENT", "Address", "Conditions", "Network", "NetworkKind", "reserve_port"]
 
@@ -67,12 +67,12 @@ CLEAR = Conditions()
 
 
 def reserve_port(reserved: list[socket.socket]) -> int:
-    """Return a free port. No other laboratory takes it until the sockets in `reserved` are closed."""
+    """Return a free port. No other lab takes it until the sockets in `reserved` are closed."""
     for _ in range(200):
         port = random.SystemRandom().choice(_PORTS)
         reservation = socket.socket()
         try:
-            # Without SO_REUSEADDR, so that this fails for a port that another laboratory reserved.
+            # Without SO_REUSEADDR, so that this fails for a port that another lab reserved.
             reservation.bind(("127.0.0.1", port))
         except OSError:
             reservation.close()
@@ -111,7 +111,7 @@ class Network:
             self._ip = await self._keeper.call("namespaces", hosts=[*self.hosts, CLIENT])
 
     def listening(self, host: str, port: str) -> Address:
-        """Return the address where the member on `host` listens. `port` is the engine's name for it."""
+        """Return the address where the member on `host` listens. `port` names a port, such as "peer"."""
         if (host, port) not in self._listening:
             self._listening[host, port] = Address(self._ip[host], reserve_port(self._reserved))
         return self._listening[host, port]
@@ -142,7 +142,7 @@ class Network:
         return await self._proxy(source, host, port, via=None, patient=patient)
 
     async def admin(self, host: str, port: str) -> Address:
-        """Return the address where the laboratory reaches `port` of `host` despite all faults."""
+        """Return the address where the lab reaches `port` of `host` despite all faults."""
         if self.kind != "namespaces":
             return self.listening(host, port)
         return await self._proxy(_ADMIN, host, port, via=host)
@@ -153,9 +153,10 @@ class Network:
         key = (source, host, port)
         if key not in self._proxied:
             target = self.listening(host, port)
-            listening = (
-                target.port if self._fixed_ports and source != _ADMIN else reserve_port(self._reserved)
-            )
+            if self._fixed_ports and source != _ADMIN:
+                listening = target.port
+            else:
+                listening = reserve_port(self._reserved)
             await self._keeper.call(
                 "proxy",
                 target=target.host,
@@ -174,7 +175,7 @@ class Network:
         return a == b or not (self._links.get((a, b), CLEAR).cut or self._links.get((b, a), CLEAR).cut)
 
     async def set(self, changes: Iterable[tuple[str, str, Conditions]]) -> None:
-        """Set the conditions of some links."""
+        """Set the cuts, latency and loss of links, each given as (source, target, conditions)."""
         if self.kind == "direct":
             raise LabError(
                 "this cluster's network is direct, so nothing can be done to it",
@@ -190,7 +191,7 @@ class Network:
         await self._apply()
 
     async def heal(self) -> None:
-        """Remove all conditions."""
+        """Remove all cuts, latency and loss."""
         if self._links:
             self._links = {}
             await self._apply()

@@ -9,8 +9,8 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Self
 
+from .keeper_client import KeeperHandle
 from .network import Address, reserve_port
-from .process import KeeperHandle
 from .registry import find
 
 __all__ = ["Pooler"]
@@ -22,7 +22,7 @@ class Pooler:
     def __init__(self, server: Address, *, size: int = 3) -> None:
         self.address: str = ""
         self.socket_folder: str = ""
-        """The folder of its Unix socket, which processes in other network namespaces can use too."""
+        """The folder of PgBouncer's Unix socket, which also works from other network namespaces."""
         self._server = server
         self._size = size
         self._keeper = KeeperHandle()

@@ -26,7 +26,7 @@ _QUERY_S = 3.0
 
 
 class Postgres(Driver):
-    """`postgres`. Settings are those of postgresql.conf.
+    """Runs `postgres`. Settings are those of postgresql.conf.
 
     Replication is asynchronous unless `synchronous_standby_names` says otherwise, as in most installations: a
     promoted replica may lack writes that the old primary acknowledged. A former primary that is started again
@@ -67,8 +67,9 @@ class Postgres(Driver):
         return super().login() or f"{self._user}@"
 
     def path(self, members: Sequence[Member]) -> str:
-        # Clients of a cluster must find the member that accepts writes.
-        return f"/{_DATABASE}" + ("?target_session_attrs=read-write" if len(members) > 1 else "")
+        if len(members) > 1:  # Clients must find the member that accepts writes.
+            return f"/{_DATABASE}?target_session_attrs=read-write"
+        return f"/{_DATABASE}"
 
     async def prepare(self, member: Member) -> None:
         if member is self.primary:
@@ -104,7 +105,7 @@ class Postgres(Driver):
         if options.tls:
             method += " clientcert=verify-ca"
         rules = [f"{host} {what} all samenet {method}" for what in ("all", "replication")]
-        # The laboratory connects by a socket in the folder of the member, which no fault affects.
+        # The lab connects by a socket in the folder of the member, which no fault affects.
         rules += ["local all all trust", "local replication all trust"]
         (member.data / "pg_hba.conf").write_text("\n".join(rules) + "\n")
 
@@ -129,7 +130,9 @@ class Postgres(Driver):
         return [str(self.binary.path), "-D", str(member.data)]
 
     async def _configure(self, member: Member) -> None:
-        network, options, made = self.site.network, self.site.options, self.site.certificates
+        network = self.site.network
+        options = self.site.options
+        certificates = self.site.certificates
         here = network.listening(member.name, "client")
         settings = {
             "listen_addresses": here.host,
@@ -151,10 +154,17 @@ class Postgres(Driver):
             "full_page_writes": "on",
         }
         tls = ""
-        if made is not None:
-            settings |= {"ssl": "on", "ssl_cert_file": str(made.certificate), "ssl_key_file": str(made.key)}
-            settings |= {"ssl_ca_file": str(made.ca)}
-            tls = f" sslmode=verify-ca sslrootcert={made.ca} sslcert={made.certificate} sslkey={made.key}"
+        if certificates is not None:
+            settings |= {
+                "ssl": "on",
+                "ssl_cert_file": str(certificates.certificate),
+                "ssl_key_file": str(certificates.key),
+            }
+            settings |= {"ssl_ca_file": str(certificates.ca)}
+            tls = (
+                f" sslmode=verify-ca sslrootcert={certificates.ca}"
+                f" sslcert={certificates.certificate} sslkey={certificates.key}"
+            )
         if member is not self.primary:
             peer = await network.peer(member.name, self.primary.name, "client")
             password = f" password={quoted(options.password)}" if options.password is not None else ""
@@ -195,7 +205,7 @@ class Postgres(Driver):
     async def find_leader(self, candidates: Sequence[Member]) -> Member:
         timeline = "left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 
-        async def ask(member: Member) -> str:
+        async def query(member: Member) -> str:
             try:
                 return await self._query(
                     member, f"SELECT CASE WHEN pg_is_in_recovery() THEN '' ELSE {timeline} END"
@@ -204,7 +214,7 @@ class Postgres(Driver):
                 return ""
 
         # Each promotion begins a timeline, so of two primaries the one with the higher number is the newer.
-        timelines = dict(zip(await asyncio.gather(*map(ask, candidates)), candidates, strict=True))
+        timelines = dict(zip(await asyncio.gather(*map(query, candidates)), candidates, strict=True))
         newest = max(timelines, default="")
         if not newest:
             raise NotYet("no primary runs; PostgreSQL elects none: promote a replica with cluster.promote(1)")

@@ -25,13 +25,14 @@ from .network import CLEAR, Conditions
 __all__ = ["Link", "Proxy"]
 
 _RETRANSMISSION_S = 0.2
-_RETRIES, _RETRY_S = 20, 0.05
+_RETRIES = 20
+_RETRY_S = 0.05
 _MAX_HELD_BYTES = 256 * 1024
 
 
 @dataclass
 class Link:
-    """One direction between two hosts: its conditions, and the flows under them."""
+    """One direction between two hosts: its injected faults, and the connections that they affect."""
 
     conditions: Conditions = CLEAR
     flows: set[_Flow] = field(default_factory=set)
@@ -48,10 +49,10 @@ class Link:
                     future.set_result(None)
             self.waiting.clear()
 
-    def delay_s(self, chance: random.Random) -> float:
-        """Draw how long a segment takes."""
-        delay = self.conditions.latency_s + chance.random() * self.conditions.jitter_s
-        while chance.random() < self.conditions.loss:
+    def delay_s(self, rng: random.Random) -> float:
+        """Return a random delay for one TCP segment, from the link's latency, jitter and loss."""
+        delay = self.conditions.latency_s + rng.random() * self.conditions.jitter_s
+        while rng.random() < self.conditions.loss:
             delay += _RETRANSMISSION_S
         return delay
 
@@ -64,7 +65,7 @@ class Link:
 
 
 class _End(enum.Enum):
-    """What comes after the last byte of a direction."""
+    """How one direction of a TCP connection ended."""
 
     SHUTDOWN = "the sender will write no more"
     CLOSED = "the sender closed the connection"
@@ -74,13 +75,13 @@ class _End(enum.Enum):
 class _Flow:
     """The bytes of one connection in one direction, delivered in order when the link lets them."""
 
-    def __init__(self, link: Link, chance: random.Random) -> None:
+    def __init__(self, link: Link, rng: random.Random) -> None:
         self.link = link
         self.source: asyncio.Transport | None = None
         self.sink: asyncio.Transport | None = None
         self.ended = False
         self.on_end: Callable[[_End], None] = lambda _: None
-        self._chance = chance
+        self._rng = rng
         self._held: deque[tuple[float, bytes | _End]] = deque()
         self._bytes = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -88,11 +89,11 @@ class _Flow:
         link.flows.add(self)
 
     def feed(self, data: bytes | _End) -> None:
-        """Accept what the source sent. Pause the source while too many bytes are held."""
+        """Forward or buffer data from the source socket. Stop reading while the buffer is too large."""
         if not self._held and self.sink is not None and self.link.conditions == CLEAR:
             self._deliver(self.sink, data)
             return
-        due = asyncio.get_running_loop().time() + self.link.delay_s(self._chance)
+        due = asyncio.get_running_loop().time() + self.link.delay_s(self._rng)
         if self._held:
             due = max(due, self._held[-1][0])
         self._held.append((due, data))
@@ -104,7 +105,7 @@ class _Flow:
         self.push()
 
     def push(self) -> None:
-        """Deliver what is due."""
+        """Deliver the buffered data whose delay has passed, unless the link is cut."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -144,8 +145,8 @@ class _Flow:
 class _Pair:
     """One connection through the proxy: two flows, and the two sockets between which they run."""
 
-    def __init__(self, there: Link, back: Link, chance: random.Random) -> None:
-        self.flows = (_Flow(there, chance), _Flow(back, chance))
+    def __init__(self, forward: Link, backward: Link, rng: random.Random) -> None:
+        self.flows = (_Flow(forward, rng), _Flow(backward, rng))
         self.open = True
         for flow in self.flows:
             flow.on_end = self._ended
@@ -168,20 +169,24 @@ class _Pair:
             transport = flow.source
             if transport is not None and not transport.is_closing():
                 if reset:
-                    _linger(transport.get_extra_info("socket"))
+                    _reset_on_close(transport.get_extra_info("socket"))
                     transport.abort()
                 else:
                     transport.close()
 
 
 class _Side(asyncio.Protocol):
-    """One end of a connection: feeds the flow that leaves it, is the sink of the one that comes to it."""
+    """One socket of a proxied connection. It reads into the outgoing flow, and writes the incoming one."""
 
     def __init__(self, pair: _Pair, outgoing: _Flow, incoming: _Flow) -> None:
-        self._pair, self._outgoing, self._incoming = pair, outgoing, incoming
+        self._pair = pair
+        self._outgoing = outgoing
+        self._incoming = incoming
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._outgoing.source = self._incoming.sink = cast("asyncio.Transport", transport)
+        stream = cast("asyncio.Transport", transport)
+        self._outgoing.source = stream
+        self._incoming.sink = stream
         self._incoming.push()
 
     def data_received(self, data: bytes) -> None:
@@ -192,11 +197,13 @@ class _Side(asyncio.Protocol):
         return True  # keep the other direction open
 
     def pause_writing(self) -> None:
-        if (source := self._incoming.source) is not None and not source.is_closing():
+        source = self._incoming.source
+        if source is not None and not source.is_closing():
             source.pause_reading()
 
     def resume_writing(self) -> None:
-        if (source := self._incoming.source) is not None and not source.is_closing():
+        source = self._incoming.source
+        if source is not None and not source.is_closing():
             source.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -225,10 +232,13 @@ class Proxy:
         *,
         patient: bool = False,
     ) -> None:
-        self._target, self._host, self._source, self._links = target, host, source, links
+        self._target = target
+        self._host = host
+        self._source = source
+        self._links = links
         self._namespace = namespace
         self._retries = _RETRIES if patient else 0
-        self._chance = random.Random()  # noqa: S311 - delays are no secret
+        self._rng = random.Random()  # noqa: S311 - delays are no secret
         self._listener: socket.socket | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._pairs: dict[_Pair, set[str]] = {}
@@ -238,9 +248,9 @@ class Proxy:
         listener = socket.create_server(("127.0.0.1", port), backlog=256)
         listener.setblocking(False)
         self._listener = listener
-        self._keep(self._accept(listener))
+        self._spawn(self._accept(listener))
 
-    def _keep(self, coroutine: Coroutine[object, object, None]) -> None:
+    def _spawn(self, coroutine: Coroutine[object, object, None]) -> None:
         task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -249,23 +259,24 @@ class Proxy:
         loop = asyncio.get_running_loop()
         while True:
             connection, address = await loop.sock_accept(listener)
-            self._keep(self._serve(connection, address))
+            self._spawn(self._serve(connection, address))
 
     async def _serve(self, connection: socket.socket, address: tuple[str, int]) -> None:
         source = self._source(address)
         if source is None:
-            _linger(connection)
+            _reset_on_close(connection)
             connection.close()
             return
-        there, back = self._links(source, self._host), self._links(self._host, source)
-        pair = _Pair(there, back, self._chance)
+        forward = self._links(source, self._host)
+        backward = self._links(self._host, source)
+        pair = _Pair(forward, backward, self._rng)
         self._pairs[pair] = {source, self._host}
         loop = asyncio.get_running_loop()
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await loop.create_connection(pair.caller, sock=connection)
-            await there.wait_open()
-            await back.wait_open()
+            await forward.wait_open()
+            await backward.wait_open()
             upstream = await self._connect(loop)
             if not pair.open:  # the caller gave up meanwhile
                 upstream.close()
@@ -302,13 +313,13 @@ class Proxy:
         return len(chosen)
 
     async def close(self) -> None:
-        """Stop listening and reset what is open."""
+        """Stop listening, and reset all open connections."""
         self.reset()
         await cancel_and_wait(tuple(self._tasks))
         if self._listener is not None:
             self._listener.close()
 
 
-def _linger(connection: socket.socket) -> None:
+def _reset_on_close(connection: socket.socket) -> None:
     with suppress(OSError):  # it may be closed already
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -32,16 +32,18 @@ port_please(_Name, _Host) -> noport.
 
 It shadows the original module, because RabbitMQ calls that by name whatever `-epmd_module` says."""
 _SMALL_MACHINE = "+S 2:2 +SDcpu 1 +sbwt none +sbwtdcpu none +sbwtdio none +Q 65536"
-"""Few threads and no busy waiting: the members share their processors with the tests."""
+"""Erlang flags for few threads and no busy waiting, since the members share their CPUs with the tests."""
 _STARTED = b"Server startup complete"
 
 
 def _find_above(programs: Sequence[Path], *patterns: str) -> Path:
     """Return the match of a pattern in the nearest folder above one of `programs`."""
-    for folder in (folder for program in programs for folder in program.resolve().parents):
-        for pattern in patterns:
-            if found := sorted(folder.glob(pattern)):
-                return found[-1]
+    for program in programs:
+        for folder in program.resolve().parents:
+            for pattern in patterns:
+                found = sorted(folder.glob(pattern))
+                if found:
+                    return found[-1]
     raise LabError(f"the installation of {programs[0]} has no {patterns[0]}")
 
 
@@ -51,7 +53,7 @@ def _application(program: Path) -> Path:
 
 
 class RabbitMQ(Driver):
-    """Settings are those of rabbitmq.conf. Each queue has its own leader, and the cluster has none.
+    """Runs RabbitMQ. Settings are those of rabbitmq.conf. Each queue has a leader, but the cluster has none.
 
     The driver starts Erlang itself, because Debian's scripts only work where the package is installed.
     TLS and passwords are for clients. Members authenticate each other with a random cookie.
@@ -112,15 +114,16 @@ class RabbitMQ(Driver):
         await self.site.keeper.run(self._erlang({}, "-eval", build), log=first.log, within_s=self.timeout_s)
 
     def _listeners(self, member: Member) -> dict[str, object]:
-        address, made = self.site.network.listening(member.name, "client"), self.site.certificates
-        if made is None:
+        address = self.site.network.listening(member.name, "client")
+        certificates = self.site.certificates
+        if certificates is None:
             return {"listeners.tcp.1": address}
         return {
             "listeners.tcp": "none",
             "listeners.ssl.1": address,
-            "ssl_options.cacertfile": made.ca,
-            "ssl_options.certfile": made.certificate,
-            "ssl_options.keyfile": made.key,
+            "ssl_options.cacertfile": certificates.ca,
+            "ssl_options.certfile": certificates.certificate,
+            "ssl_options.keyfile": certificates.key,
             "ssl_options.verify": "verify_peer",
             "ssl_options.fail_if_no_peer_cert": "true",
         }
@@ -130,7 +133,8 @@ class RabbitMQ(Driver):
         return member.data.parent / "boot.log"
 
     async def command(self, member: Member) -> list[str]:
-        network, folder = self.site.network, member.data.parent
+        network = self.site.network
+        folder = member.data.parent
         plugins = _application(self.binary.path).parent
         self._boot_log(member).write_bytes(b"")
         variables: dict[str, object] = {
@@ -151,15 +155,18 @@ class RabbitMQ(Driver):
             "RABBITMQ_LOG_BASE": folder,
         }
         for other in self.site.members:
-            own = network.listening(member.name, "peer")
-            address = own if other is member else await network.peer(member.name, other.name, "peer")
+            address = network.listening(member.name, "peer")
+            if other is not member:
+                address = await network.peer(member.name, other.name, "peer")
             variables[f"LAB_PEER_{other.index}"] = address.port
         boot = "-boot start_sasl -s rabbit boot -kernel prevent_overlapping_partitions false"
         return self._erlang(variables, *boot.split(), "-syslog", "logger", "[]")
 
     async def check_ready(self, member: Member) -> None:
-        said = self._boot_log(member).read_bytes()
-        if said.rfind(_STARTED) <= said.rfind(b"Stopping RabbitMQ"):  # A member in a minority stops serving.
+        logged = self._boot_log(member).read_bytes()
+        if logged.rfind(_STARTED) <= logged.rfind(
+            b"Stopping RabbitMQ"
+        ):  # A member in a minority stops serving.
             raise NotYet(f"{member.name} has not finished starting")
 
     async def find_leader(self, candidates: Sequence[Member]) -> Member:

@@ -17,7 +17,7 @@ __all__ = ["Redis", "Valkey"]
 
 
 class Redis(Driver):
-    """`redis-server`. Settings are those of redis.conf.
+    """Runs `redis-server`. Settings are those of redis.conf.
 
     With `appendfsync always` a member keeps every write that it acknowledged. But a promotion can lose such
     writes with any setting, since replication is asynchronous. A former primary becomes a replica when it is
@@ -38,7 +38,9 @@ class Redis(Driver):
         return self._primary if self._primary is not None else self.site.members[0]
 
     async def command(self, member: Member) -> list[str]:
-        network, options, made = self.site.network, self.site.options, self.site.certificates
+        network = self.site.network
+        options = self.site.options
+        certificates = self.site.certificates
         here = network.listening(member.name, "client")
         settings = {
             "bind": here.host,
@@ -52,10 +54,13 @@ class Redis(Driver):
             "repl-ping-replica-period": "1",
             "repl-timeout": "5",
         }
-        if made is not None:
+        if certificates is not None:
             settings |= {"port": "0", "tls-port": str(here.port), "tls-replication": "yes"}
-            settings |= {"tls-cert-file": str(made.certificate), "tls-key-file": str(made.key)}
-            settings |= {"tls-ca-cert-file": str(made.ca)}
+            settings |= {
+                "tls-cert-file": str(certificates.certificate),
+                "tls-key-file": str(certificates.key),
+            }
+            settings |= {"tls-ca-cert-file": str(certificates.ca)}
         if options.user is not None and options.password is not None:
             settings |= {"masteruser": options.user, "masterauth": options.password}
         if member is not self.primary:
@@ -70,19 +75,19 @@ class Redis(Driver):
         path.write_text("\n".join(lines) + "\n")
         return [str(self.binary.path), str(path)]
 
-    async def _ask(self, member: Member, *words: str) -> str:
+    async def _request(self, member: Member, *words: str) -> str:
         options = self.site.options
         login = (options.user, options.password) if options.user and options.password else ()
         address = await self.site.network.admin(member.name, "client")
-        return await redis_command(address, *words, login=login, tls=self.site.trust())
+        return await redis_command(address, *words, login=login, tls=self.site.tls_context())
 
     async def _replication(self, member: Member) -> dict[str, str]:
-        text = await self._ask(member, "INFO", "replication")
+        text = await self._request(member, "INFO", "replication")
         return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
 
     async def check_ready(self, member: Member) -> None:
         state = await self._replication(member)
-        if await self._ask(member, "PING") != "+PONG":
+        if await self._request(member, "PING") != "+PONG":
             raise NotYet("no answer to PING")
         if state["role"] == "slave" and state.get("master_link_status") != "up":
             raise NotYet(f"{member.name} has no link to its primary: {state.get('master_link_status')}")
@@ -103,12 +108,13 @@ class Redis(Driver):
 
     async def promote(self, member: Member) -> None:
         try:
-            await self._ask(member, "REPLICAOF", "NO", "ONE")
-            former, self._primary = self.primary, member
+            await self._request(member, "REPLICAOF", "NO", "ONE")
+            former = self.primary
+            self._primary = member
             for other in self.site.members:
                 if other.state == "running" and other not in {member, former}:
                     peer = await self.site.network.peer(other.name, member.name, "client")
-                    await self._ask(other, "REPLICAOF", peer.host, str(peer.port))
+                    await self._request(other, "REPLICAOF", peer.host, str(peer.port))
         except NotYet as error:
             raise LabError(
                 f"the promotion of {member.name} failed: {error}", outcome=Outcome.UNKNOWN
@@ -116,7 +122,7 @@ class Redis(Driver):
 
 
 class Valkey(Redis):
-    """`valkey-server`, which speaks Redis' protocol."""
+    """Runs `valkey-server`, which speaks Redis' protocol."""
 
     name = "valkey"
     recipe: ClassVar[Recipe] = Recipe(
@@ -131,7 +137,9 @@ class Valkey(Redis):
 
 def _arguments(name: str, value: str) -> str:
     # Some settings take several words; any other value is quoted, since it may contain a space.
-    return value if name in {"bind", "replicaof", "save"} and value else _quoted(value)
+    if name in {"bind", "replicaof", "save"} and value:
+        return value
+    return _quoted(value)
 
 
 def _quoted(value: str) -> str:

@@ -1,4 +1,4 @@
-"""What can be started here, by name: the servers of engines, and a few tools."""
+"""The engines and tools that the lab can find, install and start, by name."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ DRIVERS: Mapping[str, type[Driver]] = {
 ENGINES = tuple(DRIVERS)
 _POOLER = "pgbouncer"
 PROGRAMS = (*ENGINES, _POOLER, "etcdutl")
-"""What can be found and installed: the engines, a pooler for PostgreSQL, and etcd's tool for restoring."""
+"""The programs installed by default: the engines, PgBouncer, and etcd's tool for restoring snapshots."""
 _EMULATOR = "v0.0.0-20261030222936-bef5c4ba774d"
 _HADOOP = "3.5.0"
 # Not the shaded jars `hadoop-client-*`: they lack MapReduce's application master.
@@ -54,11 +54,11 @@ PLATFORMS: Mapping[str, Recipe] = {
     ),
     "spark": Recipe(program="spark-submit", wheel="pyspark", read_version=lambda _: version("pyspark")),
 }
-"""Systems that run functions or jobs. They are installed only by name."""
+"""The recipes for AWS Lambda's emulator, Hadoop and Spark, which are installed only on request."""
 
 
 def driver_of(name: str) -> type[Driver]:
-    """Return what runs servers of one of `ENGINES`. Raises `LabError` for another name."""
+    """Return the driver class of one of `ENGINES`. Raises `LabError` for another name."""
     if name not in DRIVERS:
         raise LabError(f"no such engine: {name!r}", hint=f"there are {', '.join(ENGINES)}")
     return DRIVERS[name]

@@ -19,7 +19,7 @@ _DATABASE = "projects/lab/instances/lab/databases/coterie"
 
 
 def _read_version(program: Path) -> str:
-    """Return the version that Google's SDK has noted. The program tells none."""
+    """Return the emulator's version from the metadata of Google's SDK, since the program prints none."""
     try:
         noted = program.resolve().parents[2] / ".install" / "cloud-spanner-emulator.snapshot.json"
         return str(json.loads(noted.read_text())["components"][0]["version"]["version_string"])
@@ -28,7 +28,7 @@ def _read_version(program: Path) -> str:
 
 
 class Spanner(Driver):
-    """`emulator_main`. Settings are flags without their dashes, such as `enable_fault_injection`."""
+    """Runs Spanner's emulator. Settings are its flags without dashes, such as `enable_fault_injection`."""
 
     name = "spanner"
     recipe: ClassVar[Recipe] = Recipe(

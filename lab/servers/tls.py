@@ -31,7 +31,7 @@ class Certificates:
         return context
 
     def query(self) -> str:
-        """Return the parameters with which the URL of an engine names these files."""
+        """Return the URL query string that passes these files to an engine."""
         return urlencode({"ca_file": self.ca, "cert_file": self.certificate, "key_file": self.key})
 
     def bundle(self, folder: Path) -> Path:
@@ -52,20 +52,29 @@ async def make_certificates(folder: Path, hosts: list[str]) -> Certificates:
     if openssl is None:
         raise LabError("openssl is not installed", hint="apt-get install openssl")
     folder.mkdir(parents=True, exist_ok=True)
-    made = Certificates(ca=folder / "ca.pem", certificate=folder / "member.pem", key=folder / "member.key")
+    certificates = Certificates(
+        ca=folder / "ca.pem", certificate=folder / "member.pem", key=folder / "member.key"
+    )
     names = ",".join(["DNS:localhost", "IP:127.0.0.1", *(f"IP:{host}" for host in hosts)])
     ca_key = folder / "ca.key"
     new = [openssl, "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
     new += ["-days", str(_DAYS)]
     use = ["-addext", "keyUsage=critical,keyCertSign,cRLSign"]
-    await _run([*new, *use, "-subj", "/O=Coterie lab", "-keyout", str(ca_key), "-out", str(made.ca)])
+    await _run([*new, *use, "-subj", "/O=Coterie lab", "-keyout", str(ca_key), "-out", str(certificates.ca)])
     use = f"-addext subjectAltName={names} -addext extendedKeyUsage=serverAuth,clientAuth".split()
-    use += ["-addext", "basicConstraints=critical,CA:FALSE", "-CA", str(made.ca), "-CAkey", str(ca_key)]
-    files = ["-keyout", str(made.key), "-out", str(made.certificate)]
+    use += [
+        "-addext",
+        "basicConstraints=critical,CA:FALSE",
+        "-CA",
+        str(certificates.ca),
+        "-CAkey",
+        str(ca_key),
+    ]
+    files = ["-keyout", str(certificates.key), "-out", str(certificates.certificate)]
     # No common name: etcd refuses passwords beside one.
     await _run([*new, *use, "-subj", "/O=member", *files])
-    made.key.chmod(0o600)
-    return made
+    certificates.key.chmod(0o600)
+    return certificates
 
 
 async def _run(command: list[str]) -> None:

@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from .admin import NotYet, zookeeper_command
 from .binaries import Recipe
-from .driver import Driver, Member, newest_leader
+from .driver import Driver, Leadership, Member, newest_leader
 
 __all__ = ["ZooKeeper"]
 
@@ -17,7 +17,7 @@ _STATE = re.compile(r"Zxid: (\w+)\s+Mode: (\w+)")
 
 
 class ZooKeeper(Driver):
-    """`QuorumPeerMain`. Settings are those of zoo.cfg. TLS is for clients.
+    """Runs ZooKeeper. Settings are those of zoo.cfg. TLS applies only to clients.
 
     ZooKeeper has no list of users. With `user` it demands a login, but takes any: each znode says who may
     use it.
@@ -39,7 +39,8 @@ class ZooKeeper(Driver):
     timeout_s: ClassVar[float] = 120.0  # Three JVMs start slowly on a busy machine.
 
     async def prepare(self, member: Member) -> None:
-        network, folder = self.site.network, member.data.parent
+        network = self.site.network
+        folder = member.data.parent
         client = network.listening(member.name, "client")
         port = "secureClientPort" if self.site.options.tls else "clientPort"
         settings = {
@@ -58,16 +59,20 @@ class ZooKeeper(Driver):
         # A member asks others to call it back where it listens, which would bypass their proxies. So it has a
         # name, which means 0.0.0.0 to the others: they then use the address that their own settings have.
         hosts = ["127.0.0.1 localhost"]
-        for other in self.site.members if self.size > 1 else ():
+        ensemble = self.site.members if self.size > 1 else ()
+        for other in ensemble:
             if other is member:
-                peer, election = (network.listening(member.name, each) for each in ("peer", "election"))
-                host, meaning = member.name, peer.host
+                peer = network.listening(member.name, "peer")
+                election = network.listening(member.name, "election")
+                host = member.name
+                resolves_to = peer.host
             else:
                 # A new leader opens its port at the moment when its followers call.
                 peer = await network.peer(member.name, other.name, "peer", patient=True)
                 election = await network.peer(member.name, other.name, "election")
-                host, meaning = peer.host, "0.0.0.0"  # noqa: S104 - nobody listens there
-            hosts.append(f"{meaning} {other.name}")
+                host = peer.host
+                resolves_to = "0.0.0.0"  # noqa: S104 - nobody listens there
+            hosts.append(f"{resolves_to} {other.name}")
             settings[f"server.{other.index + 1}"] = f"{host}:{peer.port}:{election.port}"
         settings |= self.site.options.settings
         (folder / "zoo.cfg").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
@@ -79,11 +84,12 @@ class ZooKeeper(Driver):
         found = dict[str, str]()
         if self.site.options.user is not None:
             found |= {"enforce.auth.enabled": "true", "enforce.auth.schemes": "digest"}
-        if (made := self.site.certificates) is not None:
+        certificates = self.site.certificates
+        if certificates is not None:
             found |= {
                 "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
-                "ssl.keyStore.location": str(made.bundle(member.data.parent)),
-                "ssl.trustStore.location": str(made.ca),
+                "ssl.keyStore.location": str(certificates.bundle(member.data.parent)),
+                "ssl.trustStore.location": str(certificates.ca),
                 "ssl.hostnameVerification": "false",  # The certificate does not name the clients' host.
             }
         return found
@@ -100,26 +106,30 @@ class ZooKeeper(Driver):
             str(folder / "zoo.cfg"),
         ]
 
-    async def _state(self, member: Member) -> tuple[int, bool]:
+    async def _state(self, member: Member) -> Leadership:
         """Return the epoch of a member, and whether it leads. Raises `NotYet` unless it serves clients."""
         address = await self.site.network.admin(member.name, "client")
-        said = await zookeeper_command(address, "srvr", tls=self.site.trust())
-        if (state := _STATE.search(said)) is None:
-            raise NotYet(f"{member.name}: {said.strip() or 'closed'}")
-        return int(state[1], 16) >> 32, state[2] in {"leader", "standalone"}
+        response = await zookeeper_command(address, "srvr", tls=self.site.tls_context())
+        state = _STATE.search(response)
+        if state is None:
+            raise NotYet(f"{member.name}: {response.strip() or 'closed'}")
+        return Leadership(term=int(state[1], 16) >> 32, is_leader=state[2] in {"leader", "standalone"})
 
     async def check_ready(self, member: Member) -> None:
         await self._state(member)
 
     async def find_leader(self, candidates: Sequence[Member]) -> Member:
-        async def ask(member: Member) -> tuple[int, bool]:
+        async def query(member: Member) -> Leadership:
             try:
                 return await self._state(member)
             except NotYet:
-                return 0, False
+                return Leadership(term=0, is_leader=False)
 
-        return await newest_leader(candidates, ask)
+        return await newest_leader(candidates, query)
 
     def engine_url(self, members: Sequence[Member]) -> str:
-        made = self.site.certificates
-        return self.url(members) + ("" if made is None else f"?{made.query()}")
+        certificates = self.site.certificates
+        url = self.url(members)
+        if certificates is not None:
+            url += f"?{certificates.query()}"
+        return url

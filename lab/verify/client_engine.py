@@ -8,7 +8,7 @@ from contextlib import suppress
 from coterie._core.ports import Engine
 from coterie.errors import CoterieError, Outcome, Unavailable
 
-from .systems.laboratory import OnlyRows
+from .systems.lab_cluster import OnlyRows
 from .systems.system import System
 from .target import Target
 
@@ -18,7 +18,7 @@ _OPEN_S = 10.0
 
 
 class ClientEngine:
-    """The engine as one client has it open. All workloads of that client share it."""
+    """One client's connection to the engine. All workloads of that client share it."""
 
     def __init__(self, system: System, client: int, prefix: str) -> None:
         self._system = system
@@ -30,7 +30,7 @@ class ClientEngine:
         self._lock = asyncio.Lock()
 
     async def open(self) -> Target:
-        """Open the engine unless it is open; open it again if the system has moved. Raises as engines do."""
+        """Connect if necessary, or again if a failover changed the address. Raises the engine's errors."""
         async with self._lock:
             if self._target is None or self._generation != self._system.generation:
                 await self._close()
@@ -61,7 +61,9 @@ class ClientEngine:
             await self._close()
 
     async def _close(self) -> None:
-        engine, self._engine, self._target = self._engine, None, None
+        engine = self._engine
+        self._engine = None
+        self._target = None
         if engine is not None:
             with suppress(CoterieError):
                 await engine.close()

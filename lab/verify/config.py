@@ -17,15 +17,15 @@ __all__ = ["VerifyConfig"]
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class VerifyConfig:
-    """A run of `python -m lab verify`. Validated on construction, by `InvalidArgument`."""
+    """The options of `python -m lab verify`. Raises `InvalidArgument` for an invalid one."""
 
     engine: str
     """The name of an engine to start, two such as `postgres+kafka`, or the URL of one that runs already."""
     members: int = 3
     workloads: tuple[str, ...] = DEFAULT_WORKLOADS
-    """A workload that the engine does not support is left out."""
+    """The names of the workloads to run. Any that the engine does not support is skipped."""
     faults: tuple[str, ...] = DEFAULT_CLASSES
-    """A class of faults that cannot be done to the engine is left out."""
+    """The kinds of faults to inject. Any that the engine does not support is skipped."""
     time_s: Annotated[float, Range(1, DAY_S, error=InvalidArgument)] = 60.0
     """How long clients work and faults happen. Starting, healing and the last reads come on top."""
     clients: Annotated[int, Range(1, 64, error=InvalidArgument)] = 8
@@ -40,14 +40,14 @@ class VerifyConfig:
     def __post_init__(self) -> None:
         if self.members not in {1, 3}:
             raise InvalidArgument(f"members is 1 or 3, not {self.members}")
-        _known(self.workloads, WORKLOADS, "workload")
+        _check_names(self.workloads, WORKLOADS, "workload")
         if not self.workloads:
             raise InvalidArgument("no workload is asked for", hint=f"there are {', '.join(WORKLOADS)}")
-        _known(self.faults, CLASSES, "class of faults")
+        _check_names(self.faults, CLASSES, "class of faults")
         check_fields(self)
 
 
-def _known(names: tuple[str, ...], known: Mapping[str, object], what: str) -> None:
+def _check_names(names: tuple[str, ...], known: Mapping[str, object], what: str) -> None:
     for name in names:
         if name not in known:
             raise InvalidArgument(f"there is no {what} {name!r}", hint=f"there are {', '.join(known)}")

@@ -1,4 +1,4 @@
-"""Checks histories against promises."""
+"""Checks the recorded history of a workload against the workload's consistency properties (promises)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from coterie.testing.history import History, Verdict, check
 
-from .terms import Terms
+from .guarantees import DeclaredGuarantees
 from .workload import Promise, Workload
 
 __all__ = ["PROGRESS", "Judgement", "Standing", "judge", "judge_progress"]
@@ -17,7 +17,7 @@ PROGRESS = "works again after the faults"
 
 
 class Standing(enum.StrEnum):
-    """What became of a promise."""
+    """Whether a checked property held, and whether the engine guarantees it."""
 
     KEPT = "kept"
     BROKEN = "broken"
@@ -29,7 +29,7 @@ class Standing(enum.StrEnum):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Judgement:
-    """The verdict on a promise. `why_not` says why the engine does not make it, if it does not."""
+    """The result of checking one property. `why_not` is set if the engine does not guarantee the property."""
 
     workload: str
     promise: Promise
@@ -38,7 +38,7 @@ class Judgement:
 
     @property
     def standing(self) -> Standing:
-        """What the verdict means, given what is promised."""
+        """The checker's verdict, combined with whether the engine guarantees the property."""
         if self.verdict.status == "inconclusive":
             return Standing.UNDECIDED
         if self.why_not:
@@ -47,11 +47,13 @@ class Judgement:
 
     @property
     def reason(self) -> str:
-        """The anomaly, and why it was to be expected, as far as there are such."""
+        """The anomaly found and the reason why the property is not guaranteed, each only if there is one."""
         return ": ".join(filter(None, (self.verdict.anomaly, self.why_not)))
 
 
-def judge(workload: Workload, history: History, terms: Terms, faults: Collection[str]) -> list[Judgement]:
+def judge(
+    workload: Workload, history: History, guarantees: DeclaredGuarantees, faults: Collection[str]
+) -> list[Judgement]:
     """Check a history against each promise of its workload.
 
     Promises are ordered: one that is kept implies those after it that have the same model. If no operation
@@ -68,7 +70,7 @@ def judge(workload: Workload, history: History, terms: Terms, faults: Collection
             implied = verdict if verdict.ok else None
         if missing and verdict.status != "violated":
             verdict = Verdict(status="inconclusive", model=promise.model, sentence=missing)
-        why_not = terms.why_not(workload.name, promise, faults)
+        why_not = guarantees.why_not(workload.name, promise, faults)
         judgements.append(
             Judgement(workload=workload.name, promise=promise, verdict=verdict, why_not=why_not)
         )
@@ -79,23 +81,30 @@ def _missing(workload: Workload, history: History) -> str:
     """Return which kinds of operations never succeeded, in a sentence; empty if all did."""
     succeeded = [interval for interval in history.intervals if interval.outcome == "ok"]
     never = [name for name, shows in workload.evidence.items() if not any(map(shows, succeeded))]
-    return f"no {' and no '.join(never)} succeeded, so there is nothing to judge" if never else ""
+    if not never:
+        return ""
+    return f"no {' and no '.join(never)} succeeded, so there is nothing to judge"
 
 
 def judge_progress(
-    workload: str, stuck: Iterable[str], within_s: float, terms: Terms, faults: Collection[str]
+    workload: str,
+    stuck: Iterable[str],
+    within_s: float,
+    guarantees: DeclaredGuarantees,
+    faults: Collection[str],
 ) -> Judgement:
-    """Judge whether all clients succeeded again after the faults, except for those that are `stuck`.
+    """Return the verdict on liveness, which is violated if any client is `stuck` after the faults.
 
     If a crash may delete all data, it may delete what the workload needs, so progress is not promised.
     """
     promise = Promise(name=PROGRESS, model="progress")
     verdict = Verdict(status="ok", model="progress")
-    if names := ", ".join(sorted(stuck)):
+    names = ", ".join(sorted(stuck))
+    if names:
         sentence = (
             f"{within_s:g} s after everything was healed, {names} had still not succeeded in all that the "
             "workload does"
         )
         verdict = Verdict(status="violated", model="progress", anomaly="no-progress", sentence=sentence)
-    why_not = terms.why_not_durable(workload, {"kill", "restart"} & set(faults))
+    why_not = guarantees.why_not_durable(workload, {"kill", "restart"} & set(faults))
     return Judgement(workload=workload, promise=promise, verdict=verdict, why_not=why_not)

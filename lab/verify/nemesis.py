@@ -29,19 +29,20 @@ class InjectedFault:
     cut: str
     start_s: float
     end_s: float | None = None
-    """None while the fault lasts."""
+    """When the fault ended; None while it lasts."""
     happened: bool = False
-    """Whether it had, or may have had, an effect: only then does it excuse a violation."""
+    """Whether the fault may have taken effect. Only such a fault can excuse a violation."""
     trouble: str = ""
-    """What went wrong when it was injected or undone."""
+    """The error message, if injecting or undoing the fault failed."""
 
     def __str__(self) -> str:
         how = f" ({self.cut})" if self.cut else ""
-        return f"{self.kind}{how} of member {self.member}{', the leader' if self.leader else ''}"
+        role = ", the leader" if self.leader else ""
+        return f"{self.kind}{how} of member {self.member}{role}"
 
 
 class Nemesis:
-    """Belongs to one run. `now` returns seconds of the run."""
+    """Injects and undoes the planned faults of one run. `now` returns the seconds since the run began."""
 
     def __init__(self, system: System, plan: Sequence[Fault], now: Callable[[], float]) -> None:
         self._system = system
@@ -52,31 +53,35 @@ class Nemesis:
 
     @property
     def current(self) -> InjectedFault | None:
-        """The fault that lasts now."""
-        return self.injected[-1] if self.injected and self.injected[-1].end_s is None else None
+        """The fault that is in effect now, if any."""
+        if self.injected and self.injected[-1].end_s is None:
+            return self.injected[-1]
+        return None
 
     async def run(self) -> None:
-        """Inject all faults, none before its time. One that fails is noted, and the next is tried."""
+        """Inject each fault when it is due. If an injection fails, record the error and continue."""
         for fault in self._plan:
             await wait_at_most(self._finishing, max(0.0, fault.at_s - self._now()))
             if self._finishing.is_set():
                 return
-            injected = await self._aim(fault)
+            injected = await self._choose_member(fault)
             self.injected.append(injected)
             try:
                 await self._inject(fault, injected)
             except CoterieError as error:
                 injected.trouble = error.message.partition("\n")[0]
-                injected.happened |= error.outcome is Outcome.UNKNOWN
+                if error.outcome is Outcome.UNKNOWN:
+                    injected.happened = True
             injected.end_s = self._now()
 
     def finish(self) -> None:
-        """Have `run` undo the current fault and return: half a fault would be hard to heal."""
+        """Make `run` undo the current fault and return. Cancelling it could leave a fault half injected."""
         self._finishing.set()
 
     async def heal(self) -> str:
-        """Undo all faults, and return what went wrong with that, or an empty string."""
-        current, trouble = self.current, ""
+        """Undo all faults. Return the error message if that fails, or else an empty string."""
+        current = self.current
+        trouble = ""
         for _ in range(_HEAL_ATTEMPTS):  # the second starts a member that ended during the first
             try:
                 await self._system.heal()
@@ -89,8 +94,8 @@ class Nemesis:
             current.end_s = self._now()
         return trouble
 
-    async def _aim(self, fault: Fault) -> InjectedFault:
-        """Choose the member. Where no leader is found, any member that runs takes its place."""
+    async def _choose_member(self, fault: Fault) -> InjectedFault:
+        """Choose the member that a fault hits. If it targets the leader and there is none, choose another."""
         system = self._system
         leader = None
         with suppress(CoterieError):
@@ -101,7 +106,8 @@ class Nemesis:
         return InjectedFault(fault.kind, member, member == leader, fault.cut, self._now())
 
     async def _inject(self, fault: Fault, injected: InjectedFault) -> None:
-        system, member = self._system, injected.member
+        system = self._system
+        member = injected.member
         if fault.kind == "kill":
             await system.kill(member)
             injected.happened = True
@@ -129,7 +135,8 @@ class Nemesis:
 
         Until the primary is killed it acknowledges writes that no replica has.
         """
-        system, primary = self._system, injected.member
+        system = self._system
+        primary = injected.member
         await system.cut(primary, "alone")
         await wait_at_most(self._finishing, fault.duration_s)
         await system.kill(primary)

@@ -16,9 +16,10 @@ from coterie.events import Topic
 __all__ = ["WITH_IDS", "Parcels"]
 
 WITH_IDS = "ids"
-"""The parcels of a key that starts like this are published with ids, and so through the outbox."""
+"""The key prefix of the events that are published with ids, and therefore through the outbox."""
 _MARK = "mark-"
-_POLL_S, _POLLS = 0.05, 200
+_POLL_S = 0.05
+_POLLS = 200
 
 
 class Parcels:
@@ -46,7 +47,7 @@ class Parcels:
             txn.put(delivered, key, [*await txn.get(delivered, key, list[str]()), name])
 
     async def publish(self, key: str, names: Sequence[str]) -> None:
-        """Publish parcels in their order. Those with ids are published twice, which must not show."""
+        """Publish an event for each name, in order. Events with ids are sent twice, to test deduplication."""
         if not key.startswith(WITH_IDS):
             await self._posted.publish_many((key, name) for name in names)
             return
@@ -63,7 +64,7 @@ class Parcels:
         return [name for name in await self._delivered.get(key) or () if not name.startswith(_MARK)]
 
     async def drain(self, key: str) -> list[str]:
-        """Send a mark after the parcels of a key, and read them once it has arrived."""
+        """Publish a marker event for `key`, wait until it is delivered, and return the key's parcels."""
         mark = _MARK + secrets.token_hex(8)
         await self.publish(key, [mark])
         for _ in range(_POLLS):

@@ -25,7 +25,7 @@ _CUTS = ("alone", "one-way", "from-clients")
 _CALM_S = 2.0
 _FAULT_S = (1.0, 4.0)
 _PAUSE_S = (1.0, 3.0)
-_LEADERS = 0.6
+_LEADER_SHARE = 0.6
 """The share of faults that aim at the leader of that moment."""
 
 
@@ -37,9 +37,9 @@ class Fault:
     at_s: float
     duration_s: float
     aim: str
-    """`leader`, or the index of a member as text."""
+    """The member that the fault hits: `leader`, or the index of a member as text."""
     cut: str = ""
-    """Of a partition: `alone`, `one-way` or `from-clients`."""
+    """How a partition cuts the member off: `alone`, `one-way` or `from-clients`. Empty for other faults."""
 
     def __str__(self) -> str:
         whom = "the leader" if self.aim == "leader" else f"member {self.aim}"
@@ -57,7 +57,9 @@ def plan_faults(seed: int, kinds: Sequence[str], *, time_s: float, members: int)
 
     Short runs have shorter faults. The beginning and the end are calm.
     """
-    return tuple(_faults(random_for(seed, "faults"), kinds, time_s, members)) if kinds else ()
+    if not kinds:
+        return ()
+    return tuple(_faults(random_for(seed, "faults"), kinds, time_s, members))
 
 
 def _faults(rng: random.Random, kinds: Sequence[str], time_s: float, members: int) -> Iterator[Fault]:
@@ -70,8 +72,14 @@ def _faults(rng: random.Random, kinds: Sequence[str], time_s: float, members: in
             order = rng.sample(list(kinds), len(kinds))
         kind = order.pop()
         duration_s = rng.uniform(*_FAULT_S) * scale
-        aim = "leader" if members == 1 or rng.random() < _LEADERS else str(rng.randrange(members))
-        cut = rng.choice(_CUTS) if kind == "partition" else ""
+        aim = "leader"
+        if members != 1 and rng.random() >= _LEADER_SHARE:
+            aim = str(rng.randrange(members))
+        cut = ""
+        if kind == "partition":
+            cut = rng.choice(_CUTS)
+            if members == 1:
+                cut = "from-clients"
         if kind == "failover":
             aim = "leader"
         if at_s + duration_s > last_s:
@@ -81,6 +89,6 @@ def _faults(rng: random.Random, kinds: Sequence[str], time_s: float, members: in
             at_s=round(at_s, 3),
             duration_s=round(duration_s, 3),
             aim=aim,
-            cut="from-clients" if cut and members == 1 else cut,
+            cut=cut,
         )
         at_s += duration_s + rng.uniform(*_PAUSE_S) * scale

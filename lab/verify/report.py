@@ -1,4 +1,4 @@
-"""What came out of a run."""
+"""The results of a verification run, and their JSON form."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from typing import Any
 from coterie.testing.history import History
 
 from .config import VerifyConfig
+from .guarantees import DeclaredGuarantees
 from .judge import Judgement, Standing
 from .nemesis import InjectedFault
 from .plan import Fault
 from .tally import Tally
-from .terms import Terms
 from .workload import Workload
 
-__all__ = ["Part", "Report"]
+__all__ = ["Report", "WorkloadReport"]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Part:
-    """What came out of one workload."""
+class WorkloadReport:
+    """The history, statistics and verdicts of one workload."""
 
     workload: Workload
     history: History
@@ -38,7 +38,7 @@ class Part:
 
     @property
     def check_command(self) -> str:
-        """The command that judges the written history again by the strongest promise."""
+        """The command that checks the saved history again, against the workload's strongest property."""
         promise = self.workload.promises[0]
         command = ["coterie", "check-history", str(self.path), "--model", promise.model]
         for name, value in sorted(promise.options.items()):
@@ -48,42 +48,42 @@ class Part:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Report:
-    """All that is known after a run."""
+    """The results of a verification run: its configuration, its faults, and each workload's verdicts."""
 
     config: VerifyConfig
     engine: str
     version: str
     origin: str
     members: int
-    """How many members were started; 0 for an engine that ran before."""
-    terms: Terms
+    """How many members were started; 0 for an engine that was already running."""
+    guarantees: DeclaredGuarantees
     plan: tuple[Fault, ...]
     faults: tuple[InjectedFault, ...]
-    parts: tuple[Part, ...]
+    parts: tuple[WorkloadReport, ...]
     left_out: Mapping[str, str]
     elapsed_s: float
     """The time from the first operation to the last."""
     worked_s: float
-    """The part of it with clients at work and faults. Healing and the last reads came after it."""
+    """How long the workloads and faults ran. This excludes the healing and the final reads."""
     interrupted: bool = False
     trouble: str = ""
-    """What could not be healed after the faults."""
+    """The error message, if healing the cluster or deleting the run's data failed."""
 
     @property
     def what(self) -> str:
-        """What was verified, in words: members and settings."""
+        """A description of the cluster for the report's title: its number of members and its settings."""
         members = {0: "as it runs", 1: "1 member"}.get(self.members, f"{self.members} members")
         settings = (f"{name}={value}" for name, value in self.config.settings.items())
         return ", ".join((members, *settings))
 
     @property
     def remarks(self) -> list[str]:
-        """What a reader should know beside the verdicts: what was left out, and the engine's own notes."""
+        """Extra lines for the report: the skipped workloads and faults, and the engine's own notes."""
         reasons: dict[str, list[str]] = {}
         for name, why in self.left_out.items():
             reasons.setdefault(why, []).append(name)
         left_out = (f"left out: {', '.join(names)}: {why}" for why, names in reasons.items())
-        return [*left_out, *(f"note: {note}" for note in self.terms.notes)]
+        return [*left_out, *(f"note: {note}" for note in self.guarantees.notes)]
 
     @property
     def judgements(self) -> tuple[Judgement, ...]:
@@ -92,13 +92,13 @@ class Report:
 
     @property
     def broken(self) -> tuple[Judgement, ...]:
-        """The promises that were made and violated."""
+        """The judgements of the properties that the engine guarantees, but violated."""
         return tuple(j for j in self.judgements if j.standing is Standing.BROKEN)
 
     @property
-    def findings(self) -> list[tuple[Part, Judgement]]:
-        """What was violated or could not be decided, promised or not. Equal sentences come once."""
-        found: dict[tuple[str, str], tuple[Part, Judgement]] = {}
+    def findings(self) -> list[tuple[WorkloadReport, Judgement]]:
+        """The violated or undecided judgements, guaranteed or not, without repeating a workload's message."""
+        found: dict[tuple[str, str], tuple[WorkloadReport, Judgement]] = {}
         for part in self.parts:
             for judgement in part.judgements:
                 if not judgement.verdict.ok:
@@ -112,7 +112,7 @@ class Report:
 
     @property
     def doubt(self) -> str:
-        """Why the run shows little although it broke no promise; empty if it shows what it should."""
+        """Why the run is inconclusive even if it found no violation; empty if it is conclusive."""
         if self.interrupted:
             return "Interrupted: no promise was seen broken until then"
         if self.faults and not any(fault.happened for fault in self.faults):
@@ -123,20 +123,25 @@ class Report:
 
     @property
     def headline(self) -> str:
-        """What came out, in one sentence without its full stop."""
+        """The result of the run, in one sentence without its full stop."""
         if not self.broken:
             return self.doubt or "Every promise was kept"
         names = "; ".join(f"{judgement.workload}, {judgement.promise.name}" for judgement in self.broken)
         count = len(self.broken)
-        return f"{'A promise was' if count == 1 else f'{count} promises were'} broken: {names}"
+        subject = "A promise was" if count == 1 else f"{count} promises were"
+        return f"{subject} broken: {names}"
 
     @property
     def verdict(self) -> str:
-        """What came out, in the words for a history: `violated`, `inconclusive` or `ok`."""
-        return "violated" if self.broken else "inconclusive" if self.doubt else "ok"
+        """The result of the run in one word: `violated`, `inconclusive` or `ok`."""
+        if self.broken:
+            return "violated"
+        if self.doubt:
+            return "inconclusive"
+        return "ok"
 
     def exit_code(self, *, strict: bool = False) -> int:
-        """Return 1 for a violation, 130 for an interrupted run, 3 if there is doubt, or 0.
+        """Return 1 for a violation, 130 for an interrupted run, 3 for an inconclusive one, or 0.
 
         With `strict` a violation of what is not promised counts, too.
         """
@@ -148,7 +153,7 @@ class Report:
         return 3 if self.doubt else 0
 
     def to_json(self) -> dict[str, Any]:
-        """Return the report as what JSON can hold."""
+        """Return the report as a JSON-serializable dict."""
         return {
             "engine": self.engine,
             "version": self.version,
@@ -176,7 +181,7 @@ def _counts(counts: Counter[str]) -> dict[str, int]:
     return {name: counts[name] for name in ("ok", "failed", "unknown")}
 
 
-def _fault(fault: InjectedFault) -> dict[str, Any]:
+def _fault(fault: InjectedFault) -> dict[str, object]:
     return {
         "kind": fault.kind,
         "member": fault.member,
@@ -189,7 +194,7 @@ def _fault(fault: InjectedFault) -> dict[str, Any]:
     }
 
 
-def _part(part: Part) -> dict[str, Any]:
+def _part(part: WorkloadReport) -> dict[str, object]:
     tally = part.tally
     return {
         "workload": part.workload.name,

@@ -14,10 +14,10 @@ from coterie.testing.history import Recorder
 
 from .client_engine import ClientEngine
 from .config import VerifyConfig
+from .guarantees import DeclaredGuarantees
 from .nemesis import InjectedFault, Nemesis
 from .plan import Fault, plan_faults, random_for
 from .systems.system import System
-from .terms import Terms
 from .workload import Action, Client, Workload
 from .workloads import DEFAULT_WORKLOADS, WORKLOADS
 
@@ -38,7 +38,7 @@ class WorkloadRun:
     recorder: Recorder
     clients: list[Client]
     begun: list[Action] = field(default_factory=list)
-    """All actions that were begun. The last reads cover all that these touched."""
+    """All actions that were begun. The final reads cover every key that they touched."""
     stuck: list[str] = field(default_factory=list)
     """The clients that did not succeed again after the faults."""
     recovered_s: float | None = None
@@ -46,7 +46,7 @@ class WorkloadRun:
 
 
 class Run:
-    """One run on a system that is up. `phase` and the counts may be read while it runs."""
+    """One verification run on a started system. `phase` and `counts` show its progress."""
 
     def __init__(self, config: VerifyConfig, system: System, plan: Sequence[Fault] | None = None) -> None:
         self.config: VerifyConfig = config
@@ -55,11 +55,11 @@ class Run:
         self.workloads: list[WorkloadRun] = []
         self.left_out: dict[str, str] = {}
         """The workloads and faults that this system does not allow, and why."""
-        self.terms: Terms | None = None
+        self.guarantees: DeclaredGuarantees | None = None
         self.worked_s: float = 0.0
         """How long clients worked and faults happened."""
         self.trouble: str = ""
-        """What could not be healed or deleted."""
+        """The error message, if healing the system or deleting the run's data failed."""
         self._clock = SystemClock()  # the loop's own clock may tick in milliseconds only
         self._begun_s = self._clock.monotonic()
         self._interrupted = asyncio.Event()
@@ -70,7 +70,7 @@ class Run:
         self._engines = [ClientEngine(system, n, prefix) for n in range(config.clients)]
 
     def now(self) -> float:
-        """Return the seconds of the run."""
+        """Return the seconds since the run began."""
         return self._clock.monotonic() - self._begun_s
 
     @property
@@ -93,7 +93,10 @@ class Run:
         self._interrupted.set()
 
     async def carry_out(self) -> None:
-        """Do all of it. Raises what opening the system raises, and `InvalidArgument` without any workload."""
+        """Run the workloads under faults, heal the system, wait for recovery, and do the final reads.
+
+        Raises the errors of opening the system, and `InvalidArgument` if it supports none of the workloads.
+        """
         try:
             await self._prepare()
             self.phase = "faults" if self.plan else "work"
@@ -111,7 +114,8 @@ class Run:
             await asyncio.shield(self._end())
 
     def _plan(self) -> tuple[Fault, ...]:
-        config, system = self.config, self.system
+        config = self.config
+        system = self.system
         for kind in config.faults:
             if kind not in system.faults:
                 self.left_out[kind] = f"cannot be done to {system.name}"
@@ -121,13 +125,14 @@ class Run:
     async def _prepare(self) -> None:
         config = self.config
         target, *_ = [await engine.open() for engine in self._engines]
-        store, log = target.store if target.keeps_state else None, target.log
-        self.terms = Terms.of(
+        store = target.store if target.keeps_state else None
+        log = target.log
+        self.guarantees = DeclaredGuarantees.of(
             None if store is None else store.guarantees, None if log is None else log.guarantees
         )
-        missing = (
-            {} if log is not None else dict.fromkeys(("log", "topics"), f"{self.system.name} has no log")
-        )
+        missing: dict[str, str] = {}
+        if log is None:
+            missing = dict.fromkeys(("log", "topics"), f"{self.system.name} has no log")
         if store is None:
             missing |= dict.fromkeys(WORKLOADS.keys() - {"log"}, f"{self.system.name} keeps no state")
         elif target.trips is None:
@@ -139,7 +144,8 @@ class Run:
             missing["large"] = f"{self.system.name} has no rows"
         else:
             del missing["large"]
-            asked = ("large",) if asked == DEFAULT_WORKLOADS else asked
+            if asked == DEFAULT_WORKLOADS:
+                asked = ("large",)
         chosen = [WORKLOADS[name] for name in asked if name not in missing]
         if not chosen:
             reasons = dict.fromkeys(missing[name] for name in asked)
@@ -154,9 +160,9 @@ class Run:
 
     async def _work(self) -> None:
         """Let all clients work, and faults happen, until the time is over."""
-        clients = [
-            asyncio.create_task(self._use(each, client)) for each in self.workloads for client in each.clients
-        ]
+        clients = []
+        for each in self.workloads:
+            clients += [asyncio.create_task(self._run_client(each, client)) for client in each.clients]
         interrupted = asyncio.create_task(self._interrupted.wait())
         faults = asyncio.create_task(self.nemesis.run())
         try:
@@ -165,7 +171,8 @@ class Run:
             await asyncio.wait(ends, timeout=self.config.time_s, return_when=asyncio.FIRST_COMPLETED)
             if self._has_own_plan:  # A test counts on each of its faults, however slow the machine is.
                 await asyncio.wait([faults, *ends], return_when=asyncio.FIRST_COMPLETED)
-            self.phase, self.worked_s = "waiting for answers", self.now()
+            self.phase = "waiting for answers"
+            self.worked_s = self.now()
             self.nemesis.finish()
             await asyncio.wait(clients, timeout=_FINISH_S)
             await faults
@@ -178,7 +185,7 @@ class Run:
             if isinstance(result, Exception):
                 raise result
 
-    async def _use(self, run: WorkloadRun, client: Client) -> None:
+    async def _run_client(self, run: WorkloadRun, client: Client) -> None:
         """Do the actions of one client until the time is over."""
         config = self.config
         rng = random_for(config.seed, run.workload.name, client.index)
@@ -196,18 +203,19 @@ class Run:
         try:
             target = await self._engines[client.index].open()
         except CoterieError:
-            await asyncio.sleep(_RETRY_S)  # the system is moving; nothing was begun
+            await asyncio.sleep(_RETRY_S)  # A failover is in progress, and no operation has begun.
             return
         await run.workload.perform(client, action, target)
 
     async def _recover(self, run: WorkloadRun) -> None:
-        """Wait until each client has succeeded again in all kinds of operations that are evidence."""
-        begun_s, config = self.now(), self.config
+        """Wait until each client has succeeded again in each kind of operation that the workload requires."""
+        begun_s = self.now()
+        config = self.config
 
         async def recover(client: Client) -> None:
             missing = dict(run.workload.evidence)
             rng = random_for(config.seed, run.workload.name, client.index, "recovery")
-            plan = run.workload.returning or run.workload.actions
+            plan = run.workload.recovery_actions or run.workload.actions
             for action in plan(rng, client.index + config.clients):
                 await self._perform(run, client, action)
                 missing = {
@@ -228,20 +236,20 @@ class Run:
         run.recovered_s = self.now() - begun_s
 
     async def _read_everything(self, run: WorkloadRun) -> None:
-        """Write the last marks, and let every client read everything. Clients that cannot are stuck."""
+        """Write the end markers, and let every client do the final reads. Record the clients that fail."""
         if run.stuck:
             return
         for number in range(_ATTEMPTS):
             # Each attempt has other marks, since one whose outcome is unknown must not be written again.
-            if await self._succeed(run, run.clients[0], run.workload.marks(number)):
+            if await self._succeed(run, run.clients[0], run.workload.end_markers(number)):
                 break
         else:
             run.stuck = [run.clients[0].process]
             return
-        closing = run.workload.closing(run.begun)
+        final_reads = run.workload.final_reads(run.begun)
 
         async def read(client: Client) -> bool:
-            for action in closing:
+            for action in final_reads:
                 for _ in range(_ATTEMPTS):
                     if await self._succeed(run, client, [action]):
                         break
@@ -255,7 +263,7 @@ class Run:
         ]
 
     async def _succeed(self, run: WorkloadRun, client: Client, actions: Sequence[Action]) -> bool:
-        """Do actions and return whether each succeeded, in all of its parts; wait a moment if not."""
+        """Perform actions, and return whether all their operations succeeded. Pause after a failure."""
         for action in actions:
             before = client.counts.copy()
             await self._perform(run, client, action)
@@ -270,8 +278,10 @@ class Run:
     async def _end(self) -> None:
         if self.system.lasting and self.workloads:
             try:
-                await (await self._engines[0].open()).clear()
+                target = await self._engines[0].open()
+                await target.clear()
             except CoterieError as error:
-                self.trouble = self.trouble or f"what was written is still there: {error.message}"
+                if not self.trouble:
+                    self.trouble = f"what was written is still there: {error.message}"
         for engine in self._engines:
             await engine.close()

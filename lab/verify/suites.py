@@ -20,13 +20,16 @@ from coterie.errors import CoterieError, InvalidArgument
 from ..conformance import LogSuite, Report, StoreSuite, log_fixture, run_suite, store_fixture
 from ..servers.registry import DRIVERS
 
-__all__ = ["Places"]
+__all__ = ["ScratchNamespaces"]
 
 F = TypeVar("F")
 
 
-class Places:
-    """New places on the server at `url`. The option `option` names them, and each name begins with `stem`."""
+class ScratchNamespaces:
+    """Runs each conformance check in a new namespace (a schema or a key prefix) of the server at `url`.
+
+    `option` is the URL parameter that selects a namespace, and each namespace's name begins with `stem`.
+    """
 
     def __init__(self, url: str) -> None:
         engine = find_storage(url)
@@ -38,12 +41,14 @@ class Places:
             )
         self.option: str = drivers[0].namespace
         self.stem: str = f"conformance{secrets.token_hex(4)}n"
-        self._url, self._numbers = url, count()
+        self._url = url
+        self._numbers = count()
 
     async def run_suites(self, only: str = "") -> AsyncIterator[Report]:
         """Yield a report for each port of the engine. `only` is a pattern for the names of checks."""
-        async with self._emptied() as (_, engine):
-            has_store, has_log = engine.store is not None, engine.log is not None
+        async with self._new_namespace() as (_, engine):
+            has_store = engine.store is not None
+            has_log = engine.log is not None
         # The server may be far away, and has others to serve.
         run = partial(run_suite, only=only, timeout_s=120, concurrency=2)
         if has_store:
@@ -55,17 +60,19 @@ class Places:
     async def _fixture(
         self, make: Callable[[OpenEngine, str], AbstractAsyncContextManager[F]]
     ) -> AsyncIterator[F]:
-        async with self._emptied() as (url, _), make(open_engine, url) as fixture:
+        async with self._new_namespace() as (url, _), make(open_engine, url) as fixture:
             yield fixture
 
     @asynccontextmanager
-    async def _emptied(self) -> AsyncIterator[tuple[str, Engine]]:
-        """Open a new place, and delete its entries and topics at the end."""
+    async def _new_namespace(self) -> AsyncIterator[tuple[str, Engine]]:
+        """Open the engine in a new namespace, and delete the namespace's entries and topics at the end."""
         server, _, query = self._url.partition("?")
         others = [each for each in query.split("&") if each and each.partition("=")[0] != self.option]
-        url = f"{server}?{'&'.join([*others, f'{self.option}={self.stem}{next(self._numbers)}'])}"
+        namespace = f"{self.option}={self.stem}{next(self._numbers)}"
+        url = f"{server}?{'&'.join([*others, namespace])}"
         engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
-        store, log = engine.store, engine.log
+        store = engine.store
+        log = engine.log
         try:
             if (store and (await store.scan("", limit=1)).entries) or (log and await log.topics()):
                 raise InvalidArgument(

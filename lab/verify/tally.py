@@ -23,20 +23,20 @@ class Bucket:
     failed: int = 0
     unknown: int = 0
     latencies_ms: list[float] = field(default_factory=list)
-    """Of the operations that are ok."""
+    """The latencies of the successful operations."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tally:
-    """The operations of one workload."""
+    """The statistics of one workload's operations: their outcomes, latencies and errors."""
 
     counts: Counter[str]
-    """How many are `ok`, `failed` and `unknown`."""
+    """How many operations are `ok`, `failed` and `unknown`."""
     buckets: Sequence[Bucket]
     width_s: float
     """How much time each bucket stands for."""
     errors: Counter[str]
-    """How often each class of errors came, by its name."""
+    """How often each error occurred, by the name of its class."""
     gap_s: float
     """The longest time without a success."""
 
@@ -77,14 +77,22 @@ class Tally:
 
 
 def sparkline(values: Sequence[float]) -> str:
-    """Return one character a value, scaled to the largest; a blank for zero."""
+    """Return a bar character for each value, scaled to the largest value; a blank for zero."""
     top = max(values, default=0)
     if top <= 0:
         return " " * len(values)
-    return "".join(_BARS[min(int(v / top * len(_BARS)), len(_BARS) - 1)] if v > 0 else " " for v in values)
+    line = ""
+    for value in values:
+        if value > 0:
+            line += _BARS[min(int(value / top * len(_BARS)), len(_BARS) - 1)]
+        else:
+            line += " "
+    return line
 
 
 def percentile(values: Iterable[float], share: float) -> float:
     """Return the value that `share` of the values do not exceed; 0 if there are none."""
     ordered = sorted(values)
-    return ordered[min(int(share * len(ordered)), len(ordered) - 1)] if ordered else 0.0
+    if not ordered:
+        return 0.0
+    return ordered[min(int(share * len(ordered)), len(ordered) - 1)]

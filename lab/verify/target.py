@@ -22,7 +22,7 @@ from coterie.replicated.large.on_rows import OnRows
 from .parcels import Parcels
 from .trips import Trips
 
-__all__ = ["ACCOUNTS", "OPENING", "PARTITIONS", "Lock", "MicroOperation", "Target"]
+__all__ = ["ACCOUNTS", "OPENING_BALANCE", "PARTITIONS", "Lock", "MicroOperation", "Target"]
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ MicroOperation = tuple[str, str, Any]
 """A step of a transaction: ("append", key, element), or ("r", key, None), whose result replaces the None."""
 
 ACCOUNTS = ("a", "b", "c", "d", "e")
-OPENING = 100
+OPENING_BALANCE = 100
 """The balance of each account at the beginning."""
 PARTITIONS = ("0", "1")
 
@@ -70,7 +70,9 @@ class Target:
         self.log = log
         self.trips = trips
         self.parcels = parcels
-        self.large: OnRows | None = OnRows(rows, None, SystemEntropy(), SystemClock().time) if rows else None
+        self.large: OnRows | None = None
+        if rows:
+            self.large = OnRows(rows, None, SystemEntropy(), SystemClock().time)
         self._prefix = prefix
 
     def _key(self, kind: str, key: str) -> str:
@@ -83,19 +85,20 @@ class Target:
         return self._store
 
     async def prepare(self) -> None:
-        """Open the accounts and create the topic. One client does so, once."""
+        """Create the bank workload's accounts and the log workload's topic. Called once for each run."""
         if self.keeps_state:
             names = [self._key("bank", account) for account in ACCOUNTS]
-            await self.store.commit(Commit(puts=tuple(Put(name, _number(OPENING)) for name in names)))
+            await self.store.commit(Commit(puts=tuple(Put(name, _number(OPENING_BALANCE)) for name in names)))
         if self.log is not None:
             await self.log.create(self._topic, len(PARTITIONS))
 
     async def clear(self) -> None:
         """Delete what all clients have written."""
-        while self.keeps_state and (
-            entries := (await self.store.scan(f"{self._prefix}/", limit=_DELETED_AT_ONCE)).entries
-        ):
-            await erase(self.store, [entry.key for entry in entries])
+        while self.keeps_state:
+            page = await self.store.scan(f"{self._prefix}/", limit=_DELETED_AT_ONCE)
+            if not page.entries:
+                break
+            await erase(self.store, [entry.key for entry in page.entries])
         if self.log is not None:
             await self.log.delete(self._topic)
 
@@ -113,7 +116,8 @@ class Target:
         """Write `new` if the value is `old`. Raises `Conflict` if it is not."""
         name = self._key("register", key)
         entry = await _without_effect(self.store.get(name))
-        if (None if entry is None else int(entry.value)) != old:
+        current = None if entry is None else int(entry.value)
+        if current != old:
             raise Conflict(f"{name} is not {old}")
         check = Check(name, version_of(entry))
         await self.store.commit(Commit(puts=(Put(name, _number(new)),), checks=(check,)))
@@ -183,7 +187,7 @@ class Target:
         return Lock(token, lease)
 
     async def guarded_write(self, key: str, lock: Lock) -> None:
-        """Write what the lock guards. Raises `Fenced` if the lock has expired."""
+        """Write with the lock's fencing token. Raises `Fenced` if a later holder has written."""
         fence = Fence(self._key("lock", key), lock.token)
         put = Put(self._key("guarded", key), _number(lock.token))
         await self.store.commit(Commit(puts=(put,), fences=(fence,)))
@@ -250,7 +254,7 @@ def _number(value: int) -> bytes:
 
 
 async def _retry_conflicts(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a transaction that had no effect because another client's came first, a few times."""
+    """Run a transaction, and retry it a few times if it raises `Conflict`."""
     for _ in range(_ATTEMPTS - 1):
         try:
             return await attempt()

@@ -14,14 +14,14 @@ from coterie.errors import Cancelled, Parked
 __all__ = ["BOOKINGS", "Trips"]
 
 BOOKINGS = ("flight", "hotel", "car")
-_ANSWER_S = 15.0
+_RESPONSE_TIMEOUT_S = 15.0
 """How long a client waits for the end of a trip: longer than a takeover takes."""
 
 
 class Trips:
-    """The program `name`, and the bank, which is no part of it: it keeps a file for each trip in `bank`.
+    """An app whose workflow books trips, and a fake external bank that logs its calls in the folder `bank`.
 
-    Each booking adds a word to the story of its trip, in a transaction, and so does each undoing.
+    Each booking and each undo appends a word to the trip's list in the map `stories`, in a transaction.
     """
 
     def __init__(self, name: str, bank: Path) -> None:
@@ -31,7 +31,7 @@ class Trips:
 
         @self.app.error
         class Full(Exception):
-            """There is no car."""
+            """A booking fails because nothing is available, so the trip must be undone."""
 
         async def add(txn: Transaction, trip: str, word: str) -> None:
             await asyncio.sleep(random.choice((0.0, 0.05)))  # noqa: S311 - so that faults come in the middle
@@ -65,13 +65,13 @@ class Trips:
         self._travel = travel
 
     def _call_bank(self, trip: str, what: str) -> None:
-        """Call the bank. It notes each call at once, so that also a node that dies now has made it."""
+        """Append a call to the fake bank's file at once, so that the call counts even if the node dies."""
         with (self._bank / trip).open("a") as calls:
             calls.write(f"{what} {step_key()}\n")
 
     async def run(self, trip: str, plan: Mapping[str, Any]) -> str:
         """Start a trip unless it was started, cancel it if that is planned, and return how it has ended."""
-        with deadline(_ANSWER_S):
+        with deadline(_RESPONSE_TIMEOUT_S):
             run = await self._travel.options(id=trip).start(trip, plan["full"], plan["nap_s"])
             if plan["cancel_after_s"] is not None:
                 await asyncio.sleep(plan["cancel_after_s"])
@@ -86,8 +86,8 @@ class Trips:
                 return parked.message
         return "done"
 
-    async def read(self, trip: str) -> dict[str, Any]:
-        """Return the story of a trip, and the calls that the bank has got for it."""
+    async def read(self, trip: str) -> dict[str, object]:
+        """Return a trip's committed bookings and undos, and the calls that the bank has received for it."""
         did = await self._stories.get(trip) or []
         calls = self._bank / trip
         lines = calls.read_text().splitlines() if calls.exists() else []

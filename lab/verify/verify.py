@@ -12,7 +12,7 @@ from .config import VerifyConfig
 from .judge import judge, judge_progress
 from .nemesis import InjectedFault
 from .plan import Fault
-from .report import Part, Report
+from .report import Report, WorkloadReport
 from .run import Run
 from .systems import System, system_for
 from .tally import Tally
@@ -51,24 +51,25 @@ async def verify(
 
 
 def _judge(run: Run, elapsed_s: float, histories: Callable[[str], Path] | None) -> Report:
-    assert run.terms is not None  # noqa: S101 - a run that was carried out has opened the system
+    assert run.guarantees is not None  # noqa: S101 - a run that was carried out has opened the system
     kinds = {fault.kind for fault in run.faults if fault.happened}
     parts = []
     for each in run.workloads:
-        workload, history = each.workload, each.recorder.history
+        workload = each.workload
+        history = each.recorder.history
         path = None if histories is None else histories(workload.name)
         if path is not None:
             path.parent.mkdir(parents=True, exist_ok=True)
             # Judge the history as it is written, so that the report can name its lines.
             history = _with_faults(history, run.faults)
             write_history(path, history)
-        judgements = judge(workload, history, run.terms, kinds)
+        judgements = judge(workload, history, run.guarantees, kinds)
         if not run.interrupted:
             judgements.append(
-                judge_progress(workload.name, each.stuck, run.config.recovery_s, run.terms, kinds)
+                judge_progress(workload.name, each.stuck, run.config.recovery_s, run.guarantees, kinds)
             )
         parts.append(
-            Part(
+            WorkloadReport(
                 workload=workload,
                 history=history,
                 tally=Tally.of(history.intervals, until_s=elapsed_s, worked_s=run.worked_s),
@@ -83,7 +84,7 @@ def _judge(run: Run, elapsed_s: float, histories: Callable[[str], Path] | None) 
         version=run.system.version,
         origin=run.system.origin,
         members=run.system.size,
-        terms=run.terms,
+        guarantees=run.guarantees,
         plan=run.plan,
         faults=tuple(run.faults),
         parts=tuple(parts),

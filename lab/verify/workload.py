@@ -1,4 +1,4 @@
-"""What a workload is: a pure plan of actions, how a client carries them out, and promises to judge by."""
+"""The parts of a workload: a generator of actions, a client that performs them, and properties to check."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _PER_CLIENT = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """What a client is to do next. `f`, `key` and `value` mostly go into the history as they are."""
+    """A client's next operation. `f` is the operation's name, as in Jepsen's histories."""
 
     f: str
     key: str = ""
@@ -29,42 +29,42 @@ class Action:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Promise:
-    """A promise that a history is checked against, by a model of `coterie.testing.history`."""
+    """A property, such as linearizability, that a model of `coterie.testing.history` checks in a history."""
 
     name: str
     model: str
     options: Mapping[str, Any] = field(default_factory=dict)
     never: str = ""
-    """Why no engine makes this promise. It is checked all the same, to show what to expect."""
+    """If set, why no engine guarantees this property. It is still checked, to show what to expect."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Workload:
-    """A kind of work, with all that is needed to do and to judge it."""
+    """How to generate and perform one kind of operations, and which properties their history must have."""
 
     name: str
     actions: Callable[[random.Random, int], Iterator[Action]]
-    """Returns the endless plan of a client, from its own random numbers and its index. Pure."""
+    """Generates a client's endless sequence of actions from its random generator and its index. No I/O."""
 
-    closing: Callable[[Sequence[Action]], list[Action]]
-    """Returns what each client does at the very end: reads of all that the given actions touched."""
+    final_reads: Callable[[Sequence[Action]], list[Action]]
+    """Returns the reads that each client does at the end, of all keys that the given actions touched."""
 
     perform: Callable[[Client, Action, Target], Awaitable[None]]
     """Does and records one action. Errors of the system are recorded; none is raised."""
 
     promises: tuple[Promise, ...]
-    """The strongest comes first: if it is kept, so are the ones after it."""
+    """The properties to check, the strongest first. Each implies the later ones that have the same model."""
 
     evidence: Mapping[str, Callable[[Interval], bool]]
     """The kinds of operations that must have succeeded for there to be anything to judge. A system that
     accepted no write, or answered no read, has not shown that it loses nothing. After the faults each client
     must succeed in all of these again."""
 
-    returning: Callable[[random.Random, int], Iterator[Action]] | None = None
+    recovery_actions: Callable[[random.Random, int], Iterator[Action]] | None = None
     """Replaces `actions` after the faults, if other actions show sooner that a client works again."""
 
-    marks: Callable[[int], list[Action]] = lambda _attempt: []
-    """Returns what one client does before all read for the last time. Each attempt has other values."""
+    end_markers: Callable[[int], list[Action]] = lambda _attempt: []
+    """Returns the end markers that one client writes before the final reads, distinct for each attempt."""
 
 
 class Client:
@@ -75,13 +75,13 @@ class Client:
         self.index: int = index
         self.counts: Counter[str] = Counter()
         self.succeeded: list[Interval] = []
-        """The operations of the latest action that succeeded."""
+        """The successful operations of the client's latest action."""
         self.seen: dict[str, Any] = {}
         """What the client remembers of each key, if its next operation depends on it."""
         self._recorder = recorder
 
-    async def record(self, action: Action, operation: Callable[[], Awaitable[Any]]) -> bool:
-        """Do and record an operation, and return whether it succeeded. `succeeded` then ends with it.
+    async def record(self, action: Action, operation: Callable[[], Awaitable[object]]) -> bool:
+        """Perform and record an operation. If it succeeds, append it to `succeeded` and return True.
 
         If it is cancelled, its outcome is recorded as unknown.
         """
@@ -91,7 +91,8 @@ class Client:
             ) as running:
                 running.result = await operation()
         except CoterieError as error:
-            self.counts["failed" if error.outcome is Outcome.NOT_APPLIED else "unknown"] += 1
+            outcome = "failed" if error.outcome is Outcome.NOT_APPLIED else "unknown"
+            self.counts[outcome] += 1
             return False
         self.counts["ok"] += 1
         self.succeeded.append(

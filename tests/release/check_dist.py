@@ -43,7 +43,7 @@ MODULES = {
     "spanner": "coterie.engines.spanner.client",
     "spark": "coterie.integrations.spark",
     "yarn": "coterie.integrations.yarn",
-    "otel": "coterie._ops.reports.otlp, coterie._ops.reports.otlp_metrics",
+    "otel": "opentelemetry.sdk.trace",
     "ethereum": "coterie.ledger.ethereum.sending",
     "security": "coterie._ops.http.oidc, coterie.peers.tls.certificates",
 }
@@ -89,7 +89,11 @@ CASES = [
         "django_adapter/integration/project/test_django.py -k 'sqlite and test_database'",
     ),
     case("celery", "sqlalchemy", "celery_adapter/integration/test_celery.py -k canvas"),
-    case("otel", "", "system/integration/metrics/test_metrics_over_otlp.py"),
+    case(
+        "otel",
+        "fastapi httpx opentelemetry-instrumentation-fastapi sqlalchemy",
+        "system/integration/tracing/test_tracing.py",
+    ),
     case(
         "security",
         "uvloop",

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coterie._core.effects import Ask, Journal, steps
+from coterie._core.effects import Journal, OperationId, steps
 from coterie._core.effects.pages import Pages
 from coterie._core.ports.context import current
 from coterie._core.ports.log import Record
@@ -53,7 +53,7 @@ def forget_the_journal(patch: pytest.MonkeyPatch) -> None:
 def forget_replies(patch: pytest.MonkeyPatch) -> None:
     """A repeated call or message does not find the reply of the first, and so runs again."""
     from coterie.actors.activation import Activation
-    from coterie.services.replies import Replies
+    from coterie.services.serving.replies import Replies
 
     run, numbers = Replies.run, count()
 
@@ -73,13 +73,13 @@ def read_anew(patch: pytest.MonkeyPatch) -> None:
 @safeguard("executions: digests")
 def match_by_name(patch: pytest.MonkeyPatch) -> None:
     """An effect with other values counts as done already."""
-    patch.setattr(Ask, "matches", lambda ask, record: ask.name == record.name)
+    patch.setattr(OperationId, "matches", lambda self, record: self.name == record.name)
 
 
 @safeguard("events: publishing is a step")
 def publish_outside_executions(patch: pytest.MonkeyPatch) -> None:
     """A handler that runs again publishes again."""
-    from coterie.events.publishing import Publisher
+    from coterie.events.publishing.publisher import Publisher
 
     publish = Publisher.publish
 
@@ -94,7 +94,7 @@ def publish_outside_executions(patch: pytest.MonkeyPatch) -> None:
 @safeguard("events: reading what the last owner has done")
 def trust_the_cursor_alone(patch: pytest.MonkeyPatch) -> None:
     """A new owner handles again what was committed since the cursor was saved."""
-    from coterie.events.checkpoints import ProgressCheckpoint
+    from coterie.events.consuming.checkpoints import ProgressCheckpoint
 
     handled = ProgressCheckpoint._handled
 

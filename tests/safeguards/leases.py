@@ -28,8 +28,8 @@ def never_take_over(patch: pytest.MonkeyPatch) -> None:
 @safeguard("takeover of calls")
 def never_take_over_calls(patch: pytest.MonkeyPatch) -> None:
     """The calls of a dead node stay its own."""
-    from coterie.services import claims
-    from coterie.services.replies import Replies
+    from coterie.services.serving import claims
+    from coterie.services.serving.replies import Replies
 
     patch.setattr(claims, "Put", lambda key, value, _lease: Put(key, value))
     patch.setattr(Replies, "_free_when_gone", await_nothing)

@@ -43,7 +43,7 @@ def open_runs_to_all(patch: pytest.MonkeyPatch) -> None:
 @safeguard("principal of nested calls")
 def drop_the_principal(patch: pytest.MonkeyPatch) -> None:
     """A call to another node is made as the app itself."""
-    from coterie.services import binding
+    from coterie.services.calling import binding
 
     @around(patch, binding, "_outgoing")
     def _(original: Any, call: Any) -> Any:

@@ -1,4 +1,7 @@
-"""The conformance suite of the `Log` port."""
+"""The conformance suite of the `Log` port.
+
+Start at `fixture.py`, which defines the argument of every check in `topics.py` and `records.py`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ __all__ = ["LogFixture", "LogSuite"]
 
 
 class LogSuite(Suite[LogFixture]):
-    """Every promise of `coterie._core.ports.log`."""
+    """The checks for the contract in `coterie._core.ports.log`."""
 
     port = "log"
     modules: ClassVar[tuple[ModuleType, ...]] = (topics, records)

@@ -22,7 +22,7 @@ class LogFixture(Protocol):
         ...
 
     async def connect(self) -> Log:
-        """Return another client of the same data; the same object where the scope is the process."""
+        """Return another client of the same log, or the first client if its scope is `PROCESS`."""
         ...
 
     async def reopen(self) -> Log:
@@ -62,5 +62,4 @@ async def everything(
 
 
 def values(stored: Iterable[Stored]) -> list[bytes]:
-    """Return the values of `stored`."""
     return [each.record.value for each in stored]

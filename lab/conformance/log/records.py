@@ -1,4 +1,4 @@
-"""Appending, reading, waiting and trimming."""
+"""Checks of a log's records: appending, reading, waiting and trimming."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from .fixture import TOPIC, LogFixture, append, durable, everything, several_cli
 @check
 async def records_come_back_as_they_were_appended(fixture: LogFixture) -> None:
     """Every client reads the value, key and headers of a record as they were appended, however often."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     records = [
         Record(b""),
@@ -75,7 +76,8 @@ async def reading_is_exact(fixture: LogFixture) -> None:
 @check
 async def the_end_of_a_read_is_where_the_next_record_comes(fixture: LogFixture) -> None:
     """Reading on at `next_offset`, also of an empty segment, misses no later record."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     offset = 0
     for round_ in range(6):
@@ -89,7 +91,7 @@ async def the_end_of_a_read_is_where_the_next_record_comes(fixture: LogFixture) 
 
 @check
 async def the_limit_has_bounds(fixture: LogFixture) -> None:
-    """A limit from 1 to 10,000 is taken, any other an `InvalidArgument`."""
+    """`read` accepts a limit from 1 to 10,000, and raises `InvalidArgument` for any other."""
     log = fixture.log
     await log.create(TOPIC, 1)
     await append(log, b"a", b"b")
@@ -123,7 +125,8 @@ async def bounds_say_where_a_partition_begins_and_ends(fixture: LogFixture) -> N
 @check
 async def the_limits_of_a_record_are_exact(fixture: LogFixture) -> None:
     """A record of exactly the limit is kept; one more byte in value, key or headers is `TooLarge`."""
-    log, most = fixture.log, fixture.log.guarantees.max_record_bytes
+    log = fixture.log
+    most = fixture.log.guarantees.max_record_bytes
     await log.create(TOPIC, 1)
     rest = Record(b"", "ké", (("é", "12"),))  # 3 bytes of key and 4 of headers
     full = Record(b"v" * (most - 7), rest.key, rest.headers)
@@ -142,7 +145,8 @@ async def the_limits_of_a_record_are_exact(fixture: LogFixture) -> None:
 @check
 async def impossible_appends_are_refused(fixture: LogFixture) -> None:
     """An append of no records, of too many or of invalid ones is refused as a whole."""
-    log, most = fixture.log, fixture.log.guarantees.max_append_records
+    log = fixture.log
+    most = fixture.log.guarantees.max_append_records
     await log.create(TOPIC, 1)
     await log.append(TOPIC, 0, [Record(b"kept")] * most)
     with raises(TooLarge, Outcome.NOT_APPLIED, what=f"an append of {most + 1} records"):
@@ -170,9 +174,11 @@ async def the_records_of_an_append_are_adjacent(fixture: LogFixture) -> None:
     found = await everything(fixture.log)
     expect_equal(len(found), 6 * 12 * 3, "the number of records")
     at = {stored.offset: index for index, stored in enumerate(found)}
-    for last, texts in (item for result in results for item in result.items()):
-        expect(last in at, f"no record has the offset {last} that an append returned")
-        expect_equal(values(found[at[last] - 2 : at[last] + 1]), texts, f"the records up to offset {last}")
+    for acknowledged in results:
+        for last, texts in acknowledged.items():
+            expect(last in at, f"no record has the offset {last} that an append returned")
+            appended = found[at[last] - 2 : at[last] + 1]
+            expect_equal(values(appended), texts, f"the records up to offset {last}")
     for name in range(6):
         own = [value for value in values(found) if value.startswith(b"%d-" % name)]
         wanted = [f"{name}-{round_}-{index}".encode() for round_ in range(12) for index in range(3)]
@@ -182,7 +188,8 @@ async def the_records_of_an_append_are_adjacent(fixture: LogFixture) -> None:
 @check
 async def readers_follow_writers(fixture: LogFixture) -> None:
     """A reader that waits and reads on, while others write, sees each record once and in order."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     total = 150
 
@@ -224,7 +231,8 @@ async def an_acknowledged_append_is_read_at_once(fixture: LogFixture) -> None:
 @check
 async def waiting_ends_with_the_record(fixture: LogFixture) -> None:
     """`wait` returns as soon as there is a record at or beyond its offset, and not before."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     offset = await append(log, b"first")
     for at in (0, offset):
@@ -248,14 +256,15 @@ async def waiting_ends_with_the_record(fixture: LogFixture) -> None:
 @check
 async def trimming_lets_go_of_the_oldest(fixture: LogFixture) -> None:
     """A trim deletes exactly the records below its offset, for all clients at once."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     await append(log, *(b"%d" % index for index in range(10)))
     whole = await everything(log)
     await other.trim(TOPIC, 0, whole[0].offset // 2)  # There is nothing before the first record.
     for kept in (0, 3, 2, 9):  # a trim below an earlier one does nothing
         await other.trim(TOPIC, 0, whole[kept].offset)
-        oldest = max(kept, 3) if kept == 2 else kept
+        oldest = 3 if kept == 2 else kept
         for client in (log, other):
             expect_equal(await everything(client), whole[oldest:], f"what is left after a trim to {kept}")
             segment = await client.read(TOPIC, 0, 0, limit=1)
@@ -266,7 +275,8 @@ async def trimming_lets_go_of_the_oldest(fixture: LogFixture) -> None:
 @check
 async def offsets_are_never_used_again(fixture: LogFixture) -> None:
     """After everything is trimmed the next record has a later offset than any before."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     last = -1
     for beyond in (1, 1000, 1):
@@ -289,7 +299,8 @@ async def offsets_are_never_used_again(fixture: LogFixture) -> None:
 @check
 async def records_tell_when_they_were_appended(fixture: LogFixture) -> None:
     """`Stored.time` is in seconds since 1970, and the same for every reader."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     await append(log, b"a", b"b")
     found = await everything(log)
@@ -301,7 +312,8 @@ async def records_tell_when_they_were_appended(fixture: LogFixture) -> None:
 @check
 async def a_cancelled_append_is_there_whole_or_not(fixture: LogFixture) -> None:
     """Of an append that is cancelled, either all records are in the log, once, or none."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     for round_ in range(25):
         texts = [b"%d-%d" % (round_, index) for index in range(3)]
@@ -347,7 +359,8 @@ async def a_closed_log_refuses_everything(fixture: LogFixture) -> None:
 @check(when=several_clients)
 async def closing_one_client_leaves_the_others(fixture: LogFixture) -> None:
     """After one client is closed, the others still append, read and wait."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     waiting = asyncio.create_task(log.wait(TOPIC, 0, 0))
     await other.close()

@@ -1,4 +1,4 @@
-"""Topics and their partitions: created, listed, deleted."""
+"""Checks of how a log creates, lists and deletes topics and their partitions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ async def the_guarantees_make_sense(fixture: LogFixture) -> None:
 @check
 async def topics_are_created_once(fixture: LogFixture) -> None:
     """Creating a topic again does nothing; with another number of partitions it is a `Conflict`."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     expect_equal(await log.topics(), {}, "the topics of a new log")
     await log.create(TOPIC, 3)
     await append(log, b"kept")
@@ -95,7 +96,8 @@ async def unknown_topics_are_not_found(fixture: LogFixture) -> None:
 @check
 async def a_deleted_topic_is_gone(fixture: LogFixture) -> None:
     """Deleting a topic deletes its records and no other topic; doing it again changes nothing."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     for topic in (TOPIC, "other"):
         await log.create(topic, 2)
         await append(log, b"old", topic=topic)
@@ -116,7 +118,8 @@ async def a_deleted_topic_is_gone(fixture: LogFixture) -> None:
 @check
 async def deleting_a_topic_ends_the_waiting(fixture: LogFixture) -> None:
     """A `wait` for a record raises `NotFound` when its topic is deleted."""
-    log, other = fixture.log, await fixture.connect()
+    log = fixture.log
+    other = await fixture.connect()
     await log.create(TOPIC, 1)
     waiting = asyncio.create_task(log.wait(TOPIC, 0, 0))
     await asyncio.sleep(0.02)

@@ -1,4 +1,8 @@
-"""The conformance suite of the `Store` port."""
+"""The conformance suite of the `Store` port.
+
+Start at `fixture.py`, which defines the argument of every check. Each other module checks one part of the
+port's contract, beginning with `commits.py`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ __all__ = ["StoreFixture", "StoreSuite"]
 
 
 class StoreSuite(Suite[StoreFixture]):
-    """Every promise of `coterie._core.ports.store`."""
+    """The checks for the contract in `coterie._core.ports.store`."""
 
     port = "store"
     modules: ClassVar[tuple[ModuleType, ...]] = (

@@ -1,4 +1,4 @@
-"""Commits of one client after the other: versions, checks, fences, deletes, limits."""
+"""Checks of sequential commits: versions, version checks, fences, deletes and limits."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def values_are_kept_byte_for_byte(fixture: StoreFixture) -> None:
     expect_equal(await contents(fixture.store, "key-"), wanted, "what a scan finds")
     for key, value in wanted.items():
         entry = await fixture.store.get(key)
-        expect_equal(entry and entry.value, value, f"the value of {key!r}")
+        expect_equal(entry.value if entry else None, value, f"the value of {key!r}")
 
 
 @check
@@ -90,7 +90,7 @@ async def keys_are_told_apart_exactly(fixture: StoreFixture) -> None:
         await put(fixture.store, key, key.encode(), expect=ABSENT)
     for key in keys:
         entry = await fixture.store.get(key)
-        expect_equal(entry and entry.value, key.encode(), f"the value of {key!r}")
+        expect_equal(entry.value if entry else None, key.encode(), f"the value of {key!r}")
 
 
 @check
@@ -128,7 +128,7 @@ async def a_refused_commit_changes_nothing(fixture: StoreFixture) -> None:
 
 @check
 async def versions_rise_over_a_deletion(fixture: StoreFixture) -> None:
-    """A key that was deleted comes back with a greater version: no check takes the new for the old."""
+    """A key that is deleted and put again gets a greater version, so an old version never matches."""
     store = fixture.store
     old = await put(store, "key", b"1")
     deleted = await store.commit(Commit((), ("key",)))
@@ -138,7 +138,7 @@ async def versions_rise_over_a_deletion(fixture: StoreFixture) -> None:
 
 @check
 async def a_range_is_checked_against_new_entries(fixture: StoreFixture) -> None:
-    """A commit that names what it read in a range fails when the range has got another entry since."""
+    """A commit that checks a scanned range raises `Conflict` if a key was added to the range since."""
     store = fixture.store
     for key in ("q", "q/2", "q/4", "q/6", "r/1"):
         await put(store, key)
@@ -148,7 +148,8 @@ async def a_range_is_checked_against_new_entries(fixture: StoreFixture) -> None:
         span = KeyRange("q/", last, len(read.entries), read.revision)
         await store.commit(Commit((Put("seen", b""),), (), checks, ranges=(span,)))
 
-    first, whole = await store.scan("q/", limit=2), await store.scan("q/")
+    first = await store.scan("q/", limit=2)
+    whole = await store.scan("q/")
     await attempt(first, "q/4")
     await attempt(whole, "")
     await put(store, "q/5")
@@ -304,7 +305,8 @@ async def fences_and_keys_do_not_mix(fixture: StoreFixture) -> None:
 @check
 async def limits_are_exact(fixture: StoreFixture) -> None:
     """A key and a value of exactly the limits are kept; one more byte is `TooLarge` and changes nothing."""
-    store, given = fixture.store, fixture.store.guarantees
+    store = fixture.store
+    given = fixture.store.guarantees
     longest = "é" * (given.max_key_bytes // 2) + "k" * (given.max_key_bytes % 2)
     largest = b"v" * given.max_value_bytes
     await put(store, longest, largest)
@@ -322,7 +324,8 @@ async def limits_are_exact(fixture: StoreFixture) -> None:
 @check(when=multi_key)
 async def the_number_of_keys_is_limited(fixture: StoreFixture) -> None:
     """Puts, deletes, checks and fences count together towards `max_commit_keys`."""
-    store, most = fixture.store, fixture.store.guarantees.max_commit_keys
+    store = fixture.store
+    most = fixture.store.guarantees.max_commit_keys
     rest = (("gone",), (Check("absent", ABSENT),), (Fence("lock", 1),))
     await store.commit(Commit(tuple(Put(f"full-{i}", b"") for i in range(most - 3)), *rest))
     with raises(TooLarge, _REFUSED, what=f"a commit of {most + 1} keys"):
@@ -351,7 +354,7 @@ async def impossible_keys_are_refused(fixture: StoreFixture) -> None:
 
 @check
 async def values_must_be_bytes(fixture: StoreFixture) -> None:
-    """A value of another type is an `InvalidArgument`, and nothing is applied."""
+    """Putting a value that is not `bytes` raises `InvalidArgument`, and nothing is applied."""
     with raises(InvalidArgument, _REFUSED):
         await fixture.store.commit(Commit((Put("key", "text"),)))  # type: ignore[arg-type]
     expect_equal(await fixture.store.get("key"), None, "the entry")

@@ -1,4 +1,4 @@
-"""Commits of several clients at the same time: atomic, linearizable, cancelled."""
+"""Checks that concurrent commits are atomic and linearizable, even if some are cancelled."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ _KEYS = tuple(f"pair-{i}" for i in range(5))
 @check(when=multi_key)
 async def readers_never_see_half_a_commit(fixture: StoreFixture) -> None:
     """While commits of several keys are written, every page shows all of a commit or nothing of it."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
 
     async def write(client: Store, name: bytes) -> None:
         for round_ in range(60):
@@ -94,7 +95,7 @@ async def compare_and_set_loses_no_update(fixture: StoreFixture) -> None:
 
 @check(when=multi_key)
 async def transactions_are_serializable(fixture: StoreFixture) -> None:
-    """Transactions that check all they read keep a rule over several keys, though each writes only one."""
+    """Transactions that check every key they read keep an invariant over several keys (no write skew)."""
     clients = [fixture.store, await fixture.connect()]
     await fixture.store.commit(Commit((Put("a", b"50"), Put("b", b"50"))))
 
@@ -122,7 +123,7 @@ async def transactions_are_serializable(fixture: StoreFixture) -> None:
 
 @dataclass
 class _Register:
-    """What each client of one key saw, in the loop's order of events.
+    """Checks that the operations on one key are linearizable, as each of them ends.
 
     Versions are unique and rise, so a history is linearizable exactly if the order of the versions
     agrees with real time: an operation never returns an older version than one that an operation
@@ -146,7 +147,8 @@ async def operations_are_linearizable(fixture: StoreFixture) -> None:
 
     async def write(client: Store, name: str) -> None:
         for round_ in range(40):
-            floor, value = register.newest, f"{name}-{round_}".encode()
+            floor = register.newest
+            value = f"{name}-{round_}".encode()
             version = await put(client, "key", value)
             expect(version not in register.writes, f"two commits have the revision {version}")
             expect(version > floor, f"a commit has revision {version}; {floor} was seen before it began")
@@ -183,7 +185,8 @@ async def operations_are_linearizable(fixture: StoreFixture) -> None:
 @check
 async def a_cancelled_commit_is_applied_whole_or_not(fixture: StoreFixture) -> None:
     """Of a commit that is cancelled, either everything is applied or nothing."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     keys = _KEYS if multi_key(fixture) else _KEYS[:1]
     for round_ in range(40):
         value = b"%d" % round_

@@ -36,7 +36,7 @@ class StoreFixture(Protocol):
         ...
 
     async def connect(self) -> Store:
-        """Return another client of the same data; the same object where the scope is the process."""
+        """Return another client of the same store, or the first client if its scope is `PROCESS`."""
         ...
 
     async def reopen(self) -> Store:
@@ -92,7 +92,7 @@ async def put_all(store: Store, keys: Iterable[str], value: bytes = b"", *, leas
 
 
 async def contents(store: Store, prefix: str = "") -> dict[str, bytes]:
-    """Return all that a scan finds, page by page, in the scan's order."""
+    """Return the keys and values under `prefix`, from all pages of a scan and in its order."""
     found: dict[str, bytes] = {}
     after = ""
     while True:
@@ -108,11 +108,14 @@ async def view(store: Store) -> dict[str, Entry]:
     before: dict[str, Entry] | None = None
     while True:
         found: dict[str, Entry] = {}
-        after, more, pages = "", True, 0
+        after = ""
+        more = True
+        pages = 0
         while more:
             page = await store.scan("", after=after)
             found.update((entry.key, entry) for entry in page.entries)
-            after, more = page.entries[-1].key if page.entries else "", page.more
+            after = page.entries[-1].key if page.entries else ""
+            more = page.more
             pages += 1
         # Versions only rise, so what is the same twice was so all the time in between.
         if pages == 1 or found == before:
@@ -136,7 +139,7 @@ async def until_gone(store: Store, key: str) -> None:
 
 
 class Replay:
-    """The state that a watcher knows after the batches it was given."""
+    """The state of a store, rebuilt by applying the change batches of a watch."""
 
     def __init__(self) -> None:
         self.state: dict[str, bytes] = {}

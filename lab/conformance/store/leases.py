@@ -1,4 +1,4 @@
-"""Leases: granted, renewed, ended, and the entries that vanish with them."""
+"""Checks of how leases are granted, renewed and ended, and that their entries are deleted with them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,8 @@ async def impossible_lease_times_are_refused(fixture: StoreFixture) -> None:
 @check
 async def entries_vanish_with_their_lease(fixture: StoreFixture) -> None:
     """When a lease expires, and not before, its entries vanish for every client; others stay."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     ttl_s = lease_ttl_s(store)
     loop = asyncio.get_running_loop()
     await put(store, "plain", b"1")
@@ -80,7 +81,8 @@ async def entries_vanish_with_their_lease(fixture: StoreFixture) -> None:
 @check
 async def a_renewed_lease_lives_on(fixture: StoreFixture) -> None:
     """Each renewal gives a lease its full time again, counted from the call."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     ttl_s = lease_ttl_s(store)
     for attempt in range(5):  # On a busy machine, a longer lease outlasts the pauses.
         if await _renew_for_a_while(store, other, ttl_s + attempt):
@@ -89,7 +91,10 @@ async def a_renewed_lease_lives_on(fixture: StoreFixture) -> None:
 
 
 async def _renew_for_a_while(store: Store, other: Store, ttl_s: float) -> bool:
-    """Return False if a pause of this process may have cost the lease, so that nothing was shown."""
+    """Renew a lease for a while, and check that it expires no earlier than `ttl_s` after the last renewal.
+
+    Returns False if the check is inconclusive, because this process paused for longer than the lease.
+    """
     loop = asyncio.get_running_loop()
     renewed = loop.time()
     lease = await store.grant(ttl_s)
@@ -97,7 +102,8 @@ async def _renew_for_a_while(store: Store, other: Store, ttl_s: float) -> bool:
     began = loop.time()
     while loop.time() - began < 2.5 * ttl_s:
         await asyncio.sleep(ttl_s / 5)
-        before, last = loop.time(), renewed
+        before = loop.time()
+        last = renewed
         try:
             await (store, other)[int(before * 1000) % 2].renew(lease)
         except LeaseLost:
@@ -115,7 +121,8 @@ async def _renew_for_a_while(store: Store, other: Store, ttl_s: float) -> bool:
 @check
 async def an_ended_lease_cannot_be_renewed(fixture: StoreFixture) -> None:
     """Renewing a lease that expired, was revoked or never existed raises `LeaseLost`."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     expired = await store.grant(lease_ttl_s(store))
     await put(store, "key", lease=expired)
     revoked = await store.grant(_LONG_S)
@@ -130,7 +137,8 @@ async def an_ended_lease_cannot_be_renewed(fixture: StoreFixture) -> None:
 @check
 async def revoking_deletes_the_entries_now(fixture: StoreFixture) -> None:
     """A revoked lease's entries are gone when the call returns; revoking again does nothing."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     lease = await store.grant(_LONG_S)
     before = await put_all(store, ["a", "b"], lease=lease)
     await put(store, "plain")
@@ -176,7 +184,8 @@ async def an_expired_lease_refuses_puts(fixture: StoreFixture) -> None:
 async def a_put_decides_the_lease_anew(fixture: StoreFixture) -> None:
     """The last put of a key decides with which lease it vanishes, if any."""
     store = fixture.store
-    first, second = await store.grant(_LONG_S), await store.grant(_LONG_S)
+    first = await store.grant(_LONG_S)
+    second = await store.grant(_LONG_S)
     for key in ("freed", "moved", "remade", "kept"):
         await put(store, key, lease=first)
     await put(store, "freed")
@@ -194,7 +203,8 @@ async def a_put_decides_the_lease_anew(fixture: StoreFixture) -> None:
 @check
 async def a_lease_serves_every_client(fixture: StoreFixture) -> None:
     """A lease that one client was granted can be used, renewed and ended by any other."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     lease = await store.grant(_LONG_S)
     await put(other, "key", lease=lease)
     await other.renew(lease)
@@ -219,7 +229,8 @@ async def a_lease_outlives_the_client_that_asked(fixture: StoreFixture) -> None:
 async def leases_outlive_a_reopening(fixture: StoreFixture) -> None:
     """A lease neither ends nor lasts longer because the store is closed and opened again."""
     store = fixture.store
-    await put(store, "long", lease=(long := await store.grant(_LONG_S)))
+    long = await store.grant(_LONG_S)
+    await put(store, "long", lease=long)
     await put(store, "short", lease=await store.grant(lease_ttl_s(store)))
     store = await fixture.reopen()
     expect((await versions(store, "long"))[0] > 0, "an entry vanished before its lease's time")

@@ -1,4 +1,4 @@
-"""Closing and opening again."""
+"""Checks of a store's declared guarantees, and of closing and reopening it."""
 
 from __future__ import annotations
 
@@ -82,7 +82,8 @@ async def commits_under_way_end_with_the_store(fixture: StoreFixture) -> None:
 @check(when=several_clients)
 async def closing_one_client_leaves_the_others(fixture: StoreFixture) -> None:
     """After one client is closed, the others still read, write, watch and hold leases."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     async with store.watch("") as watch:
         await anext(watch)
         revision = await put(other, "key", b"1")
@@ -103,7 +104,8 @@ async def acknowledged_commits_outlive_a_reopening(fixture: StoreFixture) -> Non
     other = await fixture.connect()
     await put_all(other, [f"key-{index:03}" for index in range(200)], b"1")
     await store.commit(Commit((Put("kept", b"2"),), ("key-007",), fences=(Fence("lock", 9),)))
-    before, [version] = await contents(store), await versions(store, "kept")
+    before = await contents(store)
+    [version] = await versions(store, "kept")
     last = await store.commit(Commit((), ("key-100",)))
     del before["key-100"]
     store = await fixture.reopen()

@@ -1,4 +1,4 @@
-"""What a client must not remember, and what must not come between its reading and its writing.
+"""Checks for stale caches in a client, and for races between a client's reads and its writes.
 
 These checks are for engines that make fences, ranges or leases out of several requests.
 """
@@ -17,20 +17,25 @@ from ..suite import check, expect, expect_equal, raises
 from .fixture import StoreFixture, contents, lease_ttl_s, multi_key, put
 
 _LEADS = (0, 1, -1, 2, -2, 0, 3, -3, 5, -5)
+"""The head starts that the first call of a race gets, in round trips. A negative one delays the call."""
 _PREFIXES = ("", "app/map/seats/")
-"""An engine may guard short and long prefixes in different ways."""
+"""A short and a long key prefix, since an engine may implement range checks differently for each."""
 
 
 async def _race(
     store: Store, lead: int, *calls: Awaitable[object], refusal: type[CoterieError] | None = None
 ) -> list[bool]:
-    """Run the calls, the first `lead` round trips ahead of the others; return which were not refused."""
+    """Run calls concurrently, and return for each whether it succeeded instead of raising `refusal`.
+
+    The first call starts `lead` round trips ahead of the others.
+    """
+    refusals = () if refusal is None else (refusal,)
 
     async def run(call: Awaitable[object], behind: int) -> bool:
         for _ in range(behind):
             await store.get("pause")
             await asyncio.sleep(0)
-        with suppress(*filter(None, [refusal])):
+        with suppress(*refusals):
             await call
             return True
         return False
@@ -41,7 +46,8 @@ async def _race(
 @check
 async def a_check_sees_that_another_client_remade_the_key(fixture: StoreFixture) -> None:
     """A version is stale after another client has deleted the key and put the same value again."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     version = await put(store, "key", b"1", expect=ABSENT)
     await other.commit(Commit((), ("key",)))
     await put(other, "key", b"1")
@@ -52,7 +58,8 @@ async def a_check_sees_that_another_client_remade_the_key(fixture: StoreFixture)
 @check
 async def one_client_deletes_a_version(fixture: StoreFixture) -> None:
     """Of clients that check the same version and delete the key, exactly one succeeds."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     for lead in _LEADS:
         take = Commit((), ("key",), (Check("key", await put(store, "key")),))
         taken = await _race(store, lead, store.commit(take), other.commit(take), refusal=Conflict)
@@ -62,7 +69,8 @@ async def one_client_deletes_a_version(fixture: StoreFixture) -> None:
 @check
 async def commits_without_checks_never_conflict(fixture: StoreFixture) -> None:
     """A put or delete without a check succeeds, even while others create and delete its key."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     for number, lead in enumerate(_LEADS):
         key = f"key-{number}"
         await _race(store, lead, put(store, key), put(other, key))
@@ -72,9 +80,11 @@ async def commits_without_checks_never_conflict(fixture: StoreFixture) -> None:
 @check
 async def an_absent_key_stays_so_until_the_write(fixture: StoreFixture) -> None:
     """Of two clients that each create a key if that of the other is absent, exactly one succeeds."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     for number, lead in enumerate(_LEADS):
-        ours, theirs = f"{number}/ours", f"{number}/theirs"
+        ours = f"{number}/ours"
+        theirs = f"{number}/theirs"
         first = store.commit(Commit((Put(ours, b""),), (), (Check(theirs, ABSENT),)))
         second = other.commit(Commit((Put(theirs, b""),), (), (Check(ours, ABSENT),)))
         created = await _race(store, lead, first, second, refusal=Conflict)
@@ -99,8 +109,9 @@ async def one_client_fills_an_empty_range(fixture: StoreFixture) -> None:
 
 @check(when=multi_key)
 async def a_range_sees_puts_that_check_nothing(fixture: StoreFixture) -> None:
-    """A commit that needs an empty range never follows a put into it, also of a key that was there before."""
-    store, other = fixture.store, await fixture.connect()
+    """A commit that needs an empty range conflicts with an unchecked put there, even of a re-created key."""
+    store = fixture.store
+    other = await fixture.connect()
     for number, (remade, start, lead) in enumerate(product((False, True), _PREFIXES, _LEADS)):
         prefix = f"{start}{number}/"
         if remade:
@@ -117,7 +128,8 @@ async def a_range_sees_puts_that_check_nothing(fixture: StoreFixture) -> None:
 @check
 async def a_fence_refuses_the_client_that_held_it(fixture: StoreFixture) -> None:
     """A client whose token was good is `Fenced` as soon as another client has committed a greater one."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     for token in (5, 6):
         name = f"lock-{token}"
         for _ in range(2):
@@ -130,13 +142,15 @@ async def a_fence_refuses_the_client_that_held_it(fixture: StoreFixture) -> None
 @check
 async def the_greater_token_wins_a_race(fixture: StoreFixture) -> None:
     """Of two commits under one fence, that with the smaller token comes first or is `Fenced`."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     # The smaller token is the fence's first, or the one that it has, or greater than that.
     for number, (known, lead) in enumerate(product((0, 2, 1), _LEADS)):
         name = f"lock-{number}"
         if known:
             await store.commit(Commit(fences=(Fence(name, known),)))
-        old, new = (Commit((Put("key", b"%d" % token),), fences=(Fence(name, token),)) for token in (2, 3))
+        old = Commit((Put("key", b"2"),), fences=(Fence(name, 2),))
+        new = Commit((Put("key", b"3"),), fences=(Fence(name, 3),))
         await _race(store, lead, store.commit(old), other.commit(new), refusal=Fenced)
         expect_equal(await contents(store), {"key": b"3"}, "what the later commit wrote")
         with raises(Fenced, what="the smaller token after the race"):
@@ -146,7 +160,8 @@ async def the_greater_token_wins_a_race(fixture: StoreFixture) -> None:
 @check
 async def no_put_outlives_its_lease(fixture: StoreFixture) -> None:
     """A put that races with the end of its lease raises `LeaseLost`, or its entry is deleted."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     for lead in _LEADS:
         lease = await store.grant(60)
         await put(store, "early", lease=lease)
@@ -157,7 +172,8 @@ async def no_put_outlives_its_lease(fixture: StoreFixture) -> None:
 @check
 async def an_ending_lease_spares_a_rewritten_key(fixture: StoreFixture) -> None:
     """A key that is put with another lease, or with none, stays even if its old lease is just ending."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     for new, lead in product((0, await store.grant(60)), _LEADS):
         old = await store.grant(60)
         await put(store, "key", b"old", lease=old)
@@ -168,7 +184,8 @@ async def an_ending_lease_spares_a_rewritten_key(fixture: StoreFixture) -> None:
 @check
 async def a_renewal_revives_no_lease(fixture: StoreFixture) -> None:
     """A lease that is revoked while it is being renewed has ended."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     for lead in _LEADS:
         lease = await store.grant(60)
         await _race(store, lead, store.renew(lease), other.revoke(lease), refusal=LeaseLost)
@@ -179,8 +196,10 @@ async def a_renewal_revives_no_lease(fixture: StoreFixture) -> None:
 @check
 async def a_late_renewal_counts_or_is_refused(fixture: StoreFixture) -> None:
     """A renewal at about the end of a lease raises `LeaseLost`, or gives the lease its full time."""
-    store, other = fixture.store, await fixture.connect()
-    ttl_s, loop = lease_ttl_s(store), asyncio.get_running_loop()
+    store = fixture.store
+    other = await fixture.connect()
+    ttl_s = lease_ttl_s(store)
+    loop = asyncio.get_running_loop()
 
     async def renew_late(key: str, late_s: float) -> None:
         with suppress(LeaseLost):

@@ -1,4 +1,4 @@
-"""Scans: order, prefixes, pages."""
+"""Checks of a store's scans: their order, prefixes and pagination."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ async def after_excludes_its_key(fixture: StoreFixture) -> None:
 
 @check
 async def the_limit_has_bounds(fixture: StoreFixture) -> None:
-    """A limit from 1 to 10,000 is taken, any other an `InvalidArgument`."""
+    """`scan` accepts a limit from 1 to 10,000, and raises `InvalidArgument` for any other."""
     await put_all(fixture.store, ["a", "b"])
     for limit in (1, 10_000):
         expect_equal(
@@ -171,7 +171,8 @@ async def a_scan_shows_whole_entries(fixture: StoreFixture) -> None:
 @check
 async def a_page_is_no_older_than_its_revision(fixture: StoreFixture) -> None:
     """A page shows every commit that was acknowledged before one with the page's `revision` began."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     acknowledged = [await put(store, "key")]
     before: dict[int, int] = {}  # for each commit, the newest that was acknowledged when it began
 

@@ -1,4 +1,4 @@
-"""Watches: snapshot first, then every commit's changes, whole and in order."""
+"""Checks that a watch delivers a snapshot, and then the changes of every commit, whole and in order."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def _next(watch: Watch) -> ChangeBatch:
 
 
 async def _follow(watch: Watch, replay: Replay, until: Callable[[Replay], bool]) -> list[ChangeBatch]:
-    """Apply batches until the replayed state is as `until` says; return those applied."""
+    """Apply the watch's batches to `replay` until `until(replay)` is true, and return those batches."""
     batches = []
     while not until(replay):
         batch = await _next(watch)
@@ -73,7 +73,8 @@ async def a_watch_begins_with_a_snapshot(fixture: StoreFixture) -> None:
 @check
 async def changes_follow_in_order(fixture: StoreFixture) -> None:
     """After the snapshot come the changes of each commit, in the order of revisions: puts and deletes."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     for client in (store, other):
         async with _watching(client, "k") as (watch, replay):
             first = await put(store, "k1", b"1")
@@ -100,7 +101,8 @@ async def changes_follow_in_order(fixture: StoreFixture) -> None:
 @check(when=multi_key)
 async def a_batch_never_splits_a_commit(fixture: StoreFixture) -> None:
     """The changes of one commit come in one batch, even while several clients write."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     keys = [f"k{i}" for i in range(6)]
 
     async def write(client: Store, name: str) -> None:
@@ -150,7 +152,8 @@ async def a_watch_misses_no_newest_state(fixture: StoreFixture) -> None:
 @check
 async def a_slow_watcher_catches_up(fixture: StoreFixture) -> None:
     """A watcher that reads nothing during thousands of changes still arrives at the newest state."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     width = min(16, store.guarantees.max_commit_keys) if multi_key(fixture) else 1
     async with _watching(store) as (watch, replay):
         await put(other, "gone")
@@ -168,7 +171,8 @@ async def a_slow_watcher_catches_up(fixture: StoreFixture) -> None:
 @check
 async def a_watch_sees_a_lease_end(fixture: StoreFixture) -> None:
     """The entries of a lease that expires vanish from a watch without anyone touching the store."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     async with _watching(other) as (watch, replay):
         lease = await store.grant(lease_ttl_s(store))
         version = await put(store, "key", b"1", lease=lease)
@@ -182,7 +186,8 @@ async def a_watch_sees_a_lease_end(fixture: StoreFixture) -> None:
 @check
 async def a_watch_sees_a_lease_revoked(fixture: StoreFixture) -> None:
     """All the entries of a revoked lease vanish from a watch together; the others stay."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     lease = await store.grant(60)
     for key in ("a", "b", "c"):
         await put(store, key, b"1", lease=lease)
@@ -213,7 +218,8 @@ async def closing_ends_a_waiting_watch(fixture: StoreFixture) -> None:
 @check
 async def giving_up_waiting_loses_nothing(fixture: StoreFixture) -> None:
     """Cancelling a `__anext__` that waits loses no batch."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
     async with _watching(store) as (watch, replay):
         for round_ in range(24):
             waiting = asyncio.ensure_future(anext(watch))
@@ -235,7 +241,8 @@ async def giving_up_waiting_loses_nothing(fixture: StoreFixture) -> None:
 @check
 async def many_watches_see_each_commit(fixture: StoreFixture) -> None:
     """Dozens of watches work at once, each on its own prefix."""
-    store, other = fixture.store, await fixture.connect()
+    store = fixture.store
+    other = await fixture.connect()
 
     async def follow(index: int) -> dict[str, bytes]:
         async with _watching((store, other)[index % 2], f"{index % 5}/") as (watch, replay):

@@ -1,4 +1,8 @@
-"""The conformance suite of the `Wire` port."""
+"""The conformance suite of the `Wire` port, which carries requests between nodes.
+
+Start at `fixture.py`. Most checks let its `Service` listen on one node, call it from another, and compare
+what both ends saw.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ __all__ = ["WireFixture", "WireSuite"]
 
 
 class WireSuite(Suite[WireFixture]):
-    """Every promise of `coterie._core.ports.wire`."""
+    """The checks for the contract in `coterie._core.ports.wire`."""
 
     port = "wire"
     modules: ClassVar[tuple[ModuleType, ...]] = (requests, streams, lifecycle)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Protocol, cast
 
@@ -30,12 +30,12 @@ __all__ = [
 
 
 def encoded(value: object) -> bytes:
-    """Return a body that holds the value."""
+    """Encode a value as a msgpack message body."""
     return msgspec.msgpack.encode(value)
 
 
 def decoded(body: bytes) -> Any:
-    """Return the value that a body holds."""
+    """Decode a msgpack message body."""
     return msgspec.msgpack.decode(body)
 
 
@@ -49,7 +49,7 @@ class WireFixture(Protocol):
 
     @property
     def wire(self) -> Wire:
-        """The wire of the first node, which the checks let listen."""
+        """The wire of the first node, which is the server in most checks."""
         ...
 
     async def connect(self) -> Wire:
@@ -80,11 +80,11 @@ def framed(fixture: WireFixture) -> bool:
 
 
 class Service:
-    """Handlers that do what the target says, and note what reaches them."""
+    """A test server that records its requests. A request's target selects a behaviour, such as `fail`."""
 
     def __init__(self) -> None:
         self.requests: list[Request] = []
-        self.seen: Counter[Any] = Counter()
+        self.seen: Counter[object] = Counter()
         """How often a handler started with each body."""
         self.running: int = 0
         self.cancelled: int = 0
@@ -92,31 +92,34 @@ class Service:
         self.produced: int = 0
         """How many items the streams have handed to the wire."""
         self.release: asyncio.Event = asyncio.Event()
-        self.datagrams: list[tuple[Any, str]] = []
+        self.datagrams: list[tuple[object, str]] = []
 
     @property
     def handlers(self) -> Handlers:
         return Handlers(request=self._request, stream=self._stream, datagram=self._datagram)
 
-    def note(self, request: Request) -> Any:
-        """Note that a handler has started, and return the value of its body."""
+    def record(self, request: Request) -> Any:
+        """Record that a request has reached its handler, and return its decoded body."""
         self.requests.append(request)
         value = decoded(request.body)
-        self.seen[value if isinstance(value, (int, str, bytes, type(None))) else repr(value)] += 1
+        if isinstance(value, (int, str, bytes, type(None))):
+            self.seen[value] += 1
+        else:
+            self.seen[repr(value)] += 1
         return value
 
     async def _request(self, request: Request) -> bytes:
-        value = self.note(request)
+        value = self.record(request)
         self.running += 1
         try:
-            return encoded(await self._answer(request.target, value))
+            return encoded(await self._respond(request.target, value))
         except asyncio.CancelledError:
             self.cancelled += 1
             raise
         finally:
             self.running -= 1
 
-    async def _answer(self, target: str, value: Any) -> Any:
+    async def _respond(self, target: str, value: Any) -> object:
         match target:
             case "wait":
                 await self.release.wait()
@@ -141,7 +144,7 @@ class Service:
         return value
 
     async def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
-        value = self.note(request)
+        value = self.record(request)
         self.running += 1
         complete = False
         try:
@@ -164,7 +167,8 @@ class Service:
             raise
         finally:
             self.running -= 1
-            self.cancelled += not complete
+            if not complete:
+                self.cancelled += 1
 
     def _datagram(self, body: bytes, peer: str) -> None:
         self.datagrams.append((decoded(body), peer))
@@ -177,7 +181,7 @@ class Service:
         """Wait until `count` handlers have been cancelled."""
         await self._wait(lambda: self.cancelled == count, f"{count} handlers are cancelled")
 
-    async def _wait(self, condition: Any, what: str) -> None:
+    async def _wait(self, condition: Callable[[], bool], what: str) -> None:
         try:
             async with asyncio.timeout(HANG_S):
                 while not condition():  # noqa: ASYNC110 - the handlers tell nobody
@@ -201,9 +205,9 @@ async def connected(fixture: WireFixture) -> AsyncIterator[tuple[Service, Listen
         await listener.close()
 
 
-async def gather_items(stream: AsyncIterator[bytes], *, most: int | None = None) -> list[Any]:
+async def gather_items(stream: AsyncIterator[bytes], *, most: int | None = None) -> list[object]:
     """Return the values of a stream: all, or the first `most`."""
-    items: list[Any] = []
+    items: list[object] = []
     async with asyncio.timeout(HANG_S):
         while most is None or len(items) < most:
             try:
@@ -215,14 +219,14 @@ async def gather_items(stream: AsyncIterator[bytes], *, most: int | None = None)
 
 async def leave(stream: AsyncIterator[bytes]) -> None:
     """Leave a stream early. The port promises `aclose`, which the type `AsyncIterator` does not name."""
-    async with aclosing(cast("AsyncGenerator[Any, None]", stream)):
+    async with aclosing(cast("AsyncGenerator[bytes, None]", stream)):
         pass
 
 
 async def wait_pending(count: int, channel: Channel, listener: Listener) -> None:
-    """Wait until both ends count this many calls: a reply may arrive before its sender has noted it."""
+    """Wait until both ends have `count` calls in flight. The listener's count may lag behind its reply."""
 
-    async def so() -> bool:
+    async def has_count() -> bool:
         return channel.pending == listener.pending == count
 
-    await eventually(so, f"{count} calls are under way")
+    await eventually(has_count, f"{count} calls are under way")

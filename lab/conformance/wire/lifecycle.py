@@ -1,4 +1,4 @@
-"""Losing, draining and closing connections."""
+"""Checks of how a wire loses, drains and closes connections."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ..suite import HANG_S, check, eventually, expect, expect_equal, raises
 from .fixture import Service, WireFixture, call, connected, encoded, gather_items, wait_pending
 
 
-async def _demand_lost(calls: list[asyncio.Task[object]], what: str) -> None:
+async def _expect_lost(calls: list[asyncio.Task[object]], what: str) -> None:
     _done, hanging = await asyncio.wait(calls, timeout=HANG_S)
     expect(not hanging, f"{len(hanging)} calls still wait although {what}")
     for lost in calls:
@@ -35,7 +35,7 @@ async def closing_the_listener_loses_its_calls(fixture: WireFixture) -> None:
         await service.wait_running(5)
         await listener.close()
         await listener.close()
-        await _demand_lost(calls, "the listener closed")
+        await _expect_lost(calls, "the listener closed")
         await service.wait_cancelled(5)
         with raises(Unavailable, Outcome.NOT_APPLIED, what="a call after the listener closed"):
             await call(channel, "echo")
@@ -52,7 +52,7 @@ async def closing_the_channel_loses_its_calls(fixture: WireFixture) -> None:
         await service.wait_running(6)
         await channel.close()
         await channel.close()
-        await _demand_lost(calls, "the channel closed")
+        await _expect_lost(calls, "the channel closed")
         await service.wait_cancelled(5)
         with raises(Unavailable, Outcome.NOT_APPLIED, what="a call on a closed channel"):
             await call(channel, "echo")
@@ -64,15 +64,17 @@ async def closing_the_channel_loses_its_calls(fixture: WireFixture) -> None:
 async def closing_a_wire_closes_everything_of_it(fixture: WireFixture) -> None:
     """When a node's wire closes, calls from and to that node are lost, and no new ones begin."""
     service = Service()
-    caller, callee = await fixture.connect(), await fixture.connect()
+    caller = await fixture.connect()
+    callee = await fixture.connect()
     theirs = await fixture.wire.listen(fixture.free_address, service.handlers)
     own = await caller.listen(fixture.free_address, service.handlers)
-    outward, inward = caller.connect(theirs.address), callee.connect(own.address)
+    outward = caller.connect(theirs.address)
+    inward = callee.connect(own.address)
     calls = [asyncio.create_task(call(channel, "wait", 1)) for channel in (outward, inward)]
     await service.wait_running(2)
     await caller.close()
     await caller.close()
-    await _demand_lost(calls, "a wire closed")
+    await _expect_lost(calls, "a wire closed")
     await service.wait_cancelled(2)
     for channel in (outward, inward, caller.connect(theirs.address)):
         with raises(Unavailable, Outcome.NOT_APPLIED, what="a call with a closed wire"):

@@ -1,10 +1,9 @@
-"""Requests: reply, failure, deadline, cancellation, isolation."""
+"""Checks of a wire's requests: replies, failures, deadlines, cancellation and isolation."""
 
 from __future__ import annotations
 
 import asyncio
 from contextvars import ContextVar
-from typing import Any
 
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.wire import Channel, Failure, Handlers, Request
@@ -21,7 +20,7 @@ from ..suite import HANG_S, Violation, check, expect, expect_equal, raises
 from .fixture import Service, WireFixture, call, connected, decoded, encoded, framed, wait_pending
 
 
-async def _failure(channel: Channel, target: str, value: Any = None) -> Failure:
+async def _failure(channel: Channel, target: str, value: object = None) -> Failure:
     try:
         answer = await call(channel, target, value)
     except Failure as failure:
@@ -76,7 +75,7 @@ async def a_slow_handler_holds_up_nobody(fixture: WireFixture) -> None:
 
 @check
 async def the_request_arrives_as_it_was_sent(fixture: WireFixture) -> None:
-    """Target, metadata and remaining time arrive, with a peer's address for the logs."""
+    """The handler gets the request's target, metadata and deadline, and the address of the caller."""
     full = Metadata({"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}, "key-é", 3)
     loop = asyncio.get_running_loop()
     async with connected(fixture) as (service, _listener, channel):
@@ -91,7 +90,7 @@ async def the_request_arrives_as_it_was_sent(fixture: WireFixture) -> None:
             expect_equal(request.target, target, "the target")
             expect_equal(request.metadata or Metadata(), metadata or Metadata(), "the metadata")
             late = (request.deadline or 0.0) - (began + timeout_s)
-            # It is anchored again where it arrives, so it may shift by the time under way, and by rounding.
+            # The receiver computes the deadline anew, so it may shift by the transit time and by rounding.
             expect(-0.01 <= late <= loop.time() - began + 0.01, f"the deadline arrived {late:.3f} s late")
             expect(request.peer, f"the peer is {request.peer!r}")
 
@@ -109,7 +108,7 @@ async def a_failure_crosses_whole(fixture: WireFixture) -> None:
 
 @check
 async def a_bug_in_a_handler_is_a_failure(fixture: WireFixture) -> None:
-    """Any other error of a handler reaches its caller as a `Failure`, and the listener continues."""
+    """An unexpected exception in a handler reaches the caller as a `Failure`, and the listener continues."""
     async with connected(fixture) as (_service, listener, channel):
         for _ in range(3):
             failure = await _failure(channel, "bug")
@@ -207,7 +206,10 @@ async def a_request_reaches_its_handler_at_most_once(fixture: WireFixture) -> No
         for _ in range(round_ * 2):
             await asyncio.sleep(0)
         calls[0].cancel()
-        await (listener.close() if round_ % 2 else channel.close())
+        if round_ % 2:
+            await listener.close()
+        else:
+            await channel.close()
         await asyncio.wait(calls, timeout=HANG_S)
         for task in calls[1:]:
             task.result()
@@ -219,7 +221,7 @@ async def a_request_reaches_its_handler_at_most_once(fixture: WireFixture) -> No
 
 @check
 async def handlers_do_not_see_the_callers_context(fixture: WireFixture) -> None:
-    """Context variables of the caller do not reach the handler: what crosses is in the request."""
+    """Context variables of the caller do not reach the handler, nor those of the handler the caller."""
     variable: ContextVar[str] = ContextVar("variable", default="unset")
     service = Service()
 

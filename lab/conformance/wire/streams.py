@@ -1,4 +1,4 @@
-"""Streams: order, credit, early ends; and datagrams."""
+"""Checks of a wire's streams (order, flow control and early ends), and of its datagrams."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ..suite import HANG_S, Violation, check, eventually, expect, expect_equal, 
 from .fixture import WireFixture, call, connected, decoded, encoded, gather_items, leave, wait_pending
 
 _MAX_IN_FLIGHT = 1024
-"""What this suite accepts as "a fixed number" of items between a sender and a reader that does not read."""
+"""The most items that a stream may send ahead of a reader that has stopped reading."""
 
 
 @check
@@ -111,7 +111,10 @@ async def a_lost_connection_ends_a_stream(fixture: WireFixture) -> None:
         async with connected(fixture) as (service, listener, channel):
             stream = channel.stream("wait", encoded(2), timeout_s=None)
             await gather_items(stream, most=2)
-            await (listener.close() if closed_by == "listener" else channel.close())
+            if closed_by == "listener":
+                await listener.close()
+            else:
+                await channel.close()
             with raises(Unavailable, Outcome.UNKNOWN, what=f"the stream, closed by its {closed_by},"):
                 await gather_items(stream)
             await service.wait_cancelled()

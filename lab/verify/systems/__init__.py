@@ -1,4 +1,13 @@
-"""The systems that can be verified, by the name of the engine or its URL."""
+"""The systems that can be verified. `system_for` chooses one from the name or the URL of an engine.
+
+Start reading at `system.py`, the interface through which clients connect and faults are injected.
+
+    lab_cluster   a cluster that `lab.servers` starts
+    running       an engine that is already running, and gets no faults
+    sqlite        processes that share one file; each is a `worker`, called through `engine_process`
+    pair          one engine for state, and another for events
+    nodes         any of these, plus three Coterie nodes that run the app in `node`
+"""
 
 from __future__ import annotations
 
@@ -7,26 +16,28 @@ from coterie._core.ports import mask_url
 from coterie.errors import InvalidArgument
 
 from ..config import VerifyConfig
-from .laboratory import LabSystem
+from .lab_cluster import LabSystem
 from .nodes import NodeSystem
 from .pair import PairSystem
-from .processes import ProcessSystem
 from .running import RunningSystem
+from .sqlite import ProcessSystem
 from .system import System
 
 __all__ = ["System", "system_for"]
 
 
 def system_for(config: VerifyConfig) -> System:
-    """Return the system that a run is about, which starts when it is entered.
+    """Return the system under test for a configuration. The system starts when it is entered.
 
     Raises `InvalidConfiguration` for an unknown engine, `InvalidArgument` for settings of one that
     runs already, `LabError` for a program that is not installed.
     """
     names = [config.engine] if ":" in config.engine else config.engine.split("+")
-    if names == [(first := find_engine(names[0])).name] and first.open_rows:
+    first = find_engine(names[0])
+    if names == [first.name] and first.open_rows:
         return _in_the_lab(first.name, config)
-    state, events = keeps_state(find_storage(names[0])), keeps_events(find_storage(names[-1]))
+    state = keeps_state(find_storage(names[0]))
+    events = keeps_events(find_storage(names[-1]))
     if len(names) == 1:
         system = _engine_for(config.engine, config)
     elif len(names) > 2 or not state or not events:
@@ -39,9 +50,9 @@ def system_for(config: VerifyConfig) -> System:
     else:
         system = PairSystem(*(_engine_for(name, config) for name in names))
     topics = events and "topics" in config.workloads
-    return (
-        NodeSystem(system, topics=topics) if state and (topics or "workflows" in config.workloads) else system
-    )
+    if state and (topics or "workflows" in config.workloads):
+        return NodeSystem(system, topics=topics)
+    return system
 
 
 def _engine_for(name: str, config: VerifyConfig) -> System:

@@ -1,4 +1,4 @@
-"""Nodes of a program on a system that is verified: faults come to both."""
+"""A system under test that consists of an engine and Coterie nodes. Faults are injected into both."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from coterie.events import Topic
 from ..parcels import Parcels
 from ..target import Target
 from ..trips import Trips
-from .process import Child
+from .engine_process import Child
 from .system import System
 
 __all__ = ["NodeSystem"]
@@ -59,7 +59,8 @@ class NodeSystem(System):
             await stack.enter_async_context(base)
             self.version: str = base.version
             self.origin: str = f"{base.origin}; the last {_NODES} members are nodes".removeprefix("; ")
-            url, folder = base.url(), Path(stack.enter_context(TemporaryDirectory(prefix="coterie-verify-")))
+            url = base.url()
+            folder = Path(stack.enter_context(TemporaryDirectory(prefix="coterie-verify-")))
             self.trips: Trips | None = Trips(f"verify-{SystemEntropy().identifier()}", folder)
             self.parcels: Parcels | None = Parcels(self.trips.app) if self._topics else None
             if self.lasting:
@@ -112,20 +113,29 @@ class NodeSystem(System):
         return self._base.running(member) if node is None else node.state == "running"
 
     def _node(self, member: int) -> _Node | None:
-        """Return the node that a member is, or None for one of the engine."""
+        """Return the node with this member index, or None if the index belongs to a server of the engine."""
         return None if member < self._base.size else self._nodes[member - self._base.size]
 
     async def kill(self, member: int) -> None:
         node = self._node(member)
-        await (self._base.kill(member) if node is None else node.kill())
+        if node is None:
+            await self._base.kill(member)
+        else:
+            await node.kill()
 
     async def stop(self, member: int) -> None:
         node = self._node(member)
-        await (self._base.stop(member) if node is None else node.stop())
+        if node is None:
+            await self._base.stop(member)
+        else:
+            await node.stop()
 
     async def start(self, member: int) -> None:
         node = self._node(member)
-        await (self._base.start(member) if node is None else node.start())
+        if node is None:
+            await self._base.start(member)
+        else:
+            await node.start()
 
     async def pause(self, member: int) -> None:
         node = self._node(member)
@@ -142,7 +152,7 @@ class NodeSystem(System):
             node.resume()
 
     async def cut(self, member: int, how: str) -> None:
-        """Cut off a member of the engine. A node has no network of its own: then it is the engine's first."""
+        """Cut off a server of the engine. Nodes cannot be cut off, so for a node cut off server 0."""
         await self._base.cut(0 if self._node(member) else member, how)
 
     async def heal(self) -> None:
@@ -163,7 +173,7 @@ class _Node(Child):
 
     async def start(self) -> None:
         """Start the process, and wait until it serves."""
-        self._process = process = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *self._command,
             env=self._environment,
             stdin=asyncio.subprocess.DEVNULL,
@@ -171,6 +181,7 @@ class _Node(Child):
             stderr=asyncio.subprocess.DEVNULL,
             start_new_session=True,
         )
+        self._process = process
         assert process.stdout is not None  # noqa: S101 - it was asked for
         try:
             async with asyncio.timeout(_START_S):

@@ -14,7 +14,7 @@ __all__ = ["PairSystem"]
 
 
 class PairSystem(System):
-    """The members of `store`, followed by those of `log`."""
+    """Two systems as one. The members of `store` are numbered first, then the members of `log`."""
 
     def __init__(self, store: System, log: System) -> None:
         self._store = store
@@ -28,7 +28,8 @@ class PairSystem(System):
 
     async def set_up(self) -> None:
         async with AsyncExitStack() as stack:
-            store, log = [await stack.enter_async_context(each) for each in (self._store, self._log)]
+            store = await stack.enter_async_context(self._store)
+            log = await stack.enter_async_context(self._log)
             self._resources = stack.pop_all()
         self.version: str = f"{store.version}+{log.version}"
         self.origin: str = f"the members of {log.name} start at {store.size}"
@@ -56,7 +57,10 @@ class PairSystem(System):
         return first + await system.leader()
 
     def _find(self, member: int) -> tuple[System, int]:
-        return (self._store, member) if member < self._store.size else (self._log, member - self._store.size)
+        """Return the system that a member belongs to, and the member's index in that system."""
+        if member < self._store.size:
+            return self._store, member
+        return self._log, member - self._store.size
 
     def running(self, member: int) -> bool:
         system, index = self._find(member)

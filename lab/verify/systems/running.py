@@ -36,7 +36,9 @@ class RunningSystem(System):
             await self._shared.engine.close()
 
     async def open(self, client: int) -> Engine:
-        return self._shared or await self._open()
+        if self._shared is not None:
+            return self._shared
+        return await self._open()
 
     def url(self) -> str:
         return super().url() if self._shared is not None else self._url

@@ -1,4 +1,4 @@
-"""What is verified: an engine that clients can open, and its members, which faults can be done to."""
+"""The interface of a system under test: clients open its engine, and faults are injected into its members."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ class System(abc.ABC):
     lasting: bool = False
     """Whether the system outlives the run, so that the run must delete what it wrote."""
     trips: Trips | None = None
-    """The program whose nodes run on the system, if there are any."""
+    """The app of the workload `workflows`, if the system has nodes that run it."""
     parcels: Parcels | None = None
-    """The topics of that program, if it has any."""
+    """The topics of the workload `topics`, if the system's nodes consume them."""
 
     async def __aenter__(self) -> Self:
         await self.set_up()
@@ -52,7 +52,7 @@ class System(abc.ABC):
 
     @abc.abstractmethod
     async def set_up(self) -> None:
-        """Start what clients need. What fails to start leaves nothing behind."""
+        """Start the system. If that fails, no processes or files are left behind."""
 
     @abc.abstractmethod
     async def tear_down(self) -> None:
@@ -60,18 +60,18 @@ class System(abc.ABC):
 
     @abc.abstractmethod
     async def open(self, client: int) -> Engine:
-        """Open the system for one client. Raises as engines do."""
+        """Open the system's engine for one client. Raises the engine's errors."""
 
     def url(self) -> str:
-        """Return where the nodes of a program open the system. Raises `Unavailable` if they cannot."""
+        """Return the engine URL for Coterie nodes. Raises `Unavailable` if nodes cannot use this system."""
         raise self._impossible()
 
     def log_url(self) -> str:
-        """Return where the nodes keep events, if not at `url`."""
+        """Return the URL of a separate engine for events, or an empty string if there is none."""
         return ""
 
     async def leader(self) -> int:
-        """Return the member that leads, or writes. Waits a moment for one."""
+        """Return the index of the leader, or with SQLite of the writer. May wait briefly for an election."""
         raise self._impossible()
 
     def running(self, member: int) -> bool:

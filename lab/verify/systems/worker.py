@@ -19,18 +19,19 @@ from coterie._core.ports import Engine
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.testing.postgres.linux import die_with_parent
 
-from .process import read_message, write_message
+from .engine_process import read_message, write_message
 
 __all__ = ["main"]
 
 
 async def _serve(engine: Engine, requests: asyncio.StreamReader, answers: asyncio.StreamWriter) -> None:
-    """Call methods, many at a time, until the end of `requests`."""
+    """Execute the parent's calls on the engine concurrently, until `requests` ends."""
 
     async def answer(number: int, call: tuple[Any, ...], options: dict[str, Any]) -> None:
         port, name, *arguments = call
         try:
-            result = getattr(engine if port == "engine" else getattr(engine, port), name)
+            receiver = engine if port == "engine" else getattr(engine, port)
+            result = getattr(receiver, name)
             if callable(result):
                 result = result(*arguments, **options)
             if inspect.isawaitable(result):

@@ -1,4 +1,8 @@
-"""The workloads by name. Each is one file: the plan, how a client carries it out, and the promises."""
+"""The workloads by name. `register.py` is the simplest one, so start reading there.
+
+In each file, `_actions` generates a client's actions, `_perform` executes one on a `Target` and records it in
+the history, and a `Workload` lists the properties that the history must have.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +27,8 @@ WORKLOADS: Mapping[str, Workload] = MappingProxyType(
         for workload in (REGISTER, SET, LOG, LOCK, BANK, APPEND, WORKFLOWS, TOPICS, LARGE)
     }
 )
-"""All of them, in the order in which they are shown."""
+"""All workloads by name, in the order in which they are shown."""
 DEFAULT_WORKLOADS: tuple[str, ...] = tuple(
     name for name in WORKLOADS if name not in {WORKFLOWS.name, TOPICS.name, LARGE.name}
 )
-"""Those that only need a Store and a Log, and no nodes."""
+"""The names of the workloads that need only a Store and a Log, and no nodes."""

@@ -15,7 +15,7 @@ __all__ = ["APPEND"]
 
 _LEVELS = ("strict serializable", "serializable", "snapshot isolation", "read committed")
 """The isolation levels, the strongest first."""
-_ACTIONS_A_LIST = 25
+_ACTIONS_PER_LIST = 25
 """After this many transactions a client goes on to new lists, since each read returns a whole one."""
 _LISTS = 3
 _READS_AT_ONCE = 64
@@ -23,21 +23,27 @@ _READS_AT_ONCE = 64
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:
     for number in count():
-        age = number // _ACTIONS_A_LIST
+        age = number // _ACTIONS_PER_LIST
         steps: list[MicroOperation] = []
-        for place in range(rng.randint(1, 4)):
+        for index in range(rng.randint(1, 4)):
             key = f"{age}.{rng.randrange(_LISTS)}"
             if rng.random() < 0.5:
-                steps.append(("append", key, distinct(client, number * 4 + place)))
+                steps.append(("append", key, distinct(client, number * 4 + index)))
             else:
                 steps.append(("r", key, None))
         yield Action("txn", value=steps)
 
 
-def _closing(begun: Sequence[Action]) -> list[Action]:
-    keys = sorted({key for action in begun for _, key, _ in action.value})
-    pieces = [keys[start : start + _READS_AT_ONCE] for start in range(0, len(keys), _READS_AT_ONCE)]
-    return [Action("txn", value=[("r", key, None) for key in piece]) for piece in pieces]
+def _final_reads(begun: Sequence[Action]) -> list[Action]:
+    touched: set[str] = set()
+    for action in begun:
+        touched.update(key for _, key, _ in action.value)
+    keys = sorted(touched)
+    transactions = []
+    for start in range(0, len(keys), _READS_AT_ONCE):
+        reads = [("r", key, None) for key in keys[start : start + _READS_AT_ONCE]]
+        transactions.append(Action("txn", value=reads))
+    return transactions
 
 
 async def _perform(client: Client, action: Action, target: Target) -> None:
@@ -51,7 +57,7 @@ def _has(txn: Interval, kind: str) -> bool:
 APPEND = Workload(
     name="append",
     actions=_actions,
-    closing=_closing,
+    final_reads=_final_reads,
     perform=_perform,
     promises=tuple(
         Promise(name=level, model="append", options={"isolation": level.replace(" ", "-")})

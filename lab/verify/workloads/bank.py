@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 
-from ..target import ACCOUNTS, OPENING, Target
+from ..target import ACCOUNTS, OPENING_BALANCE, Target
 from ..workload import Action, Client, Promise, Workload
 
 __all__ = ["BANK"]
@@ -31,13 +31,13 @@ async def _perform(client: Client, action: Action, target: Target) -> None:
 BANK = Workload(
     name="bank",
     actions=_actions,
-    closing=lambda _begun: [Action("read")],
+    final_reads=lambda _begun: [Action("read")],
     perform=_perform,
     promises=(
         Promise(
             name="the total is conserved",
             model="bank",
-            options={"initial": dict.fromkeys(ACCOUNTS, OPENING)},
+            options={"initial": dict.fromkeys(ACCOUNTS, OPENING_BALANCE)},
         ),
     ),
     evidence={"transfer": lambda op: op.f == "transfer", "read": lambda op: op.f == "read"},

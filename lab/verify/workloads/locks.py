@@ -14,20 +14,20 @@ __all__ = ["LOCK"]
 _TTL_S = 2.0
 """How long a lock lasts if its holder does not release it: the shortest lease that every engine grants."""
 _KEYS = ("x", "y")
-_PAUSES = 0.12
+_PAUSE_SHARE = 0.12
 """The share of holders that pause for longer than their lease."""
 _PAUSE_S = _TTL_S + 1.2
-"""Some engines end leases late: etcd looks for expired ones twice a second."""
+"""How long a holder pauses to outlast its lease. The margin is for engines that expire leases late."""
 _BETWEEN_WRITES_S = 0.05
 
 
 def _actions(rng: random.Random, _client: int) -> Iterator[Action]:
     while True:
-        pauses = rng.random() < _PAUSES
+        pauses = rng.random() < _PAUSE_SHARE
         yield Action("hold", rng.choice(_KEYS), {"writes": rng.randint(1, 3), "pauses": pauses})
 
 
-def _returning(rng: random.Random, client: int) -> Iterator[Action]:
+def _recovery_actions(rng: random.Random, client: int) -> Iterator[Action]:
     for action in _actions(rng, client):
         yield Action("hold", action.key, {"writes": 1, "pauses": False})
 
@@ -60,8 +60,8 @@ async def _perform(client: Client, action: Action, target: Target) -> None:
 LOCK = Workload(
     name="lock",
     actions=_actions,
-    closing=lambda _begun: [],
-    returning=_returning,
+    final_reads=lambda _begun: [],
+    recovery_actions=_recovery_actions,
     perform=_perform,
     promises=(
         Promise(

@@ -23,11 +23,11 @@ def _actions(rng: random.Random, client: int) -> Iterator[Action]:
             yield Action("read", key)
 
 
-def _marks(attempt: int) -> list[Action]:
+def _end_markers(attempt: int) -> list[Action]:
     # All clients read this last record, so the loss of a record before it shows as a hole.
     first = attempt * len(PARTITIONS)
     return [
-        Action("append", key, distinct(_MARK_CLIENT, first + place)) for place, key in enumerate(PARTITIONS)
+        Action("append", key, distinct(_MARK_CLIENT, first + index)) for index, key in enumerate(PARTITIONS)
     ]
 
 
@@ -54,8 +54,8 @@ async def _read(client: Client, key: str, start: int, target: Target) -> int:
 LOG = Workload(
     name="log",
     actions=_actions,
-    closing=lambda _begun: [Action("read", key, 0) for key in PARTITIONS],
-    marks=_marks,
+    final_reads=lambda _begun: [Action("read", key, 0) for key in PARTITIONS],
+    end_markers=_end_markers,
     perform=_perform,
     promises=(
         Promise(name="no record lost, repeated or out of order", model="log", options={"fresh": True}),

@@ -1,4 +1,4 @@
-"""Registers: read, write and compare-and-set on a few keys that all clients want."""
+"""Registers: read, write and compare-and-set on a few keys for which all clients contend."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ def _actions(rng: random.Random, client: int) -> Iterator[Action]:
 
 
 async def _perform(client: Client, action: Action, target: Target) -> None:
-    key, value = action.key, action.value
+    key = action.key
+    value = action.value
     if action.f == "write":
         await client.record(action, lambda: target.write(key, value))
     elif action.f == "cas" and key in client.seen:
@@ -37,7 +38,7 @@ async def _perform(client: Client, action: Action, target: Target) -> None:
 REGISTER = Workload(
     name="register",
     actions=_actions,
-    closing=lambda _begun: [Action("read", key) for key in _KEYS],
+    final_reads=lambda _begun: [Action("read", key) for key in _KEYS],
     perform=_perform,
     promises=(Promise(name="linearizable", model="register"),),
     evidence={"write": lambda op: op.f in {"write", "cas"}, "read": lambda op: op.f == "read"},

@@ -16,25 +16,26 @@ from ..workload import Action, Client, Promise, Workload, distinct
 
 __all__ = ["LARGE", "SET"]
 
-_ACTIONS_A_SET = 50
+_ACTIONS_PER_SET = 50
 """After this many actions a client goes on to the next set, since each read returns a whole one."""
 
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:
     for number in count():
-        key = f"s{number // _ACTIONS_A_SET}"
+        key = f"s{number // _ACTIONS_PER_SET}"
         if rng.random() < 0.8:
             yield Action("add", key, distinct(client, number + 1))
         else:
             yield Action("read", key)
 
 
-def _closing(begun: Sequence[Action]) -> list[Action]:
+def _final_reads(begun: Sequence[Action]) -> list[Action]:
     return [Action("read", key) for key in sorted({action.key for action in begun})]
 
 
 async def _perform(client: Client, action: Action, target: Target, *, large: bool = False) -> None:
-    add, members = (target.add_to_large, target.members_of_large) if large else (target.add, target.members)
+    add = target.add_to_large if large else target.add
+    members = target.members_of_large if large else target.members
     if action.f == "add":
         await client.record(action, lambda: add(action.key, action.value))
     else:
@@ -44,7 +45,7 @@ async def _perform(client: Client, action: Action, target: Target, *, large: boo
 SET = Workload(
     name="set",
     actions=_actions,
-    closing=_closing,
+    final_reads=_final_reads,
     perform=_perform,
     promises=(Promise(name="no element lost", model="set"),),
     evidence={"add": lambda op: op.f == "add", "read": lambda op: op.f == "read"},

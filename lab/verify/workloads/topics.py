@@ -15,7 +15,7 @@ from ..workload import Action, Client, Promise, Workload, distinct
 __all__ = ["TOPICS"]
 
 _ACTIONS_PER_KEY = 200
-"""Keys change over time, so that their lists stay short."""
+"""After this many publishes a client moves on to new keys, so that each key's list of events stays short."""
 
 
 def _actions(rng: random.Random, client: int) -> Iterator[Action]:
@@ -23,12 +23,12 @@ def _actions(rng: random.Random, client: int) -> Iterator[Action]:
         route = rng.choice(("direct", WITH_IDS))
         key = f"{route}-{number // _ACTIONS_PER_KEY}-{rng.randrange(6)}"
         size = 1 if route == WITH_IDS else rng.randint(1, 3)
-        yield Action("publish", key, [f"{distinct(client, number)}.{place}" for place in range(size)])
+        yield Action("publish", key, [f"{distinct(client, number)}.{index}" for index in range(size)])
         if rng.random() < 0.2:
             yield Action("read", key)
 
 
-def _closing(begun: Sequence[Action]) -> list[Action]:
+def _final_reads(begun: Sequence[Action]) -> list[Action]:
     return [Action("drain", key) for key in sorted({action.key for action in begun})]
 
 
@@ -46,7 +46,7 @@ async def _perform(client: Client, action: Action, target: Target) -> None:
 TOPICS = Workload(
     name="topics",
     actions=_actions,
-    closing=_closing,
+    final_reads=_final_reads,
     perform=_perform,
     promises=(Promise(name="each acknowledged event takes effect once, in order", model="topic"),),
     evidence={"publish": lambda op: op.f == "publish", "read": lambda op: op.f == "read"},

@@ -28,13 +28,14 @@ def _actions(rng: random.Random, client: int) -> Iterator[Action]:
             yield Action("read", trip)
 
 
-def _closing(begun: Sequence[Action]) -> list[Action]:
+def _final_reads(begun: Sequence[Action]) -> list[Action]:
     return [Action("read", trip) for trip in sorted({action.key for action in begun})]
 
 
 async def _perform(client: Client, action: Action, target: Target) -> None:
-    """Run a trip, or read what came of it. A trip whose end the client has not seen is run again first."""
-    trips, trip = target.trips, action.key
+    """Run a trip's workflow, or read its effects. Before a read, retry a run whose result is unknown."""
+    trips = target.trips
+    trip = action.key
     if trips is None:
         raise Unavailable("there are no nodes", outcome=Outcome.NOT_APPLIED)
     if action.f == "run":
@@ -51,7 +52,7 @@ async def _perform(client: Client, action: Action, target: Target) -> None:
 WORKFLOWS = Workload(
     name="workflows",
     actions=_actions,
-    closing=_closing,
+    final_reads=_final_reads,
     perform=_perform,
     promises=(Promise(name="each run completes or is undone, once", model="workflow"),),
     evidence={"run": lambda op: op.f == "run", "read": lambda op: op.f == "read"},

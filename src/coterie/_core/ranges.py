@@ -93,7 +93,8 @@ class Range:
             bounds |= {"and at most": most, "and below": self.below}
         given = [(words, bound) for words, bound in bounds.items() if bound is not None]
         text = " ".join(f"{words} {_format_bound(bound, owner)}" for words, bound in given)
-        unit, last = self.unit or unit_of(name), given[-1][1]
+        unit = self.unit or unit_of(name)
+        last = given[-1][1]
         if unit and not isinstance(last, str):
             text += f" {unit.removesuffix('s') if last == 1 else unit}"
             if unit == "seconds" and last > DAY_S:
@@ -124,7 +125,9 @@ def _bound(bound: float | str, owner: object) -> float:
 
 def _format_bound(bound: float | str, owner: object) -> str:
     if isinstance(bound, str):
-        return f"`{bound}`" if owner is None else f"{bound} ({_format_bound(_bound(bound, owner), None)})"
+        if owner is None:
+            return f"`{bound}`"
+        return f"{bound} ({_format_bound(_bound(bound, owner), None)})"
     return f"{bound:,.12g}" if bound >= 10_000 else f"{bound:g}"
 
 
@@ -196,7 +199,11 @@ class Field:
             check_choice(name, text, tuple(_SWITCHES))
             return _SWITCHES[text]
         try:
-            return int(text) if self.kind is int else float(text) if self.kind is float else text
+            if self.kind is int:
+                return int(text)
+            if self.kind is float:
+                return float(text)
+            return text
         except ValueError:
             return text
 

@@ -92,7 +92,9 @@ class _Data:
 
     async def entries(self, *, with_indexes: bool = False) -> AsyncIterator[_Item]:
         """Yield the entries in the order of their keys. The index entries of runs depend on the engine."""
-        after, limit, more = "", 100, True
+        after = ""
+        limit = 100
+        more = True
         while more:
             page = await self.store.scan(f"{self.app}/", after=after, limit=limit)
             for entry in page.entries:
@@ -153,11 +155,17 @@ def _next_limit(sizes: list[int]) -> int:
 
 
 async def _records(log: Log, topic: str, partition: int) -> AsyncIterator[Stored]:
-    offset, limit = 0, 100
-    while records := (segment := await log.read(topic, partition, offset, limit=limit)).records:
+    offset = 0
+    limit = 100
+    while True:
+        segment = await log.read(topic, partition, offset, limit=limit)
+        records = segment.records
+        if not records:
+            return
         for stored in records:
             yield stored
-        offset, limit = segment.next_offset, _next_limit([len(each.record.value) for each in records])
+        offset = segment.next_offset
+        limit = _next_limit([len(each.record.value) for each in records])
 
 
 async def copy_data(
@@ -181,7 +189,8 @@ async def copy_data(
         Unsupported: there are events, and the target cannot store them.
     """
     require_engine(app, config)
-    clock, entropy = SystemClock(), SystemEntropy()
+    clock = SystemClock()
+    entropy = SystemEntropy()
     new = replace(config, engine=to, store="", events=events_to or config.events)
     async with AsyncExitStack() as stack:
         source = _Data(
@@ -197,7 +206,8 @@ async def copy_data(
         await _copy_entries(source, target, amount, progress)
         # The events stay where they are, so carry over the offset shifts of earlier moves.
         if topics is None:
-            ends = move.ends if (move := await read_move(source.store, app.name)) else {}
+            move = await read_move(source.store, app.name)
+            ends = move.ends if move else {}
         else:
             ends = await _copy_topics(source, target, topics, amount, progress)
         target.log = target.log and MovedLog(target.log, ends)
@@ -283,7 +293,9 @@ async def _copy_entries(
 ) -> None:
     store = target.store
     retentions: dict[int, Retention] = {}
-    puts, size, last_kind = list[Put](), 0, ("", False)
+    puts = list[Put]()
+    size = 0
+    last_kind = ("", False)
     async for item in source.entries():
         key, value, kept_s = item
         indexes = target.indexes_of(item)
@@ -298,13 +310,15 @@ async def _copy_entries(
             # A relaxed commit is safe here: the commit that completes the move is durable, and makes all
             # earlier commits durable too.
             await store.commit(Commit(tuple(puts), relaxed=True))
-            puts, size = [], 0
+            puts = []
+            size = 0
         if amount.entries % _LEASE_KEYS == 0:
             retentions.clear()
         lease = await retentions.setdefault(kept_s, Retention(store, kept_s)).lease() if kept_s else 0
         puts.append(Put(key, value, lease))
         puts.extend(Put(index, b"", lease) for index in indexes)
-        size, last_kind = size + len(value), kind
+        size = size + len(value)
+        last_kind = kind
         amount.entries += 1
         progress(amount)
     await store.commit(Commit(tuple(puts)))
@@ -319,20 +333,23 @@ async def _copy_topics(
         assert source.log is not None and target.log is not None  # noqa: S101, PT018 - `_prepare` has checked
         await target.log.create(topic, partitions)
         for partition in range(partitions):
-            batch, size = list[Record](), 0
+            batch = list[Record]()
+            size = 0
             async for stored in _records(source.log, topic, partition):
                 if len(batch) >= _APPEND_RECORDS or (
                     batch and size + len(stored.record.value) > _APPEND_BYTES
                 ):
                     await target.log.append(topic, partition, batch)
-                    batch, size = [], 0
+                    batch = []
+                    size = 0
                 batch.append(copied(stored))
                 size += len(stored.record.value)
                 amount.events += 1
                 progress(amount)
             if batch:
                 await target.log.append(topic, partition, batch)
-            here, there = await target.log.bounds(topic, partition), await source.log.bounds(topic, partition)
+            here = await target.log.bounds(topic, partition)
+            there = await source.log.bounds(topic, partition)
             ends.setdefault(topic, []).append((here.next, there.next))
     return ends
 

@@ -41,7 +41,8 @@ def asgi(app: Extensible, *, config: NodeConfig | None = None, member: bool = Tr
 
 async def _relay(node: Node, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
     """Run a request on the event loop of a test's node. Starlette's `TestClient` uses a different loop."""
-    here, there = asyncio.get_running_loop(), node.call.bindings[ProgramThreads].loop
+    here = asyncio.get_running_loop()
+    there = node.call.bindings[ProgramThreads].loop
     if here is there:
         await app(scope, receive, send)
     else:
@@ -101,8 +102,11 @@ class MountedNode:
             await self._serve_lifespan(receive, send)
             return
         node = self._test_node()
-        gateway = self._gateway or await self._start() if node is None else self._open_gateway(node)
-        await (gateway(scope, receive, send) if node is None else _relay(node, gateway, scope, receive, send))
+        if node is None:
+            gateway = self._gateway or await self._start()
+            await gateway(scope, receive, send)
+        else:
+            await _relay(node, self._open_gateway(node), scope, receive, send)
 
     @asynccontextmanager
     async def lifespan(self, _outer: object = None) -> AsyncIterator[None]:
@@ -120,7 +124,9 @@ class MountedNode:
             if scope["type"] == "lifespan":
                 await app(scope, receive, send)
                 return
-            call, node, run = self._test_call(), self._test_node(), partial(self._run, app)
+            call = self._test_call()
+            node = self._test_node()
+            run = partial(self._run, app)
             if call is None or node is None:
                 if self._gateway is None:
                     await self._start()
@@ -175,7 +181,8 @@ class MountedNode:
                 configure(config.log_level, config.log_format, config.name, own_process=False)
                 node = Node(self._app, config, member=self._member)
                 await node.start()
-                self._node, self._call = node, node.call
+                self._node = node
+                self._call = node.call
                 self._gateway = self._open_gateway(node)
                 node.metrics.include(self._gateway)
             return self._gateway
@@ -189,7 +196,8 @@ class MountedNode:
         if self._test_node() is not None:
             return
         if self._ended:
-            self._gateway, self._ended = None, False
+            self._gateway = None
+            self._ended = False
         await self._start()
 
     async def _stop(self) -> None:

@@ -47,31 +47,32 @@ def can(
     if principal != "anonymous" and not (name and kind in {"user", "service", "cert", "app"}):
         hint = "write user:NAME, service:NAME, cert:NAME, app:NAME or anonymous"
         raise InvalidArgument(f"{principal!r} is not a principal", hint=hint)
-    who, permissions = Principal(kind, name, groups, checked_roles(app, roles)), permissions_of(app)
+    who = Principal(kind, name, groups, checked_roles(app, roles))
+    permissions = permissions_of(app)
     operations = {" ".join(each): each for each in _operations(app)}
     asked = " ".join(("call", *what) if len(what) == 1 else what)
     if asked and asked not in operations:
         near = most_similar(asked, operations)
         hint = f"did you mean {near!r}?" if near else "leave it out to list everything"
         raise InvalidArgument(f"the app has no operation {asked!r}", hint=hint)
-    answers = {
-        each: permissions.explain(who, *operations[each]) for each in ([asked] if asked else operations)
-    }
+    selected = [asked] if asked else list(operations)
+    decisions = {each: permissions.explain(who, *operations[each]) for each in selected}
     if program.json:
-        print_json({each: {"answer": answer, "reasons": why} for each, (answer, why) in answers.items()})
+        print_json({each: {"answer": answer, "reasons": why} for each, (answer, why) in decisions.items()})
     elif asked:
-        echo("\n  ".join((answers[asked][0], *answers[asked][1])))
+        answer, why = decisions[asked]
+        echo("\n  ".join((answer, *why)))
     else:
-        rows = [(each, answer, why[-1]) for each, (answer, why) in answers.items()]
+        rows = [(each, answer, why[-1]) for each, (answer, why) in decisions.items()]
         print_table(("operation", "allowed", "why"), rows)
-    if asked and answers[asked][0] == "no":
+    if asked and decisions[asked][0] == "no":
         sys.exit(1)
 
 
 def _operations(app: App) -> list[tuple[str, str]]:
-    return [
-        *permissions_of(app).operations,
-        *((action, name) for name in maps_of(app) for action in ("read", "write")),
-        *((action, name) for name in app.declared(Workflow) for action in ("start", "manage")),
-        *(("view", name) for name in ("pages", "metrics")),
-    ]
+    operations = list(permissions_of(app).operations)
+    for name in maps_of(app):
+        operations += [("read", name), ("write", name)]
+    for name in app.declared(Workflow):
+        operations += [("start", name), ("manage", name)]
+    return [*operations, ("view", "pages"), ("view", "metrics")]

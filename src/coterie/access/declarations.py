@@ -75,7 +75,8 @@ def restrict(app: App, declaration: object = None, /, **rules: Unpack[_Rules]) -
             f"{declaration!r} is not a map, a task or a workflow of the app {app.name!r}",
             hint="put @restrict directly above @app.task or @app.workflow",
         )
-    if unknown := rules.keys() - actions:
+    unknown = rules.keys() - actions
+    if unknown:
         raise InvalidConfiguration(
             f"{name!r} has no rule {min(unknown)}=", hint=f"it has {' and '.join(actions)}"
         )

@@ -38,7 +38,10 @@ _MISS: tuple[None, Held] = (None, frozenset())
 
 @functools.lru_cache(maxsize=1024)
 def _expanded(roles: frozenset[Role]) -> Held:
-    return frozenset(each for role in roles for each in role.expanded())
+    held: set[str | Role] = set()
+    for role in roles:
+        held.update(role.expanded())
+    return frozenset(held)
 
 
 class AccessBlock(Extension):
@@ -115,7 +118,7 @@ class Permissions(Authorizer):
             self._roots.append(role)
 
     def grant(self, grant: Grant) -> None:
-        """Add a grant."""
+        """Give the grant's role to the principals that match its patterns."""
         self._install_and_invalidate()
         self._roots.append(grant.role)
         for pattern in grant.patterns:
@@ -130,7 +133,8 @@ class Permissions(Authorizer):
         if self.app.authorizer is not self and type(self.app.authorizer) is not Authorizer:
             raise InvalidConfiguration(_TWO_AUTHORIZERS.format(self.app.name), hint="keep one of them")
         self.app.use(AccessBlock)
-        self.app.authorizer, self._roles = self, None
+        self.app.authorizer = self
+        self._roles = None
         self._cache.clear()
 
     def validate(self) -> Mapping[str, Role]:
@@ -138,13 +142,12 @@ class Permissions(Authorizer):
         if self._roles is not None:
             return self._roles
         roles: dict[str, Role] = {}
-        named = [each for rule in self.rules.values() for each in rule.who if isinstance(each, Role)]
-        known = [
-            each
-            for role in (*self._roots, *named)
-            for each in role.expanded()
-            if each not in {ANYONE, MEMBERS}
-        ]
+        roots = list(self._roots)
+        for rule in self.rules.values():
+            roots += [each for each in rule.who if isinstance(each, Role)]
+        known: list[str | Role] = []
+        for role in roots:
+            known += [each for each in role.expanded() if each not in {ANYONE, MEMBERS}]
         for each in known:
             if isinstance(each, Role) and roles.setdefault(each.name, each) is not each:
                 raise InvalidConfiguration(f"there are two roles called {each.name!r}", hint="rename one")
@@ -168,7 +171,9 @@ class Permissions(Authorizer):
         rule = self.rules.get((action, target))
         if rule is None or MEMBERS in rule.who:
             return "only the app itself may"
-        return f"that needs {rule}" if self._held_by(who).isdisjoint(rule.who) else ""
+        if self._held_by(who).isdisjoint(rule.who):
+            return f"that needs {rule}"
+        return ""
 
     def check(
         self,

@@ -45,7 +45,10 @@ class Role:
         """Yield this role and every permission and role that it holds, directly or through other roles."""
         yield self
         for each in self.holds:
-            yield from each.expanded() if isinstance(each, Role) else (each,)
+            if isinstance(each, Role):
+                yield from each.expanded()
+            else:
+                yield each
 
 
 def _checked(given: tuple[Any, ...]) -> tuple[str | Role, ...]:

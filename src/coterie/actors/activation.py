@@ -33,7 +33,7 @@ from coterie.errors import (
     outcome_of,
 )
 
-from .detector import DeadlockDetector
+from .deadlocks import DeadlockDetector
 from .effects import ActorTimer
 from .mailbox import Mailbox
 from .records import REPLY, ActorReply, Interrupted, Moved, encode, read_reply
@@ -44,17 +44,17 @@ from .turns import Turn
 
 __all__ = ["Activation"]
 
-_OUTLAST_S = 600.0
-"""How long a method that has failed waits for its threads."""
+_THREADS_TIMEOUT_S = 600.0
+"""How long a failed turn waits for the threads that its method started."""
 
-_HOOK_S = 5.0
+_ON_PASSIVATE_TIMEOUT_S = 5.0
 
 
 class Activation:
     """One actor on the node that owns its partition. It calls `on_ended` when it leaves memory."""
 
     __slots__ = (
-        "_detector", "_ended", "_instance", "_newer", "_on_ended", "_outdated", "_ready", "_resources",
+        "_detector", "_ended", "_instance", "_newer_entry", "_on_ended", "_outdated", "_ready", "_resources",
         "_saver", "_state", "_timers", "actor", "idle_s", "mailbox", "messages", "pending", "rate",
     )  # fmt: skip
 
@@ -64,9 +64,9 @@ class Activation:
         self.actor: StoredActor = actor
         self.mailbox: Mailbox = Mailbox()
         self.pending: int = 0
-        """How many messages are unanswered."""
+        """The number of messages that are queued, running, or waiting for their commit."""
         self.messages: int = 0
-        """How many have arrived since the last sweep."""
+        """The number of messages that have arrived since the host last measured `rate`."""
         self.rate: float = 0.0
         self.idle_s: float = 0.0
         self._resources = actor.resources
@@ -75,10 +75,12 @@ class Activation:
         self._instance: Any = None
         self._saver: Saver | None = None
         self._state = b""
-        """The state after the last turn, which may not be saved yet."""
-        self._newer: Entry | None = None
+        """The actor's encoded state after the last turn. It may not be saved yet."""
+        self._newer_entry: Entry | None = None
         """The stored state, if it has fields that only a later version of the program knows."""
-        self._ready = self._ended = self._outdated = False
+        self._ready = False
+        self._ended = False
+        self._outdated = False
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     @property
@@ -87,7 +89,7 @@ class Activation:
         return self.pending > 0 or self._saver is not None
 
     async def run_observed(self, turn: Turn, here: Call) -> bytes:
-        """Run a turn as an operation."""
+        """Like `run`, but also report the turn to the runtime's observers, such as the simulator."""
         with self._resources.runtime.operations.begin("message", turn.method.spec.target, turn):
             return await self.run(turn, here)
 
@@ -99,12 +101,16 @@ class Activation:
         try:
             if turn.method.reentrant:
                 return await self._run_reentrant(turn, here)
-            if not self.mailbox.take(turn) and (recorded := await self._queue(turn)) is not None:
-                return recorded
+            if not self.mailbox.take(turn):
+                recorded = await self._queue(turn)
+                if recorded is not None:
+                    return recorded
             if not self.actor.partition.is_certain():
                 await self.actor.partition.confirm()
-            if self._must_prepare(turn) and (recorded := await self._prepare(turn, here)) is not None:
-                return recorded
+            if self._must_prepare(turn):
+                recorded = await self._prepare(turn, here)
+                if recorded is not None:
+                    return recorded
             return await self._execute(turn, here)
         finally:
             self.pending -= 1
@@ -114,28 +120,35 @@ class Activation:
     async def _execute(self, turn: Turn, here: Call) -> bytes:
         if self._ended or not self.actor.partition.is_owned():
             raise self._moved()
-        method, instance, reply, failure = turn.method, self._instance, b"", None
+        method = turn.method
+        instance = self._instance
+        reply = b""
+        failure = None
         codec = self._resources.spec.states.codec
-        here.execution, here.work, turn.instance = turn, turn, instance
+        here.execution = turn
+        here.work = turn
+        turn.instance = instance
         if method.awaits:
             _join_chain(turn, here)
             turn.prepare_intent(here)
         try:
             calling = method.call(instance, *turn.arguments)
-            reply = method.spec.result.encode(await (_outlasting(calling) if method.awaits else calling))
+            if method.awaits:
+                calling = _joining_threads_on_error(calling)
+            reply = method.spec.result.encode(await calling)
             if turn.execution is not None:
                 await turn.execution.end()
             state = codec.encode(instance.state)
             here.execution = turn.execution
-            if state != self._state or not turn.first or turn.effects or method.awaits:
+            if state != self._state or not turn.is_first_attempt or turn.effects or method.awaits:
                 self._stage(turn, state, reply)
-        except BaseException as error:  # noqa: BLE001 - the program's own
+        except BaseException as error:  # noqa: BLE001 - the actor's method may raise anything
             instance.state = codec.decode(self._state)
             self._state = codec.encode(instance.state)  # A set may have another order now.
-            here.execution = turn.execution  # A task that the method has left must not act unrecorded.
+            here.execution = turn.execution  # Tasks that outlive the method must not bypass the journal.
             failure = await self._failed(turn, error)
             if reply and here.acted and isinstance(failure, CoterieError):
-                failure.outcome = Outcome.UNKNOWN  # Its state was refused, but it has done other things.
+                failure.outcome = Outcome.UNKNOWN  # The state was rejected, but the side effects remain.
         finally:
             turn.instance = None
         if self._saver is None:
@@ -157,9 +170,12 @@ class Activation:
             self.mailbox.release(turn)
         if self._ended or not self.actor.partition.is_owned():
             raise self._moved()
-        codec, reader = self._resources.spec.states.codec, copy.copy(self._instance)
-        reader.state, turn.read = codec.decode(self.actor.saved), self.actor.version
-        before, here.execution = codec.encode(reader.state), turn.refusal
+        codec = self._resources.spec.states.codec
+        reader = copy.copy(self._instance)
+        reader.state = codec.decode(self.actor.saved)
+        turn.read = self.actor.version
+        before = codec.encode(reader.state)
+        here.execution = turn.read_only_scope
         _join_chain(turn, here)
         result = await turn.method.call(reader, *turn.arguments)
         if codec.encode(reader.state) != before:
@@ -169,19 +185,28 @@ class Activation:
     # The mailbox.
 
     async def _queue(self, turn: Turn) -> bytes | None:
-        """Like `_wait`. But a duplicate that would deadlock gets its recorded reply, and not an error."""
+        """Wait in the mailbox until the actor is free, and return None.
+
+        If waiting would deadlock and the message was handled before, return its stored reply instead of
+        raising `CallCycle`.
+        """
         try:
             await self._wait(turn)
         except CallCycle:
-            if (recorded := await self._recorded(turn)) is None:
+            recorded = await self._recorded(turn)
+            if recorded is None:
                 raise
             return recorded
         return None
 
     async def _wait(self, turn: Turn) -> None:
-        """Return when `turn` has the actor to itself. A reentrant one waits only for the activation."""
-        if not self.mailbox.take(turn):
-            await (self._detector.wait(turn, self.mailbox) if turn.callers else self.mailbox.wait(turn))
+        """Wait until `turn` holds the actor. A reentrant turn waits only until the state is loaded."""
+        if self.mailbox.take(turn):
+            return
+        if turn.callers:
+            await self._detector.wait(turn, self.mailbox)
+        else:
+            await self.mailbox.wait(turn)
 
     def _full(self) -> Overloaded:
         self._resources.count("overloaded")
@@ -197,7 +222,7 @@ class Activation:
     # Before a turn.
 
     def _must_prepare(self, turn: Turn) -> bool:
-        return not self._ready or self._outdated or not turn.first or self._would_leak(turn)
+        return not self._ready or self._outdated or not turn.is_first_attempt or self._would_leak(turn)
 
     def _would_leak(self, turn: Turn) -> bool:
         """Return whether a turn could pass unsaved state to others, through the calls that it makes."""
@@ -211,62 +236,87 @@ class Activation:
             self.passivate("evicted")
             raise self._moved()
         if not self._ready:
-            try:
-                await self._activate(turn, here)
-            except BaseException as error:
-                self.passivate("failed")
-                # A duplicate must not fail for good if the original has taken effect.
-                final = isinstance(error, Exception) and not isinstance(error, Interrupted | Moved)
-                if final and not turn.first and (recorded := await self._recorded(turn)) is not None:
-                    return recorded
-                raise
+            recorded = await self._activate_or_replay(turn, here)
+            if recorded is not None:
+                return recorded
             if turn.method.reentrant:
                 return None
-            if self.mailbox.holder is not turn and (recorded := await self._queue(turn)) is not None:
-                return recorded
+            if self.mailbox.holder is not turn:
+                recorded = await self._queue(turn)
+                if recorded is not None:
+                    return recorded
         if self._saver is not None:
             await self._saver.saved()
-        if turn.effects is not None and (check := turn.effects.check) is not None:
-            return None if version_of(await self.actor.get(check.key)) == check.version else b""
-        return None if turn.first else await self._recorded(turn)
+        if turn.effects is not None and turn.effects.check is not None:
+            check = turn.effects.check
+            if version_of(await self.actor.get(check.key)) == check.version:
+                return None
+            return b""  # The reminder has run, or was cancelled or replaced, while this turn waited.
+        if turn.is_first_attempt:
+            return None
+        return await self._recorded(turn)
+
+    async def _activate_or_replay(self, turn: Turn, here: Call) -> bytes | None:
+        """Activate the actor, and return None. If that fails, return the message's stored reply, or raise."""
+        try:
+            await self._activate(turn, here)
+        except BaseException as error:
+            self.passivate("failed")
+            # A duplicate must not fail for good if the original has taken effect.
+            final = isinstance(error, Exception) and not isinstance(error, Interrupted | Moved)
+            if final and not turn.is_first_attempt:
+                recorded = await self._recorded(turn)
+                if recorded is not None:
+                    return recorded
+            raise
+        return None
 
     async def _recorded(self, turn: Turn) -> bytes | None:
-        if not turn.replies:
+        """Return the stored result of a duplicate message, or raise its stored error.
+
+        Return None if no reply is stored.
+        """
+        if not turn.stores_reply:
             return None
         entry = await self.actor.get(self._resources.spec.keys.replies + turn.id)
-        kept = None if entry is None else entry.value
-        if kept is None and turn.caller is not None and turn.caller.resent:  # The caller keeps its own copy.
+        stored = None if entry is None else entry.value
+        if (
+            stored is None and turn.caller is not None and turn.caller.resent
+        ):  # The caller keeps its own copy.
             entry = await self.actor.get(turn.caller.prefix + REPLY)
-            kept = None if entry is None else read_record(entry.value).result
-        return (
-            None
-            if kept is None
-            else self._replay(turn, read_reply(self._resources.payload_hook.decode_result(kept)))
-        )
+            stored = None if entry is None else read_record(entry.value).result
+        if stored is None:
+            return None
+        reply = read_reply(self._resources.payload_hook.decode_result(stored))
+        return self._replay(turn, reply)
 
     async def _activate(self, turn: Turn, here: Call) -> None:
-        resources, spec, unfinished = self._resources, self._resources.spec, None
+        resources = self._resources
+        spec = self._resources.spec
+        unfinished = None
         if self.actor.partition.may_be_unfinished(self.actor.key):
             record = await self.actor.get(self.actor.unfinished_key)
-            unfinished = None if self._ended else await find_unfinished(self.actor, record, turn.id)
+            if not self._ended:
+                unfinished = await find_unfinished(self.actor, record, turn.id)
         entry = await self.actor.get(self.actor.state_key)
         if self._ended:
             raise self._moved()
-        instance = self._instance = spec.cls()
+        instance = spec.cls()
+        self._instance = instance
         instance.key = self.actor.key
         instance.state = spec.states.type() if entry is None else spec.states.decode(entry)
-        self._newer = entry if spec.states.has_unknown_fields(self.actor.state_key) else None
+        self._newer_entry = entry if spec.states.has_unknown_fields(self.actor.state_key) else None
         self._state = spec.states.codec.encode(instance.state)
-        self.actor.note_saved(version_of(entry), self._state)
+        self.actor.mark_saved(version_of(entry), self._state)
         if "on_activate" in spec.hooks:
             hook = Turn(
                 self.actor, spec.method("on_activate"), (), resources.new_id(), (*turn.callers, turn.label)
             )
-            token = CURRENT.set(self._own_call(here.deadline))
+            token = CURRENT.set(self._background_call(here.deadline))
             try:
                 await self._execute(hook, CURRENT.get())
             except Exception as error:
-                if unfinished is not None and unfinished.turn.id == turn.id and turn.replies:
+                if unfinished is not None and unfinished.turn.id == turn.id and turn.stores_reply:
                     raise Interrupted(
                         f"{self.actor.name} cannot finish the message: on_activate failed"
                     ) from error
@@ -287,7 +337,7 @@ class Activation:
         turn = unfinished.turn
         try:
             with self._resources.logging_failure(f"finishing {self.actor.name}.{turn.method.name}"):
-                await unfinished.attempt(self.run_own)
+                await unfinished.attempt(self.run_without_caller)
         finally:
             if not unfinished.intent.finished:
                 self.passivate("failed")
@@ -310,34 +360,39 @@ class Activation:
     # After a turn.
 
     def _stage(self, turn: Turn, state: bytes, reply: bytes) -> None:
-        """Hand the effects of a turn to the saver."""
+        """Queue a successful turn's state, reply and effects for the next commit, and set its timers."""
         turn.clean_up()
-        effects, newer = turn.effects, self._newer
+        effects = turn.effects
+        newer = self._newer_entry
         writes = {} if effects is None else effects.writes
         deleted = effects is not None and effects.initial is not None
         if effects is not None and effects.initial == state:
-            writes[self.actor.state_key] = newer = None
+            writes[self.actor.state_key] = None
+            newer = None
         elif deleted or state != self._state:
             value = self._resources.spec.states.encode(self._instance.state, None if deleted else newer)
-            writes[self.actor.state_key], newer = value, newer and Entry(self.actor.state_key, value, ABSENT)
-        if (writes or (effects and effects.timers)) and (refusal := turn.refusal) is not None:
-            raise refusal.refusal()
+            writes[self.actor.state_key] = value
+            if newer is not None:
+                newer = Entry(self.actor.state_key, value, ABSENT)
+        if writes or (effects and effects.timers):
+            read_only = turn.read_only_scope
+            if read_only is not None:
+                raise read_only.refusal()
         # A retry records even a read. Otherwise a delayed first attempt could still end differently.
-        if writes or (turn.replies and (not turn.first or turn.has_effects)):
-            record = (
-                self._resources.payload_hook.encode(encode(ActorReply(turn.digest, reply)))
-                if turn.replies
-                else None
-            )
+        if writes or (turn.stores_reply and (not turn.is_first_attempt or turn.has_effects)):
+            record = None
+            if turn.stores_reply:
+                record = self._resources.payload_hook.encode(encode(ActorReply(turn.digest, reply)))
             self._save(turn, state, writes, record)
-        self._state, self._newer = state, newer
+        self._state = state
+        self._newer_entry = newer
         if effects is not None:
             for name, timer in effects.timers.items():
                 self._set_timer(name, timer)
 
     def _save(self, turn: Turn, state: bytes, writes: dict[str, bytes | None], reply: bytes | None) -> None:
         if reply is not None and turn.caller is not None and turn.caller.prefix and turn.changes(writes):
-            turn.copy = Put(turn.caller.prefix + REPLY, encode(StepRecord(EFFECT, reply)))
+            turn.reply_copy = Put(turn.caller.prefix + REPLY, encode(StepRecord(EFFECT, reply)))
         saver = self._saver or Saver(self.actor, self._saving_ended)
         saver.add(turn, state, writes, reply)
         self._saver = saver
@@ -348,7 +403,10 @@ class Activation:
             self.passivate("failed")
 
     async def _interrupt(self, turn: Turn, error: BaseException) -> NoReturn:
-        """Leave a turn to the next activation, and raise what its caller should see."""
+        """Abandon a half-done turn, which the next activation will finish.
+
+        Raises the error for the caller.
+        """
         if turn.resumed:
             raise error
         try:
@@ -361,12 +419,18 @@ class Activation:
         raise Interrupted(f"{self.actor.name} has yet to finish the message: {error!r}") from error
 
     async def _failed(self, turn: Turn, raised: BaseException) -> Exception:
-        """End a turn whose method has failed, and return its error. Record that if it is an answer."""
-        errors, record, turn.effects = self._resources.errors, None, None
+        """End a turn whose method has raised, and return the error for the caller.
+
+        The error is stored as the reply if a duplicate of the message must get the same error.
+        """
+        errors = self._resources.errors
+        record = None
+        turn.effects = None
         try:
             error, is_unfinished = await turn.conclude(raised)
         except asyncio.CancelledError as cancelled:
-            error, is_unfinished = cancelled, turn.intent is not None and turn.intent.sent
+            error = cancelled
+            is_unfinished = turn.intent is not None and turn.intent.sent
         if is_unfinished:
             await self._interrupt(turn, error)
         if is_panic(error):
@@ -376,8 +440,12 @@ class Activation:
         if turn.intent is not None and turn.intent.sent:
             turn.clean_up()
         writes = turn.open_effects().writes
-        is_answer = errors.find(error) and outcome_of(error) is Outcome.UNKNOWN and (writes or not turn.first)
-        if turn.replies and (is_answer or turn.has_effects):
+        is_answer = (
+            errors.find(error)
+            and outcome_of(error) is Outcome.UNKNOWN
+            and (writes or not turn.is_first_attempt)
+        )
+        if turn.stores_reply and (is_answer or turn.has_effects):
             sent = errors.to_failure(error)
             fields = sent.code, sent.message, sent.hint, sent.outcome
             record = self._resources.payload_hook.encode(encode(ActorReply(turn.digest, sent.detail, fields)))
@@ -386,18 +454,23 @@ class Activation:
             self._save(turn, self._state, writes, record if fits else None)
         return error
 
-    # What the actor does by itself.
+    # Turns without a caller, and passivation.
 
-    def _own_call(self, deadline: float | None, who: Principal | None = None) -> Call:
-        """Return a call without a caller. It runs as `who`, or else as the app."""
+    def _background_call(self, deadline: float | None, who: Principal | None = None) -> Call:
+        """Return the call context for a hook or a background turn. It acts as `who`, or else as the app."""
         metadata = Metadata().with_principal(who) if who else None
         root = self._resources.runtime.call
         return replace(root, deadline=deadline, metadata=metadata, acted=False)
 
-    async def run_own(self, turn: Turn, who: Principal | None = None, timeout_s: float = 0) -> None:
-        """Run a timer, a reminder or an unfinished message. The current task must exist only for that."""
+    async def run_without_caller(
+        self, turn: Turn, who: Principal | None = None, timeout_s: float = 0
+    ) -> None:
+        """Run a turn that has no caller: a timer, a reminder or an unfinished message.
+
+        This replaces the call context of the current task, so call it in a dedicated task.
+        """
         timeout_s = max(timeout_s, self._resources.spec.reminder_timeout_s)
-        here = self._own_call(self._resources.loop.time() + timeout_s, who)
+        here = self._background_call(self._resources.loop.time() + timeout_s, who)
         CURRENT.set(here)
         try:
             async with asyncio.timeout_at(here.deadline):
@@ -421,11 +494,13 @@ class Activation:
         def is_set() -> bool:
             return self._timers.get(timer.method.name) is handle
 
-        async def call(*arguments: Any) -> Any:  # An earlier message in the mailbox may cancel the timer.
-            return await timer.method.call(*arguments) if is_set() else None
+        async def call(*arguments: object) -> object:  # An earlier message may cancel the timer.
+            if not is_set():
+                return None
+            return await timer.method.call(*arguments)
 
         with self._resources.logging_failure(f"the timer {self.actor.name}.{timer.method.name}"):
-            await self.run_own(
+            await self.run_without_caller(
                 Turn(self.actor, replace(timer.method, call=call), timer.arguments, self._resources.new_id())
             )
         if timer.every_s is not None and is_set():
@@ -436,14 +511,14 @@ class Activation:
         self._outdated = True
 
     def passivate(self, why: str) -> None:
-        """Remove the actor from memory, and turn away the messages in its mailbox. Idempotent."""
+        """Remove the actor from memory, and fail its queued messages with `Moved`. Idempotent."""
         if self._ended:
             return
         self._ended = True
         self._on_ended(self)
         self._resources.count(why)
         if self.actor.key in self.actor.partition.unfinished:
-            self.actor.partition.agenda.expect(self.actor.unfinished_key, 0.0)
+            self.actor.partition.schedule.add(self.actor.unfinished_key, 0.0)
         for timer in self._timers.values():
             timer.cancel()
         for turn in tuple(self.mailbox.waiting):
@@ -456,8 +531,8 @@ class Activation:
             turn = Turn(self.actor, self._resources.spec.method("on_passivate"), (), "")
             await self._wait(turn)
             self.mailbox.release(turn)
-            CURRENT.set(self._own_call(None))
-            async with asyncio.timeout(_HOOK_S):
+            CURRENT.set(self._background_call(None))
+            async with asyncio.timeout(_ON_PASSIVATE_TIMEOUT_S):
                 await self._instance.on_passivate()
 
 
@@ -467,14 +542,15 @@ def _join_chain(turn: Turn, here: Call) -> None:
     here.metadata = replace(here.metadata or Metadata(), message=None, callers=callers, caller=None)
 
 
-async def _outlasting(work: Awaitable[object]) -> object:
-    """Return what `work` returns. If it fails or is cancelled, first wait for its threads."""
-    threads, outer = AttemptThreads(), ATTEMPT_THREADS.get()
+async def _joining_threads_on_error(work: Awaitable[object]) -> object:
+    """Await `work`. If it fails or is cancelled, wait for the threads that it started before raising."""
+    threads = AttemptThreads()
+    outer = ATTEMPT_THREADS.get()
     ATTEMPT_THREADS.set(threads)
     try:
         return await work
     except (Exception, asyncio.CancelledError):
-        await threads.wait_for_threads(_OUTLAST_S)
+        await threads.wait_for_threads(_THREADS_TIMEOUT_S)
         raise
     finally:
         ATTEMPT_THREADS.set(outer)

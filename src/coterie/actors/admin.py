@@ -1,4 +1,4 @@
-"""Actors: where they live, which are hot, and their reminders."""
+"""The queries and actions with which operators inspect actors, and cancel or resume their reminders."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie._ops.admin.values import Limit, json_of, shown
 from coterie.errors import Conflict, NotFound
 
 from .doctor import ReminderSummary, find_reminders
-from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
+from .node_requests import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
 from .parked import end, resume
 from .records import PARTITIONS, group_keys, partition_of, read_reminder
 from .spec import ActorSpec
@@ -37,7 +37,10 @@ _Listed = Annotated[Limit, Cli(default=50, most=10_000, help="Show at most this 
 
 
 class ActorType(msgspec.Struct, frozen=True):
-    """How the actors of one type are spread. Calls to an `unowned` partition wait for an owner."""
+    """How the actors of one type are spread over the nodes.
+
+    Calls to an `unowned` partition wait for an owner.
+    """
 
     name: str
     partitions: int
@@ -61,17 +64,18 @@ class ActorDetail(msgspec.Struct, frozen=True):
     node: str
     active: bool
     state: str | None
-    """As JSON, or None if it must not be shown."""
+    """The actor's saved state as JSON, or None if the state must not be shown."""
     version: int
     reminders: list[ReminderSummary]
-    """The first 100."""
+    """The actor's first 100 reminders."""
 
 
 @query("actors list")
 async def actors(runtime: Runtime) -> Actors:
     """Return the partitions, the activations and the load of each actor type on each node."""
     specs = runtime.app.declared(ActorSpec)
-    answers, types = await ACTORS.ask_all(runtime, None), []
+    answers = await ACTORS.ask_all(runtime, None)
+    types = []
     for name, spec in sorted(specs.items()):
         owned = len(await read_all(runtime.ports.store, spec.keys.owners))
         nodes = [each[name] for each in answers.answered.values() if name in each]
@@ -86,21 +90,25 @@ async def activations(runtime: Runtime, name: str = "", *, limit: _Listed = 20) 
     Examples:
         coterie actors active examples/auction.py Auction
     """
-    return await _active(runtime, name and _spec(runtime, name).name, "", limit)
+    if name:
+        name = _spec(runtime, name).name
+    return await _active(runtime, name, "", limit)
 
 
 @query("actors show", data=True)
 async def actor(runtime: Runtime, name: str, key: str) -> ActorDetail:
     """Show the node, the saved state and the reminders of the actor KEY of the type NAME.
 
-    This does not activate it.
+    This does not activate the actor.
 
     Examples:
         coterie actors show examples/auction.py Auction vase
     """
-    spec, store = _spec(runtime, name), runtime.ports.store
+    spec = _spec(runtime, name)
+    store = runtime.ports.store
     spec.checked_key(key)
-    partition, states = partition_of(key), spec.states
+    partition = partition_of(key)
+    states = spec.states
     owner = await store.get(group_keys(runtime.app.name).owner(spec.keys.unit, partition))
     node = next((each.name for each in members_of(runtime) if owner and each.id.encode() == owner.value), "")
     entry = await store.get(spec.keys.states + key)
@@ -118,13 +126,16 @@ async def reminders(
     """List the first reminders that a scan finds: of all actors, or of those of the type NAME.
 
     Options:
-        --failing: Only those whose last attempt failed, and those that are parked.
+        --failing: Only reminders that are parked, or whose last attempt failed.
 
     Examples:
         coterie actors reminders examples/auction.py --failing
     """
     found: list[ReminderSummary] = []
-    for spec in [_spec(runtime, name)] if name else runtime.app.declared(ActorSpec).values():
+    specs = list(runtime.app.declared(ActorSpec).values())
+    if name:
+        specs = [_spec(runtime, name)]
+    for spec in specs:
         found += await find_reminders(runtime, spec, spec.keys.reminders, limit - len(found), failing=failing)
     return sorted(found, key=lambda each: each.due)
 
@@ -146,7 +157,7 @@ async def cancel_reminder(
         coterie actors cancel-reminder examples/auction.py Auction vase _close
     """
     spec = _spec(runtime, name)
-    entry = await _stored(runtime, spec, key, reminder)
+    entry = await _reminder_entry(runtime, spec, key, reminder)
     await end(runtime, spec, entry)
     await EDITED.ask_all(runtime, entry.key)
 
@@ -169,20 +180,20 @@ async def resume_reminder(
     """Let the parked REMINDER of the actor KEY of the type NAME continue, or its `unfinished-message`.
 
     Options:
-        --restart: Forget what it has done so far, so that it does all of it again.
+        --restart: Delete the message's journal, so that all of its side effects are repeated.
 
     Examples:
         coterie actors resume-reminder examples/auction.py Auction vase _close
     """
     spec = _spec(runtime, name)
-    entry = await _stored(runtime, spec, key, reminder)
+    entry = await _reminder_entry(runtime, spec, key, reminder)
     if not read_reminder(entry.value).parked:
         raise Conflict(f"{reminder!r} of {name}[{key!r}] is not parked", hint="it is retried by itself")
     await resume(runtime.ports.store, spec, entry, restart=restart)
     await EDITED.ask_all(runtime, entry.key)
 
 
-async def _stored(runtime: Runtime, spec: ActorSpec, key: str, reminder: str) -> Entry:
+async def _reminder_entry(runtime: Runtime, spec: ActorSpec, key: str, reminder: str) -> Entry:
     entry = await runtime.ports.store.get(spec.keys.reminder(spec.checked_key(key), reminder))
     if entry is None:
         raise NotFound(
@@ -197,5 +208,7 @@ def _spec(runtime: Runtime, name: str) -> ActorSpec:
 
 async def _active(runtime: Runtime, name: str, key: str, limit: int) -> list[ActiveActor]:
     answers = await ACTIVATIONS.ask_all(runtime, (name, key, limit))
-    found = (each for answer in answers.answered.values() for each in answer)
+    found: list[ActiveActor] = []
+    for on_node in answers.answered.values():
+        found += on_node
     return sorted(found, key=lambda each: (not each.hot, -each.messages_per_s, each.type, each.key))[:limit]

@@ -31,15 +31,15 @@ from coterie.errors import NotFound, NotRunning
 from coterie.events.partitions.groups import Groups, Unit
 from coterie.peers import PeersBlock
 from coterie.services import ServiceBlock, ServiceSettings
-from coterie.services.binding import ServiceBinding
-from coterie.services.dispatch import Receiver
+from coterie.services.calling.binding import ServiceBinding
+from coterie.services.serving.dispatch import Receiver
 from coterie.services.spec import MethodSpec, names_in
 
 from .client import ActorRemote
-from .detector import DeadlockDetector
+from .deadlocks import DeadlockDetector
 from .doctor import CHECKS, actor_findings
-from .facts import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
 from .host import ActorHost
+from .node_requests import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
 from .placement import CAN_READ, Placement
 from .records import PARTITIONS, group_keys
 from .resources import Resources
@@ -105,14 +105,16 @@ class ActorBlock(Extension):
         return config.of(ServiceSettings).replies_s if entry.key.startswith(kept) else 0.0
 
     async def open(self) -> None:
-        runtime, membership = self.runtime, self.runtime.block(MembershipBlock)
+        runtime = self.runtime
+        membership = self.runtime.block(MembershipBlock)
         membership.followers.append(self._disconnect_departed)
         for spec, placement in self._placements.items():
             watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
             self._background.run(f"the placement of {spec}", watch)
             if runtime.node:
                 self.hosts[spec.name] = self._host(spec, placement)
-            host, binding = self.hosts.get(spec.name), runtime.bindings[ServiceBinding, spec.service]
+            host = self.hosts.get(spec.name)
+            binding = runtime.bindings[ServiceBinding, spec.service]
             forward = partial(_forward, self._remotes[spec], binding)
             for name, method in spec.service.methods.items():
                 receive = _no_host if host is None else host.receiver(spec.method(name))
@@ -143,7 +145,8 @@ class ActorBlock(Extension):
             self.channels.drop(event.member.address)
 
     async def prepare(self) -> None:
-        runtime, units = self.runtime, {}
+        runtime = self.runtime
+        units = {}
         for host in self.hosts.values():
             unit = host.spec.keys.unit
             units[unit] = Unit(unit, PARTITIONS, host.take, _HANDOVER_S)
@@ -162,7 +165,9 @@ class ActorBlock(Extension):
 
         The last node retains its partitions until it has answered the calls that it accepted.
         """
-        nodes = {each.node for name in self.hosts for each in self.services.directory.endpoints(name)}
+        nodes: set[str] = set()
+        for name in self.hosts:
+            nodes.update(each.node for each in self.services.directory.endpoints(name))
         if self._groups is not None and nodes - {self.runtime.id}:
             await self._groups.retire(_HANDOVER_S)
 
@@ -170,7 +175,8 @@ class ActorBlock(Extension):
         while self.services.pending:  # noqa: ASYNC110 - the runtime bounds it
             await asyncio.sleep(0.01)
         await self.leave()
-        if tasks := self._tasks():
+        tasks = self._tasks()
+        if tasks:
             await asyncio.wait(tasks, timeout=timeout_s)
 
     async def leave(self) -> None:
@@ -188,7 +194,10 @@ class ActorBlock(Extension):
         await self.channels.close()
 
     def _tasks(self) -> list[asyncio.Task[None]]:
-        return [task for host in self.hosts.values() for task in host.resources.tasks]
+        tasks: list[asyncio.Task[None]] = []
+        for host in self.hosts.values():
+            tasks += host.resources.tasks
+        return tasks
 
     def summary(self) -> dict[str, NodeActors]:
         """Return statistics of the actors on this node, by actor type."""
@@ -210,18 +219,25 @@ class ActorBlock(Extension):
         found = []
         for host in self.hosts.values():
             if name in {"", host.spec.name}:
-                hot = set(host.hot)
-                matching = (each for each in host.active.values() if key in {"", each.actor.key})
-                for is_hot, rate, _, each in heapq.nlargest(
-                    limit, ((a in hot, a.rate, a.actor.key, a) for a in matching)
-                ):
-                    where = self.runtime.name, each.actor.partition.owner.partition
-                    found.append(
-                        ActiveActor(
-                            host.spec.name, each.actor.key, *where, round(rate, 1), each.pending, is_hot
-                        )
-                    )
+                found += self._busiest(host, key, limit)
         return found
+
+    def _busiest(self, host: ActorHost, key: str, limit: int) -> list[ActiveActor]:
+        hot = set(host.hot)
+        matching = (each for each in host.active.values() if key in {"", each.actor.key})
+        busiest = heapq.nlargest(limit, matching, key=lambda each: (each in hot, each.rate, each.actor.key))
+        return [
+            ActiveActor(
+                type=host.spec.name,
+                key=each.actor.key,
+                node=self.runtime.name,
+                partition=each.actor.partition.owner.partition,
+                messages_per_s=round(each.rate, 1),
+                waiting=each.pending,
+                hot=each in hot,
+            )
+            for each in busiest
+        ]
 
     def _can_read(self, call: tuple[str, str, bytes]) -> bool:
         """Return whether this version can decode a message or reminder, given its type, target and body."""
@@ -229,7 +245,9 @@ class ActorBlock(Extension):
         try:
             host = self.hosts[name]
             method = host.spec.method_at(target)
-            spec = host.spec.service.methods[method.name] if KEY in names_in(target) else method.spec
+            spec = method.spec
+            if KEY in names_in(target):
+                spec = host.spec.service.methods[method.name]
             spec.decoder(target)(body)
         except (*UNREADABLE, KeyError, NotFound):
             return False
@@ -244,7 +262,7 @@ class ActorBlock(Extension):
             for number, partition in host.partitions.items():
                 if stored.startswith(host.spec.keys.reminders_in(number)):
                     partition.reminders.failing.discard(stored)
-                    partition.owned.agenda.expect(stored, 0.0)
+                    partition.owned.schedule.add(stored, 0.0)
 
     def queues(self) -> Iterable[Usage]:
         for name, host in self.hosts.items():

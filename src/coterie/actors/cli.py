@@ -14,7 +14,7 @@ from coterie._ops.cli.output import echo, pick, print_json, print_rows
 
 from .admin import ActorDetail, Actors, activations, actor, actors, reminders
 from .doctor import ReminderSummary
-from .facts import ActiveActor
+from .node_requests import ActiveActor
 
 __all__ = ["GROUPS", "active", "overview", "reminders_", "show"]
 
@@ -30,14 +30,17 @@ def overview(program: CliProgram) -> None:
         coterie actors examples/auction.py
     """
 
-    async def ask(runtime: Runtime) -> tuple[Actors, list[ActiveActor]]:
+    async def read(runtime: Runtime) -> tuple[Actors, list[ActiveActor]]:
         return await actors(runtime), await activations(runtime, limit=10)
 
-    found, busiest = program.run(ask)
+    found, busiest = program.run(read)
     if program.json:
         print_json({"types": found.types, "silent": found.silent, "busiest": busiest})
         return
-    if rows := [{"type": each.name, **asdict(node)} for each in found.types for node in each.nodes]:
+    rows = []
+    for each in found.types:
+        rows += [{"type": each.name, **asdict(node)} for node in each.nodes]
+    if rows:
         print_rows(rows)
         echo("")
         _print_active(busiest)
@@ -51,10 +54,13 @@ def overview(program: CliProgram) -> None:
 
 @view(actor)
 def show(found: ActorDetail, _: SimpleNamespace) -> None:
-    """Say where an actor is, and what it has saved."""
+    """Print an actor's node, saved state and reminders."""
     where = f"partition {found.partition}, which {found.node or 'no node'} owns"
     echo(f"{found.type}[{found.key}] is {'active' if found.active else 'not active'}. It is in {where}.")
-    echo(f"State at version {found.version}: {found.state}" if found.version else "It has no saved state.")
+    if found.version:
+        echo(f"State at version {found.version}: {found.state}")
+    else:
+        echo("It has no saved state.")
     _print_reminders(found.reminders)
 
 
@@ -66,14 +72,15 @@ def _print_active(found: list[ActiveActor], _: object = None) -> None:
     rows = (
         {"actor": _name(each)}
         | pick(each, "node partition messages_per_s waiting")
-        | {"": ("hot" * each.hot, "red")}
+        | {"": ("hot" if each.hot else "", "red")}
         for each in found
     )
     print_rows(rows, "No actor is active.")
 
 
 def _print_reminders(found: list[ReminderSummary], _: object = None) -> None:
-    now, rows = time.time(), []
+    now = time.time()
+    rows = []
     for each in found:
         due = f"in {span(each.due - now)}" if each.due > now else f"{span(now - each.due)} ago"
         failures = f"{each.failures} ({each.error})" if each.failures else ""

@@ -1,4 +1,7 @@
-"""The calling side. A `ServiceBinding` applies the policy as for any call, and passes the message on."""
+"""Sends a message to the node that owns its actor, and resends the message if the actor has moved.
+
+A `ServiceBinding` first applies the policy, as for any call of a service.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,12 @@ from coterie._core.ports.context import CURRENT, Call, Metadata
 from coterie._core.ports.wire import Failure
 from coterie.errors import CallCycle, CoterieError, Outcome, Unavailable
 from coterie.services import ServiceBlock
-from coterie.services.binding import callee
+from coterie.services.calling.binding import callee
+from coterie.services.calling.plans import MethodPlan
+from coterie.services.calling.remote import PendingCall, Remote
+from coterie.services.calling.routing import Peer
 from coterie.services.outcomes import too_late
-from coterie.services.plans import MethodPlan
-from coterie.services.remote import PendingCall, Remote
 from coterie.services.resilience import Load
-from coterie.services.routing import Peer
 
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
@@ -31,24 +34,24 @@ __all__ = ["ActorRemote"]
 _MAX_DEPTH = 32
 _MAX_PAUSE_S = 0.5
 _LAST_ATTEMPT_S = 0.05
-"""No resend starts with less time than this. It would only turn a known outcome into an unknown one."""
+"""A message is not resent this close to its deadline, because a timeout would hide the known outcome."""
 
 
 class _Delivery(PendingCall, kw_only=True):
-    """A message on its way."""
+    """A message that is being sent to an actor, with the state of its retries."""
 
     here: Call
     key: str
     refusal: Failure | None = None
-    """Set if the owner's version of the program could not read the last attempt."""
+    """The last attempt's error, if the owner runs a version of the program that cannot decode the message."""
     resends: int = 0
 
 
 class ActorRemote(Remote):
-    """Sends each attempt to the owner of the actor.
+    """Sends each attempt of a call to the node that owns the actor.
 
     If the actor has moved or its node cannot be reached, the message is resent until its deadline. The policy
-    decides about all other errors.
+    decides whether other errors are retried.
     """
 
     def __init__(
@@ -113,7 +116,8 @@ class ActorRemote(Remote):
 
     async def attempt(self, call: PendingCall, peer: Peer) -> Any:
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
-        timeout_s, metadata = min(call.deadline - self._time(), call.plan.attempt_timeout_s), call.metadata
+        timeout_s = min(call.deadline - self._time(), call.plan.attempt_timeout_s)
+        metadata = call.metadata
         if timeout_s <= 0:
             raise too_late(call.plan.method, Outcome.NOT_APPLIED)
         if not peer.address:
@@ -125,11 +129,13 @@ class ActorRemote(Remote):
 
     def after(self, call: PendingCall, peer: Peer, error: Exception) -> float:
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
-        call.unreachable, call.refusal = "", None
+        call.unreachable = ""
+        call.refusal = None
         if not isinstance(error, CoterieError | Failure):
             raise error
         if error.outcome is Outcome.UNKNOWN:  # The message must end before this attempt's records expire.
-            call.unknown, call.deadline = True, min(call.deadline, call.until + RETRY_WINDOW_S)
+            call.unknown = True
+            call.deadline = min(call.deadline, call.until + RETRY_WINDOW_S)
         if isinstance(error, Failure) and error.refused:
             if call.allow_unknown_defaults(error):
                 return 0.0
@@ -137,16 +143,18 @@ class ActorRemote(Remote):
         elif not isinstance(error, Unavailable) and error.code not in {Moved.code, Interrupted.code}:
             return super().after(call, peer, error)
         if peer.address not in call.tried:
-            call.resends = 0  # A new owner may be a moment behind the news of it.
-        call.unreachable, call.tried = error.message, [peer.address]
+            call.resends = 0  # Restart the backoff: a new owner is usually ready in a moment.
+        call.unreachable = error.message
+        call.tried = [peer.address]
         if peer.address:
             call.count_attempt()
         return 0.0
 
     async def find(self, call: PendingCall) -> Peer:
-        """Return the owner. If the last attempt missed the actor, first wait a little for another owner."""
+        """Return the actor's node. If the last attempt missed the actor, first wait for a new owner."""
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
-        placement, partition = self._placement, partition_of(call.key)
+        placement = self._placement
+        partition = partition_of(call.key)
         if call.refusal is not None:
             late = partial(too_late, call.plan.method, Outcome.NOT_APPLIED)
             if not await within(placement.relocate(partition, call.target, call.body), call.deadline, late):
@@ -168,5 +176,5 @@ class ActorRemote(Remote):
 
 
 def _peer(address: str) -> Peer:
-    """Return a peer that no router knows: a message has only one node to go to."""
+    """Return a `Peer` with a dummy load. A message has only one possible node, so nothing is balanced."""
     return Peer(address, Load(0.0, 1.0), None)

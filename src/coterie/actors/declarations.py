@@ -49,7 +49,7 @@ def _inspect(cls: type[Any]) -> ActorClass:
     return ActorClass(cls, state_type, tuple(name for name in public if method_of(cls, name)), hooks)
 
 
-def _state_type(cls: Any) -> Any:
+def _state_type(cls: object) -> Any:
     """Return the `State` of a subclass of `Actor[State]`; raise if the class cannot be an actor."""
     if not (isinstance(cls, type) and issubclass(cls, Actor)):
         raise InvalidConfiguration(f"an actor must be a subclass of Actor[State], not {cls!r}")

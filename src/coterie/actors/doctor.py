@@ -1,4 +1,4 @@
-"""What `coterie doctor` finds about actors."""
+"""The checks of `coterie doctor` for actors: parked or failing reminders, stuck messages and hot actors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .spec import ActorSpec
 __all__ = ["CHECKS", "ReminderSummary", "actor_findings", "find_reminders"]
 
 _MANY_OUTAGES = 20
-"""A message that has met this many outages in a row is reported as waiting."""
+"""The doctor reports an unfinished message once outages have failed this many of its attempts in a row."""
 
 CHECKS = DoctorChecks({
     "actor_parked": DoctorCheck(
@@ -43,7 +43,7 @@ CHECKS = DoctorChecks({
 
 
 class ReminderSummary(msgspec.Struct, frozen=True):
-    """A reminder. `due` is its next attempt, in seconds since 1970."""
+    """A reminder as operators see it. `due` is the time of its next attempt, in seconds since 1970."""
 
     type: str
     key: str
@@ -52,11 +52,11 @@ class ReminderSummary(msgspec.Struct, frozen=True):
     every_s: float | None
     failures: int
     error: str
-    """The type of its last error. If that is `Diverged`, also what differs."""
+    """The class name of the last attempt's error. For `Diverged`, the error's message follows."""
     parked: bool
-    """Whether it has given up, and waits for a person."""
+    """Whether retries have stopped until an operator resumes the reminder."""
     outages: int
-    """How many attempts in a row have met an outage."""
+    """How many attempts in a row have failed because of an outage."""
 
 
 async def find_reminders(
@@ -65,7 +65,8 @@ async def find_reminders(
     found = []
     async for page in pages(runtime.ports.store, prefix):
         for entry in page:
-            if (each := read_reminder(entry.value)).failures or not (failing or each.is_cleanup):
+            each = read_reminder(entry.value)
+            if each.failures or not (failing or each.is_cleanup):
                 name = unquoted(entry.key.rpartition("/")[2])
                 summary = ReminderSummary(
                     spec.name, each.actor_key, name, each.next_attempt, each.every_s,
@@ -85,10 +86,12 @@ async def actor_findings(runtime: Runtime, facts: Facts) -> list[Finding]:
         for spec in runtime.app.declared(ActorSpec).values():
             room = MAX_COUNTED - len(reminders)
             reminders += await find_reminders(runtime, spec, spec.keys.reminders, room, failing=True)
-    found, finding = [], CHECKS.finding
+    found = []
+    finding = CHECKS.finding
     for each in sorted(reminders, key=lambda each: each.due):
         what = "A message" if each.name == UNFINISHED else f"The reminder {each.name}"
-        what, subjects = f"{what} of {each.type}[{each.key}]", (each.type, each.key, each.name)
+        what = f"{what} of {each.type}[{each.key}]"
+        subjects = (each.type, each.key, each.name)
         if each.parked:
             found.append(finding("actor_parked", f"{what} is parked: {each.error}", *subjects))
         elif each.name == UNFINISHED and each.outages >= _MANY_OUTAGES:
@@ -96,9 +99,11 @@ async def actor_findings(runtime: Runtime, facts: Facts) -> list[Finding]:
             found.append(finding("actor_waiting", summary, *subjects))
     all_parked = reminders and all(each.parked for each in reminders)
     for name, status in statuses.items():
-        if (failing := status.get("failing_reminders")) and not all_parked:
+        failing = status.get("failing_reminders")
+        if failing and not all_parked:
             summary = f"{name} has {counted(failing, 'failing reminder')}"
             found.append(finding("reminders_failing", summary, name))
-        if hot := status.get("hot"):
+        hot = status.get("hot")
+        if hot:
             found.append(finding("hot_actor", f"{name} has {counted(hot, 'hot actor')}", name))
     return found

@@ -13,7 +13,7 @@ from coterie._core.ports.store import Check, Entry
 from coterie.errors import InvalidArgument
 from coterie.events import Topic
 from coterie.events.topic import EventWrite
-from coterie.services.remote import stored_call
+from coterie.services.calling.remote import stored_call
 
 from .records import Reminder, derived_id, encode, read_reminder
 from .spec import ActorMethod
@@ -34,32 +34,42 @@ class ActorTimer(NamedTuple):
 
 
 class Effects:
-    """What a turn does besides changing the state. `Actor` documents the methods."""
+    """Buffers the reminders, timers and events of one turn until its commit.
+
+    `Actor` documents the methods.
+    """
 
     def __init__(self, actor: StoredActor, id_: str) -> None:
         self.writes: dict[str, bytes | None] = {}
-        """By key in the Store. None deletes the entry."""
+        """The values to commit, by their keys in the Store. None deletes the entry."""
         self.check: Check | None = None
-        """The reminder that the turn runs for."""
+        """If the turn runs a reminder: the commit's condition that the stored reminder is unchanged."""
         self.due: dict[str, float] = {}
         self.timers: dict[str, ActorTimer | None] = {}
         self.on_commit: list[Callable[[], None]] = []
         self.initial: bytes | None = None
-        """After `delete_state`: the state that needs no entry."""
+        """The encoded initial state, if the turn has called `delete_state`.
+
+        The initial state is not stored.
+        """
         self._actor = actor
         self._spec = actor.resources.spec
         self._id = id_
         self._boottime = actor.resources.runtime.ports.clock.boottime
         self._events: dict[str, EventWrite] = {}
-        """The emitted events, by their placeholder keys in `writes`. `complete` replaces those."""
-        self._new: dict[str, Reminder] = {}
-        """The reminders that the turn has set, with their times by `boottime`."""
+        """The emitted events, by their placeholder keys in `writes`. `complete` fills in the real keys."""
+        self._new_reminders: dict[str, Reminder] = {}
+        """The reminders that the turn has set.
+
+        They are timed by the local `boottime` clock until `complete`.
+        """
 
     @classmethod
     def of_reminder(cls, actor: StoredActor, entry: Entry) -> Effects:
         """Return the effects that delete or advance the reminder in `entry`."""
         reminder = read_reminder(entry.value)
-        body, effects = actor.resources.payload_hook.decode(reminder.body), cls(actor, reminder.turn_id)
+        body = actor.resources.payload_hook.decode(reminder.body)
+        effects = cls(actor, reminder.turn_id)
         effects.check = Check(entry.key, entry.version)
         if reminder.every_s is None:
             effects.writes[entry.key] = None
@@ -74,31 +84,38 @@ class Effects:
         self, method_name: str, name: str, args: tuple[Any, ...], after_s: float, every_s: float | None
     ) -> None:
         _check_times(after_s, every_s)
-        actor, method = self._actor, self._method(method_name)
+        actor = self._actor
+        method = self._method(method_name)
         target, body = stored_call(method.spec, args)
         try:
             actor.resources.decoder(target)(body)
         except UNREADABLE as error:
             raise method.spec.bad_argument(target, str(error)) from error
-        key, due = self._key(method, name), self._boottime() + after_s
+        key = self._key(method, name)
+        due = self._boottime() + after_s
         id_ = derived_id(self._id, key)
         reminder = Reminder(id_, actor.key, target, actor.resources.payload_hook.encode(body), due, every_s)
-        self.writes[key], self._new[key] = encode(reminder), reminder
+        self.writes[key] = encode(reminder)
+        self._new_reminders[key] = reminder
 
     async def complete(self) -> None:
-        """Do what `emit` and `remind` cannot wait for: make the writes of events, and time the reminders."""
-        for stand_in, staged in tuple(self._events.items()):
+        """Build the writes of the emitted events, and convert the reminders' due times to cluster time.
+
+        Both may need I/O, so the synchronous `emit` and `remind` cannot do it themselves.
+        """
+        for placeholder, staged in tuple(self._events.items()):
             put, committed = await staged.write()
-            del self.writes[stand_in], self._events[stand_in]
+            del self.writes[placeholder], self._events[placeholder]
             self.writes[put.key] = put.value
             self.on_commit.append(committed)
-        for key, reminder in self._new.items():
+        for key, reminder in self._new_reminders.items():
             if self.writes[key] is not None:
                 due = await self._actor.resources.clock.after(0) + reminder.due - self._boottime()
                 self.set_reminder(key, replace(reminder, due=due))
 
     def set_reminder(self, key: str, reminder: Reminder) -> None:
-        self.writes[key], self.due[key] = encode(reminder), reminder.due
+        self.writes[key] = encode(reminder)
+        self.due[key] = reminder.due
 
     def cancel_reminder(self, method_name: str, name: str) -> None:
         self.writes[self._key(self._method(method_name), name)] = None
@@ -114,8 +131,10 @@ class Effects:
         self.timers[self._method(method_name).name] = None
 
     def emit(self, topic: Topic[Any], event: object) -> None:
-        staged, stand_in = topic.staged(event, 0.0, None, ()), f"event {len(self._events)}"
-        self._events[stand_in], self.writes[stand_in] = staged, bytes(staged.size)
+        staged = topic.staged(event, 0.0, None, ())
+        placeholder = f"event {len(self._events)}"
+        self._events[placeholder] = staged
+        self.writes[placeholder] = bytes(staged.size)
 
     def delete_state(self) -> Any:
         state = self._spec.states.type()

@@ -13,7 +13,7 @@ from coterie.errors import InvalidArgument, Overloaded
 from coterie.events.partitions.groups import Ownership
 
 from .activation import Activation
-from .detector import DeadlockDetector
+from .deadlocks import DeadlockDetector
 from .records import Moved, derived_id, partition_of
 from .reminders import Reminders
 from .resources import Resources
@@ -28,18 +28,26 @@ _POLL_S = 0.005
 _LONG_TURN_S = 10.0
 """How long a partition that should move stays open for a turn that was already running."""
 _EVICTION_TRIES = 1000
-_HOT_PER_S, _HOT_SHARE, _HOT_WAITING = 100, 0.25, 32
+_HOT_PER_S = 100
+_HOT_SHARE = 0.25
+_HOT_WAITING = 32
 
 
 class Partition:
-    """A partition that this node owns: the `Worker` that `Groups` runs. It calls `on_closed` at its end."""
+    """The activations and reminders of a partition that this node owns.
+
+    `Groups` runs it as a worker for as long as the node is the owner. Closing it calls `on_closed`.
+    """
 
     def __init__(self, owned: OwnedPartition, reminders: Reminders, on_closed: Callable[[], object]) -> None:
         self.owned: OwnedPartition = owned
         self.reminders: Reminders = reminders
         self.active: dict[str, Activation] = {}
         self.leaving: set[str] = set()
-        """The actors whose last turn a handover waits for. They must not be activated here again."""
+        """The keys of the actors whose running turns delay the partition's handover to another node.
+
+        These actors must not be activated here again.
+        """
         self._on_closed = on_closed
 
     async def run(self) -> None:
@@ -50,22 +58,29 @@ class Partition:
             raise
 
     async def finish(self, within_s: float) -> None:
-        """Let the running turns end. Other actors keep working meanwhile: those turns may call them."""
+        """Wait for the running turns, and then close the partition so that another node can take it.
+
+        Other actors keep working during the wait, because the running turns may call them.
+        """
         time = asyncio.get_running_loop().time
-        running = [(each, each.mailbox.holder) for each in self.active.values() if each.mailbox.holder]
-        for activation, _ in running:
+        running = {each: each.mailbox.holder for each in self.active.values() if each.mailbox.holder}
+        for activation in running:
             activation.reload()
         until = time() + _LONG_TURN_S
-        while time() < until and (running := [(a, turn) for a, turn in running if a.mailbox.holder is turn]):
-            self.leaving = {activation.actor.key for activation, _ in running}
+        while time() < until:
+            running = {each: turn for each, turn in running.items() if each.mailbox.holder is turn}
+            if not running:
+                break
+            self.leaving = {activation.actor.key for activation in running}
             await asyncio.sleep(_POLL_S)
-        busy, until = [each for each in self.active.values() if each.busy], time() + within_s
+        busy = [each for each in self.active.values() if each.busy]
+        until = time() + within_s
         self.close()
         while time() < until and (busy := [each for each in busy if each.busy]):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
 
     def close(self) -> None:
-        """Start no more turns. Those that are running can commit until the partition is released."""
+        """Passivate all actors of the partition. Running turns can commit until it is released."""
         if not self.owned.closed:
             self.owned.close()
             self._on_closed()
@@ -82,7 +97,7 @@ class ActorHost:
         self.partitions: dict[int, Partition] = {}
         self.active: OrderedDict[str, Activation] = OrderedDict()
         self.rate: float = 0.0
-        """Messages a second, between the last two sweeps."""
+        """The messages per second to all actors of this host, as measured by the last `sweep`."""
         self.hot: list[Activation] = []
         self._detector = detector
         self._node = resources.runtime.name
@@ -90,47 +105,58 @@ class ActorHost:
 
     def take(self, owner: Ownership) -> Partition:
         """Begin to host a partition that this node has come to own."""
-        number, owned = owner.partition, OwnedPartition(owner, self.resources.runtime)
-        if (former := self.partitions.get(number)) is not None:
+        number = owner.partition
+        owned = OwnedPartition(owner, self.resources.runtime)
+        former = self.partitions.get(number)
+        if former is not None:
             former.close()
         reminders = Reminders(self.resources, owned, self.activation_for_message)
         self.partitions[number] = Partition(owned, reminders, lambda: self.partitions.pop(number))
         return self.partitions[number]
 
     def receiver(self, method: ActorMethod) -> Callable[..., Coroutine[Any, Any, bytes]]:
-        """Return what answers calls of a method with encoded replies, or with `Moved` on the wrong node."""
+        """Return the handler for calls of `method`.
+
+        It returns the encoded reply, or raises `Moved` on the wrong node.
+        """
         spec = self.spec
 
         def receive(key: str, *arguments: Any) -> Coroutine[Any, Any, bytes]:
             here = CURRENT.get()
-            sent = here.metadata
-            if sent is None or sent.message is None:
+            metadata = here.metadata
+            if metadata is None or metadata.message is None:
                 raise InvalidArgument(f"{spec.name} is an actor, and was called as a service")
             activation = self.activation_for_message(key)
             turn = Turn(
                 activation.actor,
                 method,
                 arguments,
-                sent.message,
-                sent.callers,
-                not sent.retry,
+                metadata.message,
+                metadata.callers,
+                not metadata.retry,
                 method.deduplicated,
             )
-            if sent.idempotency_key is not None:
-                who = sent.principal and sent.principal.identity
-                turn.id = derived_id(method.spec.target, key, who, sent.idempotency_key)
-                if sent.caller is not None and sent.caller.prefix:  # An execution has made this key.
-                    turn.first, turn.replies = turn.first and not sent.caller.resent, True
+            if metadata.idempotency_key is not None:
+                who = None if metadata.principal is None else metadata.principal.identity
+                turn.id = derived_id(method.spec.target, key, who, metadata.idempotency_key)
+                if metadata.caller is not None and metadata.caller.prefix:  # The key comes from a journal.
+                    turn.is_first_attempt = turn.is_first_attempt and not metadata.caller.resent
+                    turn.stores_reply = True
                 else:
-                    turn.first, turn.digest = False, method.spec.digest(arguments)
-            turn.caller = sent.caller
-            return activation.run_observed(turn, here) if self._observed else activation.run(turn, here)
+                    turn.is_first_attempt = False
+                    turn.digest = method.spec.digest(arguments)
+            turn.caller = metadata.caller
+            if self._observed:
+                return activation.run_observed(turn, here)
+            return activation.run(turn, here)
 
         return receive
 
     def activation_for_message(self, key: str) -> Activation:
         """Count a message to an actor, and return its activation. Raises `Moved` on the wrong node."""
-        activation = self.active.get(key) or self._activate(key)
+        activation = self.active.get(key)
+        if activation is None:
+            activation = self._activate(key)
         activation.messages += 1
         return activation
 
@@ -143,11 +169,13 @@ class ActorHost:
             self._evict()
         actor = StoredActor(self.resources, partition.owned, key)
         activation = Activation(actor, self._detector, functools.partial(self._remove, partition))
-        self.active[key] = partition.active[key] = activation
+        self.active[key] = activation
+        partition.active[key] = activation
         return activation
 
     def _remove(self, partition: Partition, activation: Activation) -> None:
-        del self.active[activation.actor.key], partition.active[activation.actor.key]
+        del self.active[activation.actor.key]
+        del partition.active[activation.actor.key]
 
     def _evict(self) -> None:
         """Passivate the oldest activation that has nothing to do."""
@@ -173,9 +201,11 @@ class ActorHost:
 
     def sweep(self, elapsed_s: float) -> None:
         """Compute the rates of the last `elapsed_s` seconds, find the hot actors, and passivate idle ones."""
-        busy, idle = [], []
+        busy = []
+        idle = []
         for each in self.active.values():
-            each.rate, each.messages = each.messages / elapsed_s, 0
+            each.rate = each.messages / elapsed_s
+            each.messages = 0
             each.idle_s = 0.0 if each.rate else each.idle_s + elapsed_s
             if each.rate or each.pending:
                 busy.append(each)

@@ -21,36 +21,40 @@ __all__ = ["TurnIntent", "commit_intent"]
 
 
 class TurnIntent:
-    """The record of a turn that must be finished once it has had an outside effect."""
+    """A write-ahead record of a message, stored before its first side effect so that it can be finished."""
 
     def __init__(self, actor: StoredActor, message: ActorMessage, *, recorded: bool = False) -> None:
         self.sent: bool = recorded
-        """Whether the Store may have the record."""
+        """Whether the write of the intent has started, so that the Store may contain it."""
         self.recorded: bool = recorded
-        """Whether it certainly has."""
+        """Whether the Store has confirmed the write of the intent."""
         self.is_ending: bool = False
-        """Whether the turn has ended, and its commit is to delete the record."""
+        """Whether the method has ended, and the turn's commit will delete the intent."""
         self.finished: bool = False
-        """Whether the commit that ends the turn has deleted the record."""
+        """Whether the turn's commit has deleted the intent from the Store."""
         self._actor = actor
         self._message = message
         self._recording = asyncio.Lock()
 
     async def record(self, id_: str, now: float) -> None:
-        """Return when the Store has the record of the message `id_`, or raise `Interrupted`."""
+        """Store the intent of the message `id_`, only once. Raises `Interrupted` if the write fails."""
         async with self._recording:
             if not self.sent:
-                actor, body = self._actor, self._actor.resources.payload_hook.encode(encode(self._message))
+                actor = self._actor
+                body = self._actor.resources.payload_hook.encode(encode(self._message))
                 target = self._message.target
                 await self._write(Reminder(id_, actor.key, target, body, now))
             self._check_recorded()
 
     async def _write(self, record: Reminder) -> None:
-        actor, resources, value = self._actor, self._actor.resources, encode(record)
-        if len(value) > (most := resources.limits.max_value_bytes - 2 * ERROR_BYTES):  # Failures add to it.
+        actor = self._actor
+        resources = self._actor.resources
+        value = encode(record)
+        max_bytes = resources.limits.max_value_bytes - 2 * ERROR_BYTES  # Leave room to record a failure.
+        if len(value) > max_bytes:
             raise TooLarge(
                 f"the arguments of {record.target} take {len(value):,} bytes, and a message with outside "
-                f"effects must fit in {most:,}",
+                f"effects must fit in {max_bytes:,}",
                 hint="store the data elsewhere, and pass its key",
             )
         self.sent = True
@@ -66,7 +70,7 @@ class TurnIntent:
             raise Interrupted(f"{self._actor.name} could not record its message")
 
     def finish(self, effects: Effects) -> None:
-        """Add the deletion of the record to the effects of its turn."""
+        """Make the turn's commit delete the stored intent."""
         self._check_recorded()
         self.is_ending = True
         effects.writes[self._actor.unfinished_key] = None

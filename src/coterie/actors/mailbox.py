@@ -1,4 +1,4 @@
-"""`Mailbox`: lets the turns of one actor have it to themselves, in the order of their arrival."""
+"""Makes the messages of one actor run one at a time, in the order of their arrival."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["Mailbox"]
 
 
 class Mailbox:
-    """The turn that has an actor, and those that wait for it."""
+    """A FIFO lock on one actor. `holder` is the running turn, and `waiting` has the queued turns."""
 
     __slots__ = ("holder", "waiting")
 
@@ -19,29 +19,31 @@ class Mailbox:
         self.waiting: dict[Turn, asyncio.Future[None]] = {}
 
     def take(self, turn: Turn) -> bool:
-        """Give the actor to `turn` if it is free. Return whether `turn` has it."""
+        """Lock the actor for `turn` if it is free, without waiting. Return whether `turn` holds the lock."""
         if self.holder is None:
             self.holder = turn
         return self.holder is turn
 
     async def wait(self, turn: Turn) -> None:
-        """Return when `turn` has the actor, or was admitted without it."""
-        waiter = self.waiting[turn] = asyncio.get_running_loop().create_future()
+        """Queue `turn` until it holds the actor's lock, or until `admit` lets it run without the lock."""
+        waiter = asyncio.get_running_loop().create_future()
+        self.waiting[turn] = waiter
         try:
             await waiter
         finally:
             self.waiting.pop(turn, None)
 
     def release(self, turn: Turn) -> None:
-        """Pass the actor on to the next turn, if `turn` has it."""
+        """Pass the actor's lock to the next queued turn, if `turn` holds the lock."""
         if self.holder is turn:
             self.holder = None
             while self.waiting and self.holder is None:
-                if self.admit(following := next(iter(self.waiting))):
+                following = next(iter(self.waiting))
+                if self.admit(following):
                     self.holder = following
 
     def admit(self, turn: Turn) -> bool:
-        """End the wait of `turn`. Return False if it was cancelled meanwhile."""
+        """Wake `turn`, and remove it from the queue. Return False if it was cancelled while waiting."""
         waiter = self.waiting.pop(turn)
         if waiter.done():
             return False
@@ -49,10 +51,11 @@ class Mailbox:
         return True
 
     def put_first(self, turn: Turn) -> None:
-        """Give the actor to `turn`. The turn that had it must wait for it again."""
+        """Give the actor's lock to `turn` at once. The previous holder must queue again."""
         self.holder = turn
 
     def refuse(self, turn: Turn, error: Exception) -> None:
         """Fail a message, if it is still waiting."""
-        if (waiter := self.waiting.pop(turn, None)) is not None and not waiter.done():
+        waiter = self.waiting.pop(turn, None)
+        if waiter is not None and not waiter.done():
             waiter.set_exception(error)

@@ -1,6 +1,6 @@
-"""What a person can do about a reminder or an unfinished message: resume, restart or end it.
+"""Lets an operator resume, restart or end a reminder or an unfinished message.
 
-Each function changes the Store alone. Its caller tells the nodes.
+These functions change only the Store. Their caller must notify the nodes.
 """
 
 from __future__ import annotations
@@ -36,26 +36,31 @@ __all__ = ["delete_journal", "end", "resume"]
 
 
 async def resume(store: Store, spec: ActorSpec, entry: Entry, *, restart: bool) -> None:
-    """Give what is parked in `entry` new attempts; with `restart`, on an empty journal."""
-    record, unchanged = read_reminder(entry.value), Check(entry.key, entry.version)
+    """Let the parked reminder or message in `entry` be retried.
+
+    `restart` first deletes a message's journal.
+    """
+    record = read_reminder(entry.value)
+    unchanged = Check(entry.key, entry.version)
     if restart and is_intent(entry):  # A reminder that has had an effect is an unfinished message.
         # From the end, so that an interruption leaves no gap.
-        await erase(store, reversed(await _journal(store, spec, record)), (unchanged,))
+        await erase(store, reversed(await _journal_keys(store, spec, record)), (unchanged,))
     await store.commit(Commit((Put(entry.key, encode(replace(record, parked=False))),), (), (unchanged,)))
 
 
 async def end(runtime: Runtime, spec: ActorSpec, entry: Entry) -> None:
     """Delete the reminder in `entry`, or end the unfinished message, so that it never runs again."""
-    store, record = runtime.ports.store, read_reminder(entry.value)
+    store = runtime.ports.store
+    record = read_reminder(entry.value)
     commit = Commit((), (entry.key,))
     if not is_intent(entry):
         await store.commit(commit)
         return
     message = read_message(runtime.app.payload_hook.decode(record.body))
     if message.reminder:
-        ending = await _skipped(runtime, record, message)
+        ending = await _skip_reminder(runtime, record, message)
     else:
-        ending = await _answered(runtime, spec, record, message)
+        ending = await _reply_cancelled(runtime, spec, record, message)
     cleanup = Put(
         spec.keys.cleanup(record.actor_key, record.id),
         encode(Reminder.of_cleanup(record.actor_key, record.id)),
@@ -68,14 +73,17 @@ async def end(runtime: Runtime, spec: ActorSpec, entry: Entry) -> None:
 
 
 async def delete_journal(store: Store, spec: ActorSpec, record: Reminder, cleanup: Check) -> None:
-    """Delete the journal of a message that has ended, and then the reminder to do so."""
-    await erase(store, (*await _journal(store, spec, record), cleanup.key), (cleanup,))
+    """Delete the journal of a message that has ended, and then the cleanup reminder for that journal."""
+    await erase(store, (*await _journal_keys(store, spec, record), cleanup.key), (cleanup,))
 
 
-async def _skipped(runtime: Runtime, record: Reminder, message: ActorMessage) -> Commit:
-    """Return the commit that deletes or advances the reminder that a message runs for."""
+async def _skip_reminder(runtime: Runtime, record: Reminder, message: ActorMessage) -> Commit:
+    """Return the commit that deletes the reminder that triggered `message`, or advances it if periodic."""
     entry = await runtime.ports.store.get(message.reminder)
-    if entry is None or (reminder := read_reminder(entry.value)).turn_id != record.id:
+    if entry is None:
+        return Commit()
+    reminder = read_reminder(entry.value)
+    if reminder.turn_id != record.id:
         return Commit()
     unchanged = (Check(entry.key, entry.version),)
     if reminder.every_s is None:
@@ -83,18 +91,21 @@ async def _skipped(runtime: Runtime, record: Reminder, message: ActorMessage) ->
     return Commit((Put(entry.key, encode(reminder.following(runtime.ports.clock.time()))),), (), unchanged)
 
 
-async def _answered(runtime: Runtime, spec: ActorSpec, record: Reminder, message: ActorMessage) -> Commit:
+async def _reply_cancelled(
+    runtime: Runtime, spec: ActorSpec, record: Reminder, message: ActorMessage
+) -> Commit:
     """Return the commit that records an error as the reply, for a caller that sends the message again."""
     error = Cancelled.code, "an operator has ended the message; its effects so far stay", "", Outcome.UNKNOWN
     reply = runtime.app.payload_hook.encode(encode(ActorReply(message.digest, b"", error)))
-    lease = await Retention(
-        runtime.ports.store, max(runtime.config.of(ServiceSettings).replies_s, 2 * RETRY_WINDOW_S)
-    ).lease()
+    retention_s = max(runtime.config.of(ServiceSettings).replies_s, 2 * RETRY_WINDOW_S)
+    lease = await Retention(runtime.ports.store, retention_s).lease()
     puts = [Put(spec.keys.replies + record.id, reply, lease)]
-    if (caller := message.caller) is not None:
-        puts.append(Put(caller.prefix + REPLY, encode(StepRecord(EFFECT, reply)), caller.lease and lease))
+    caller = message.caller
+    if caller is not None:
+        copy_lease = lease if caller.lease else 0  # It expires only if the caller's journal does.
+        puts.append(Put(caller.prefix + REPLY, encode(StepRecord(EFFECT, reply)), copy_lease))
     return Commit(tuple(puts))
 
 
-async def _journal(store: Store, spec: ActorSpec, record: Reminder) -> list[str]:
+async def _journal_keys(store: Store, spec: ActorSpec, record: Reminder) -> list[str]:
     return [entry.key for entry in await read_all(store, spec.keys.journal(record.id))]

@@ -1,4 +1,7 @@
-"""`Placement`: where the partitions of an actor type are, and how one moves to a newer version."""
+"""Tracks which node owns each partition of an actor type.
+
+During a rolling upgrade, it also moves a partition to a node whose version can decode a message.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +22,9 @@ from .spec import ActorSpec
 __all__ = ["CAN_READ", "Placement"]
 
 CAN_READ = NodeRequest[tuple[str, str, bytes], bool]("actor_can_read")
-_ASK_S = 1.0
+_REQUEST_TIMEOUT_S = 1.0
 _PIN_S = 60.0
-"""How long a partition stays on the node that it was moved to for a message. Then the plan applies again."""
+"""How long a partition stays pinned to the node that `relocate` chose. Then normal balancing resumes."""
 
 
 class Placement:
@@ -29,7 +32,7 @@ class Placement:
 
     def __init__(self, runtime: Runtime, spec: ActorSpec) -> None:
         self.addresses: list[str] = [""] * PARTITIONS
-        """By partition; empty for one without an owner."""
+        """The address of each partition's owner, or an empty string for a partition without an owner."""
         self.changed: asyncio.Event = asyncio.Event()
         self._runtime = runtime
         self._spec = spec
@@ -39,7 +42,7 @@ class Placement:
         self._membership.followers.append(lambda _event: self._refresh())
 
     def apply(self, batch: ChangeBatch) -> None:
-        """Apply changes of the owners' entries."""
+        """Update the owners of the partitions from a batch of watched changes in the Store."""
         if batch.snapshot:
             self._owners = [""] * PARTITIONS
         for change in batch.changes:
@@ -70,6 +73,7 @@ class Placement:
 
     async def _can_read(self, address: str, target: str, body: bytes) -> bool:
         with suppress(CoterieError):
-            channel, question = self._runtime.channels[address], (self._spec.name, target, body)
-            return await CAN_READ.ask(channel, question, timeout_s=_ASK_S)
+            channel = self._runtime.channels[address]
+            request = (self._spec.name, target, body)
+            return await CAN_READ.ask(channel, request, timeout_s=_REQUEST_TIMEOUT_S)
         return False

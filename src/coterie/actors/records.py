@@ -1,11 +1,11 @@
-"""What the Store keeps of actors, and under which keys. No I/O.
+"""The stored records of actors, and their keys in the Store. No I/O.
 
 map/<type>/<key>                                 the state
 actor/group/...                                  plans and owners of partitions, as for consumer groups
 actor/reminder/<type>/<partition>/<key>/<name>   a `Reminder`, or the record of an unfinished `ActorMessage`
-actor/reminder/<type>/<partition>/<message id>   a `Reminder` to delete the pages of a message that has ended
-actor/reply/<message id>                         a `ActorReply`; it expires
-actor/step/<message id>/...                      the pages of a message's execution, until it has ended
+actor/reminder/<type>/<partition>/<message id>   a `Reminder` to delete the journal of an ended message
+actor/reply/<message id>                         an `ActorReply`; it expires
+actor/step/<message id>/...                      the journal of a message, until the message has ended
 """
 
 from __future__ import annotations
@@ -49,13 +49,22 @@ __all__ = [
 ]
 
 PARTITIONS = 64
-"""Per actor type. All nodes and all stored reminders depend on this number, so it is not a setting."""
+"""The number of partitions of each actor type.
+
+All nodes and all stored reminders depend on this number, so it is not a setting.
+"""
 RETRY_WINDOW_S = 120.0
-"""For how long a client resends a message. Replies to messages without a key are kept twice as long."""
+"""How long a client resends a message.
+
+Replies to messages without an idempotency key are kept twice as long.
+"""
 ERROR_BYTES = 500
-"""How much a reminder keeps of its last error."""
+"""The maximum size of the error text that is stored with a failed reminder."""
 REPLY = "reply"
-"""In the journal of an execution that has sent a message: its reply, if the message has changed something."""
+"""The key suffix under which an actor copies its reply into the caller's journal.
+
+Only the reply to a message that has changed something is copied.
+"""
 UNFINISHED = "unfinished-message"
 """The name of the reminder that records an actor's unfinished message. No method can have this name."""
 
@@ -73,7 +82,7 @@ class Interrupted(Unavailable):
 
 
 class ActorMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a node needs to run a message again without its caller."""
+    """A stored call of an actor's method, from which a node can run the call again without its caller."""
 
     target: str
     body: bytes
@@ -81,15 +90,15 @@ class ActorMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     principal: Principal | None
     timeout_s: float
     reminder: str
-    """The key of the reminder that it runs for, if any."""
+    """The key of the reminder that triggered this message, or an empty string."""
     caller: Caller | None = None
 
 
 class ActorReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How a message ended. A duplicate of it gets the same answer."""
+    """The stored result or error of a message. A duplicate of the message gets the same reply."""
 
     digest: bytes
-    """Of the arguments, if a duplicate could have different ones."""
+    """A hash of the message's arguments, to detect a reused idempotency key. Empty if not needed."""
     value: bytes
     """The result, or the detail of a declared error."""
     error: tuple[str, str, str, Outcome] | None = None
@@ -97,7 +106,7 @@ class ActorReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A future call. Times are in seconds since 1970."""
+    """A stored call of an actor's method that is due at a later time. Times are in seconds since 1970."""
 
     id: str
     actor_key: str
@@ -108,11 +117,14 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     failures: int = 0
     retry_at: float = 0.0
     error: str = ""
-    """The type of the last error, and how the code has diverged. Other messages may hold data."""
+    """The class name of the last attempt's error.
+
+    Only the message of `Diverged` is included, because other messages may contain the app's data.
+    """
     parked: bool = False
-    """Whether it has given up, and waits for a person. A parked message keeps its actor."""
+    """Whether retries have stopped until an operator intervenes. A parked message blocks its actor."""
     outages: int = 0
-    """How many attempts in a row have met an outage."""
+    """How many attempts in a row have failed because of an outage."""
 
     @classmethod
     def of_cleanup(cls, key: str, id_: str) -> Reminder:
@@ -121,17 +133,17 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def is_cleanup(self) -> bool:
-        """Whether it deletes a journal, and calls nothing."""
+        """Whether this reminder deletes the journal of an ended message, instead of calling a method."""
         return not self.target
 
     @property
     def turn_id(self) -> str:
-        """The same for all attempts at the run that is due."""
+        """The message id for the reminder's current occurrence. Retries have the same id."""
         return derived_id(self.id, self.due)
 
     @property
     def next_attempt(self) -> float:
-        """When to run it, unless it is parked."""
+        """The time at which the reminder runs next, unless it is parked."""
         return max(self.due, self.retry_at)
 
     def after(self, verdict: Again | Failed, now: float) -> Reminder:
@@ -153,8 +165,9 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     def following(self, now: float) -> Reminder:
         """Return the next run of a periodic reminder. Periods that were missed are skipped."""
-        assert self.every_s is not None  # noqa: S101 - the caller has looked
-        due = self.due + max(1, 1 + (now - self.due) // self.every_s) * self.every_s
+        assert self.every_s is not None  # noqa: S101 - the caller has checked
+        periods = max(1, 1 + (now - self.due) // self.every_s)
+        due = self.due + periods * self.every_s
         return Reminder(self.id, self.actor_key, self.target, self.body, due, self.every_s)
 
 
@@ -182,16 +195,16 @@ def derived_id(*parts: object) -> str:
 
 
 def group_keys(app: str) -> GroupKeys:
-    """Return the keys of the plans and owners of all actor types."""
+    """Return the Store keys that record the assignment of actor partitions to nodes."""
     return GroupKeys(app, "actor")
 
 
 class ActorKeys:
-    """The keys of one actor type."""
+    """Builds the Store keys of one actor type."""
 
     def __init__(self, app: str, name: str) -> None:
         self.unit: str = f"-actor/{name}"
-        """Its name among the groups of a member."""
+        """The name of the group in which nodes share the partitions of this actor type."""
         self.owners: str = f"{group_keys(app).owners}{self.unit}/"
         self.states: str = f"{app}/map/{name}/"
         self.replies: str = f"{app}/actor/reply/"
@@ -203,7 +216,7 @@ class ActorKeys:
         return f"{self.reminders}{partition:02}/"
 
     def journal(self, id_: str) -> str:
-        """Return the prefix of the pages of a message."""
+        """Return the key prefix of the journal of the message `id_`."""
         return f"{self.steps}{id_}/"
 
     def cleanup(self, key: str, id_: str) -> str:

@@ -1,4 +1,4 @@
-"""How a new activation finds the message that an earlier one has left unfinished; see `intents`."""
+"""Finds and finishes a message that was interrupted after a side effect. `intents` stores such messages."""
 
 from __future__ import annotations
 
@@ -21,25 +21,32 @@ __all__ = ["Unfinished", "count_failure", "find_unfinished"]
 
 
 class Unfinished:
-    """An interrupted message, whose record is in `entry`, and the turn that is to finish it."""
+    """A message that was interrupted after a side effect, and the turn that will finish it."""
 
-    def __init__(self, turn: Turn, message: ActorMessage, entry: Entry) -> None:
+    def __init__(self, turn: Turn, message: ActorMessage) -> None:
         self.turn: Turn = turn
         self.intent: TurnIntent = TurnIntent(turn.actor, message, recorded=True)
         self._message = message
-        self._entry = entry
-        turn.digest, turn.caller, turn.intent = message.digest, message.caller, self.intent
+        turn.digest = message.digest
+        turn.caller = message.caller
+        turn.intent = self.intent
 
     async def attempt(self, run: Callable[[Turn, Principal | None, float], Awaitable[None]]) -> None:
-        """Make one attempt with `run`, and store what follows a failure. The turn must have its actor."""
-        turn, message = self.turn, self._message
-        resources, after = turn.actor.resources, None
+        """Run the message once with `run`. If that fails, store the time of the retry, or park the message.
+
+        The turn must hold the actor's lock.
+        """
+        turn = self.turn
+        message = self._message
+        resources = turn.actor.resources
+        after = None
         timeout_s = max(message.timeout_s, resources.spec.reminder_timeout_s)
 
         async def work() -> None:
             resources.count("resumed")
             # Read the reminder only now, because `on_activate` may have set it again.
-            if (reminder := await _reminder_of(turn.actor, message, turn.id)) is not None:
+            reminder = await _reminder_of(turn.actor, message, turn.id)
+            if reminder is not None:
                 turn.effects = Effects.of_reminder(turn.actor, reminder)
             await run(turn, message.principal, timeout_s)
 
@@ -55,30 +62,39 @@ class Unfinished:
             )
             if not isinstance(verdict, Again) or verdict.error is not None:
                 break
-            await asyncio.sleep((after := verdict).pause_s)
+            after = verdict
+            await asyncio.sleep(verdict.pause_s)
         if not isinstance(verdict, Done) and not self.intent.is_ending:
-            await _note_failure(turn, verdict)
+            await _store_failure(turn, verdict)
 
 
 async def count_failure(turn: Turn, error: BaseException) -> None:
-    """Count the first attempt at a turn that has failed after an effect. It must still have its actor."""
+    """Record that a turn's first attempt has failed after a side effect.
+
+    The turn must still hold the actor's lock.
+    """
     resources = turn.actor.resources
     verdict = await resources.runtime.supervisor.judge(turn.open(new=True), error, resources.spec.retry)
-    await _note_failure(turn, verdict)
+    await _store_failure(turn, verdict)
 
 
-async def _note_failure(turn: Turn, verdict: Again | Failed) -> None:
+async def _store_failure(turn: Turn, verdict: Again | Failed) -> None:
     """Write into the record of an unfinished message when it runs again, or that it is parked."""
-    actor, resources = turn.actor, turn.actor.resources
-    resources.note_failure(f"{actor.name}.{turn.method.name}", verdict)
-    if (entry := await actor.get(actor.unfinished_key)) is not None:
+    actor = turn.actor
+    resources = turn.actor.resources
+    resources.report_failure(f"{actor.name}.{turn.method.name}", verdict)
+    entry = await actor.get(actor.unfinished_key)
+    if entry is not None:
         record = read_reminder(entry.value).after(verdict, resources.clock.time())
         put = Put(entry.key, encode(record))
         await commit_intent(actor, Commit((put,), (), (Check(entry.key, entry.version),)))
 
 
-async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting: str) -> Unfinished | None:
-    """Return the message in `entry`, if there is one. If it is parked, refuse the message `waiting`."""
+async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting_id: str) -> Unfinished | None:
+    """Return the actor's unfinished message from its intent `entry`, or None if there is no entry.
+
+    Raises `Parked` if the message is parked. `waiting_id` is the id of the message that gets this error.
+    """
     if entry is None:
         actor.partition.unfinished.discard(actor.key)
         return None
@@ -90,15 +106,27 @@ async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting: str)
             f"and cannot be finished ({found.error.partition(':')[0]})",  # The rest is for operators.
             hint=f"correct the cause, and run `coterie actors resume-reminder TARGET {shlex.join(words)}`; "
             "`cancel-reminder` ends the message instead",
-            outcome=Outcome.UNKNOWN if waiting == found.id else Outcome.NOT_APPLIED,
+            outcome=Outcome.UNKNOWN if waiting_id == found.id else Outcome.NOT_APPLIED,
         )
     message = read_message(actor.resources.payload_hook.decode(found.body))
     method, arguments = await actor.resources.read_call(actor.key, message.target, message.body)
-    turn = Turn(actor, method, arguments, found.id, first=False, replies=not message.reminder, resumed=True)
-    return Unfinished(turn, message, entry)
+    turn = Turn(
+        actor,
+        method,
+        arguments,
+        found.id,
+        is_first_attempt=False,
+        stores_reply=not message.reminder,
+        resumed=True,
+    )
+    return Unfinished(turn, message)
 
 
 async def _reminder_of(actor: StoredActor, message: ActorMessage, id_: str) -> Entry | None:
-    """Return the reminder that a message runs for, unless it has been cancelled or replaced."""
-    entry = await actor.get(message.reminder) if message.reminder else None
-    return entry if entry is not None and read_reminder(entry.value).turn_id == id_ else None
+    """Return the reminder that triggered `message`, unless it has been cancelled or replaced."""
+    if not message.reminder:
+        return None
+    entry = await actor.get(message.reminder)
+    if entry is None or read_reminder(entry.value).turn_id != id_:
+        return None
+    return entry

@@ -1,13 +1,13 @@
-"""`Reminders`: runs the reminders of one partition.
+"""Runs the reminders of one partition when they are due.
 
-The Store has the truth. Memory only says when to look at an entry, so a reminder that was postponed or
-cancelled costs one read. The commit that saves a reminder's effects also deletes or advances it.
+The Store is the source of truth. The schedule in memory only says when to read an entry, so a reminder that
+was postponed or cancelled costs one read. The commit that saves a reminder's effects also deletes or advances
+the reminder.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn
@@ -22,12 +22,12 @@ from coterie._core.storage.reading import pages
 from coterie.errors import Conflict, Unavailable
 
 from .activation import Activation
-from .agenda import MAX_EXPECTED
 from .base import Actor
 from .effects import Effects
 from .parked import delete_journal
 from .records import UNFINISHED, Interrupted, Moved, Reminder, encode, is_intent, read_reminder
 from .resources import Resources
+from .schedule import MAX_IN_MEMORY
 from .stored import OwnedPartition
 from .turns import Turn
 
@@ -35,12 +35,12 @@ __all__ = ["Reminders"]
 
 _MAX_RUNNING = 16
 _POLL_S = 30.0
-"""The longest sleep, since the wall clock may jump."""
+"""The longest sleep between two checks for due reminders, because the wall clock may jump."""
 _OUTAGE_S = 0.5
 _BLOCKED_S = 1.0
 """How long a reminder is put off while its actor has an unfinished message."""
 _PARKED_S = 3600.0
-"""How often a parked entry is read again, in case this node has missed the news that it was resumed."""
+"""How often a parked reminder is read again, in case this node was not notified that it was resumed."""
 
 
 class Reminders:
@@ -52,62 +52,67 @@ class Reminders:
         self.failing: set[str] = set()
         self._resources = resources
         self._partition = partition
-        self._agenda = partition.agenda
+        self._schedule = partition.schedule
         self._activation_of = activation_of
         self._running: set[str] = set()
         self._inherited: set[str] = set()
         """The reminders that were overdue when this node took over: one may have killed the last owner."""
-        self._after: dict[str, Again] = {}
-        """How the last attempt at a failing reminder has ended, by its turn's id."""
+        self._retry_states: dict[str, Again] = {}
+        """The retry state of each failing reminder after its last attempt, by `Reminder.turn_id`."""
 
     async def run(self) -> NoReturn:
         """Run reminders when they are due, until cancelled."""
         await self._scan(first=True)
         while True:
-            self._agenda.changed.clear()
+            self._schedule.changed.clear()
             clock = self._resources.clock
-            now = await clock.now() if self._agenda else clock.time()
-            for key in self._agenda.take_due(now, limit=_MAX_RUNNING - len(self._running), but=self._running):
+            now = await clock.now() if self._schedule else clock.time()
+            for key in self._schedule.take_due(
+                now, limit=_MAX_RUNNING - len(self._running), running=self._running
+            ):
                 self._running.add(key)
                 self._resources.spawn(self._attempt(key))
-            if self._agenda.needs_scan(now) and len(self._running) < _MAX_RUNNING:
+            if self._schedule.needs_scan(now) and len(self._running) < _MAX_RUNNING:
                 await asyncio.sleep(_OUTAGE_S)
                 await self._scan()
                 continue
-            sleep_s = self._agenda.next_after(now) - now + 0.001
-            await wait_at_most(self._agenda.changed, min(_POLL_S, sleep_s))
+            sleep_s = self._schedule.next_after(now) - now + 0.001
+            await wait_at_most(self._schedule.changed, min(_POLL_S, sleep_s))
 
     async def _scan(self, *, first: bool = False) -> None:
-        self._agenda.expect_all()
+        self._schedule.begin_scan()
         prefix = self._resources.spec.keys.reminders_in(self._partition.owner.partition)
         async for page in pages(self._resources.store, prefix):
             for entry in page:
                 with self._resources.logging_failure(f"reading {entry.key}"):
                     reminder = self._read(entry)
-                    self._expect(entry, reminder)
+                    self._add_to_schedule(entry, reminder)
                     if is_intent(entry):
                         self._partition.unfinished.add(reminder.actor_key)
                     elif (
                         first
                         and not (reminder.parked or reminder.is_cleanup)
-                        and len(self._inherited) < MAX_EXPECTED
+                        and len(self._inherited) < MAX_IN_MEMORY
                         and reminder.next_attempt <= await self._resources.clock.now()
                     ):
                         self._inherited.add(entry.key)
-        self._partition.note_scanned()
+        self._partition.mark_scanned()
 
-    def _expect(self, entry: Entry, reminder: Reminder) -> None:
-        due = self._resources.clock.time() + _PARKED_S if reminder.parked else reminder.next_attempt
-        self._agenda.expect(entry.key, due)
+    def _add_to_schedule(self, entry: Entry, reminder: Reminder) -> None:
+        due = reminder.next_attempt
+        if reminder.parked:
+            due = self._resources.clock.time() + _PARKED_S
+        self._schedule.add(entry.key, due)
 
     def _read(self, entry: Entry) -> Reminder:
         reminder = read_reminder(entry.value)
-        if reminder.failures and len(self.failing) < MAX_EXPECTED:
+        if reminder.failures and len(self.failing) < MAX_IN_MEMORY:
             self.failing.add(entry.key)
         return reminder
 
     async def _attempt(self, key: str) -> None:
-        resources, again_s = self._resources, _OUTAGE_S
+        resources = self._resources
+        has_failed = True
         try:
             with resources.logging_failure(f"reading {key}"), suppress(Conflict, Lost, Unavailable):
                 await self._partition.owner.settle()
@@ -115,16 +120,16 @@ class Reminders:
                 self.failing.discard(key)
                 if entry is not None:
                     await self._run_if_due(entry, self._read(entry))
-                again_s = math.inf
+                has_failed = False
         finally:
-            if again_s < math.inf:  # Pause, even if the failed attempt has asked for another at once.
-                self._agenda.put_off(key, resources.clock.time() + again_s)
+            if has_failed:  # Pause, even if the failed attempt has asked for another at once.
+                self._schedule.postpone(key, resources.clock.time() + _OUTAGE_S)
             self._running.discard(key)
-            self._agenda.changed.set()
+            self._schedule.changed.set()
 
     async def _run_if_due(self, entry: Entry, reminder: Reminder) -> None:
         if reminder.parked or reminder.next_attempt > await self._resources.clock.now():
-            self._expect(entry, reminder)
+            self._add_to_schedule(entry, reminder)
         elif reminder.is_cleanup:
             await delete_journal(
                 self._resources.store, self._resources.spec, reminder, Check(entry.key, entry.version)
@@ -139,30 +144,34 @@ class Reminders:
 
     async def _wake(self, reminder: Reminder) -> None:
         """Activate the actor, which then looks for its unfinished message."""
-        resources, activation = self._resources, self._activation_of(reminder.actor_key)
+        resources = self._resources
+        activation = self._activation_of(reminder.actor_key)
         wake = replace(resources.spec.method("on_activate"), call=Actor.on_activate)
-        await activation.run_own(Turn(activation.actor, wake, (), resources.new_id()))
+        await activation.run_without_caller(Turn(activation.actor, wake, (), resources.new_id()))
 
     async def _defer(self, entry: Entry, reminder: Reminder) -> None:
-        """Let a reminder wait for the unfinished message of its actor."""
+        """Postpone a reminder, because its actor must first finish an interrupted message."""
         resources = self._resources
         record = await resources.store.get(resources.spec.keys.reminder(reminder.actor_key, UNFINISHED))
         if record is None:  # Its commit has failed, or a person has ended the message.
             await self._wake(reminder)
         is_parked = record is not None and read_reminder(record.value).parked
-        self._agenda.expect(entry.key, resources.clock.time() + (_POLL_S if is_parked else _BLOCKED_S))
+        delay_s = _POLL_S if is_parked else _BLOCKED_S
+        self._schedule.add(entry.key, resources.clock.time() + delay_s)
 
     async def _remind(self, entry: Entry, reminder: Reminder) -> None:
-        resources, activation = self._resources, self._activation_of(reminder.actor_key)
-        actor, is_inherited = activation.actor, entry.key in self._inherited
-        turn = Turn(actor, resources.spec.method("on_activate"), (), reminder.turn_id, first=False)
+        resources = self._resources
+        activation = self._activation_of(reminder.actor_key)
+        actor = activation.actor
+        is_inherited = entry.key in self._inherited
+        turn = Turn(actor, resources.spec.method("on_activate"), (), reminder.turn_id, is_first_attempt=False)
 
         async def work() -> None:
             body = actor.resources.payload_hook.decode(reminder.body)
             turn.method, turn.arguments = await resources.read_call(reminder.actor_key, reminder.target, body)
-            await activation.run_own(turn)
+            await activation.run_without_caller(turn)
 
-        def has_moved_on(error: BaseException) -> bool:
+        def needs_new_activation(error: BaseException) -> bool:
             is_unfinished = turn.intent is not None and turn.intent.sent and not turn.intent.finished
             return is_unfinished or isinstance(error, Interrupted | Moved)
 
@@ -171,24 +180,24 @@ class Reminders:
             turn.open(new=not (is_inherited or reminder.failures)),
             work,
             resources.spec.retry,
-            after=self._after.pop(turn.id, None),
-            deaths=is_inherited,
+            after=self._retry_states.pop(turn.id, None),
+            deaths=1 if is_inherited else 0,
             timeout_s=resources.spec.reminder_timeout_s,
-            is_final=has_moved_on,
+            is_final=needs_new_activation,
         )
         self._inherited.discard(entry.key)
         if isinstance(verdict, Done):
             self.failing.discard(entry.key)
             resources.count("reminded")
             return
-        if verdict.error is not None and has_moved_on(verdict.error):
+        if verdict.error is not None and needs_new_activation(verdict.error):
             raise Interrupted(f"the next activation of {actor.name} runs the reminder")
         if verdict.error is not None:
-            resources.note_failure(
+            resources.report_failure(
                 f"the reminder {reminder.target.partition('(')[0]} of {reminder.actor_key!r}", verdict
             )
-        if isinstance(verdict, Again) and len(self._after) < MAX_EXPECTED:
-            self._after[turn.id] = verdict
+        if isinstance(verdict, Again) and len(self._retry_states) < MAX_IN_MEMORY:
+            self._retry_states[turn.id] = verdict
         put = Put(entry.key, encode(reminder.after(verdict, resources.clock.time())))
         await self._partition.owner.commit(Commit((put,), (), (Check(entry.key, entry.version),)))
-        self._agenda.expect(entry.key, 0.0)
+        self._schedule.add(entry.key, 0.0)

@@ -1,4 +1,4 @@
-"""`Resources`: what all actors of one type share on a node."""
+"""The dependencies that all actors of one type share on a node."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _log = logging.getLogger("coterie.actors")
 
 
 class Resources:
-    """The ports, leases, tasks and counters of one actor type on a node. It knows no single actor."""
+    """The Store, clock, leases, background tasks and counters that the actors of one type share on a node."""
 
     def __init__(
         self,
@@ -55,11 +55,11 @@ class Resources:
         self.decoder: Callable[[str], Callable[[bytes], tuple[Any, ...]]] = functools.lru_cache(256)(
             lambda target: spec.method_at(target).spec.decoder(target)
         )
-        """Returns what reads the arguments of a reminder."""
+        """Returns the decoder for the arguments of a stored call, given a target such as `Cart.add(sku)`."""
         self.long_retention: Retention = Retention(
             self.store, max(runtime.config.of(ServiceSettings).replies_s, 2 * RETRY_WINDOW_S)
         )
-        """For replies to messages with an idempotency key."""
+        """Provides the leases under which the replies to messages with an idempotency key expire."""
         self.short_retention: Retention = Retention(self.store, 2 * RETRY_WINDOW_S)
         self.tasks: dict[asyncio.Task[None], None] = {}
         self._placement = placement
@@ -89,9 +89,10 @@ class Resources:
         """Encodes messages, replies and the arguments of reminders."""
         return self.spec.states.payload_hook
 
-    def note_failure(self, what: str, verdict: Again | Failed) -> None:
-        """Log and count a failed attempt at work that has no caller."""
-        error, is_parked = verdict.error, isinstance(verdict, Failed)
+    def report_failure(self, what: str, verdict: Again | Failed) -> None:
+        """Log and count a failed attempt of a reminder or of an unfinished message."""
+        error = verdict.error
+        is_parked = isinstance(verdict, Failed)
         self.count("reminder_failed")
         if isinstance(error, Diverged):
             self.count("diverged")
@@ -102,20 +103,20 @@ class Resources:
             "%s failed, and is %s: %s: %s",
             what, "parked" if is_parked else "retried",
             type(error).__name__, error,
-            exc_info=error and unexpected(error),
+            exc_info=unexpected(error) if error else None,
         )  # fmt: skip
 
     def forget_leases(self) -> None:
-        """Use new leases for the next records, since the Store may have lost the present ones."""
+        """Use new leases for future replies, because the Store may have lost the current leases."""
         for each in (self.long_retention, self.short_retention):
             each.forget()
 
     @contextmanager
     def logging_failure(self, what: str) -> Iterator[None]:
-        """Log an error of work that has no caller."""
+        """Log and suppress an error of background work. `Interrupted` and `Moved` are not logged."""
         try:
             yield
         except (Interrupted, Moved):
             pass
-        except Exception:  # noqa: BLE001 - the program's own
+        except Exception:  # noqa: BLE001 - the actor's code may raise anything
             _log.exception("%s failed", what)

@@ -22,30 +22,33 @@ from .turns import Turn
 
 __all__ = ["Saver"]
 
-_SHARED_BYTES = 128 * 1024
+_MAX_BATCH_BYTES = 128 * 1024
 """Turns share a commit until their replies, reminders and events reach this size."""
-_OWN_KEYS = 4
-"""The state, and the checks of the state, the partition and a reminder."""
+_REPLY_KEYS = 2
+"""Keys reserved for each turn in a commit: the reply's write, and the check that no reply exists yet."""
+_RESERVED_KEYS = 4
+"""Keys reserved in each commit: the state's write, and checks of the state, partition and reminder."""
 
 
 class _Batch(msgspec.Struct):
-    """The turns of one commit."""
+    """The turns whose changes are saved together in one commit."""
 
     state: bytes = b""
     writes: list[dict[str, bytes | None]] = []
-    """Those of each turn."""
+    """The writes of each turn, by key. None deletes the entry."""
     turns: list[tuple[Turn, bytes | None]] = []
-    """Each with the record of its reply."""
+    """Each turn with its encoded reply, or with None if the reply is not stored."""
     waiters: list[asyncio.Future[int]] = []
-    keys: int = _OWN_KEYS
+    keys: int = _RESERVED_KEYS
     size: int = 0
     sent: bool = False
 
 
 class Saver:
-    """The unsaved turns of an activation. It exists only while there are any.
+    """Commits the changes of one actor's turns in order, in batches (group commit).
 
-    At its end it calls `ended` with whether all turns were saved.
+    A saver exists only while there are unsaved turns. When it stops, it calls `ended` with whether all turns
+    were saved.
     """
 
     __slots__ = ("_actor", "_batches", "_ended")
@@ -57,24 +60,29 @@ class Saver:
 
     def add(self, turn: Turn, state: bytes, writes: dict[str, bytes | None], reply: bytes | None) -> None:
         """Add a turn to the next commit; raise `TooLarge` if the Store would refuse it."""
-        actor, batches = self._actor, self._batches
+        actor = self._actor
+        batches = self._batches
         limits = actor.resources.limits
-        keys, size = len(writes) + 2 + (turn.copy is not None), len(reply or b"")
+        keys = len(writes) + _REPLY_KEYS
+        if turn.reply_copy is not None:
+            keys += 1
+        size = len(reply or b"")
         largest = size
         for key, value in writes.items():
             largest = max(largest, len(value or b""))
             if key != actor.state_key:
                 validate_key(key, limits.max_key_bytes)
                 size += len(value or b"")
-        if largest > limits.max_value_bytes or keys + _OWN_KEYS > limits.max_commit_keys:
+        if largest > limits.max_value_bytes or keys + _RESERVED_KEYS > limits.max_commit_keys:
             raise TooLarge(
                 f"{actor.name}.{turn.method.name} would save {len(writes)} entries of up to "
-                f"{largest:,} bytes; the limits are {limits.max_commit_keys - _OWN_KEYS - 2} entries and "
-                f"{limits.max_value_bytes:,} bytes",
+                f"{largest:,} bytes; the limits are {limits.max_commit_keys - _RESERVED_KEYS - _REPLY_KEYS} "
+                f"entries and {limits.max_value_bytes:,} bytes",
                 hint="the state, each reminder and each event count; spread them over more actors",
             )
         turn.changed = actor.state_key in writes
-        keys -= turn.changed
+        if turn.changed:
+            keys -= 1  # The write of the state is already reserved.
         last = batches[-1] if batches else None
         if last is None:
             actor.resources.spawn(self._run())
@@ -82,9 +90,10 @@ class Saver:
             last is None
             or last.sent
             or last.keys + keys > limits.max_commit_keys
-            or last.size + size > _SHARED_BYTES
+            or last.size + size > _MAX_BATCH_BYTES
         ):
-            batches.append(last := _Batch())
+            last = _Batch()
+            batches.append(last)
         last.state = state
         last.writes.append(writes)
         last.turns.append((turn, reply))
@@ -92,13 +101,17 @@ class Saver:
         last.size += size
 
     def saved(self) -> asyncio.Future[int]:
-        """Wait until all turns so far are saved. The result is the version that their commit checked."""
+        """Return a future that is done when all turns so far are saved.
+
+        Its result is the version that the actor's state had before the last of their commits.
+        """
         waiter: asyncio.Future[int] = self._actor.resources.loop.create_future()
         self._batches[-1].waiters.append(waiter)
         return waiter
 
     async def _run(self) -> None:
-        actor, batches = self._actor, self._batches
+        actor = self._actor
+        batches = self._batches
         failure: Exception | None = None
         try:
             while batches:
@@ -127,11 +140,14 @@ class Saver:
 
     async def _commit(self, batch: _Batch) -> None:
         batch.sent = True
-        actor, resources = self._actor, self._actor.resources
+        actor = self._actor
+        resources = self._actor.resources
         effects = [turn.effects for turn, _ in batch.turns if turn.effects is not None]
         for each in effects:
             await each.complete()
-        writes = {key: value for each in batch.writes for key, value in each.items()}
+        writes: dict[str, bytes | None] = {}
+        for turn_writes in batch.writes:
+            writes |= turn_writes
         puts = [Put(key, value) for key, value in writes.items() if value is not None]
         deletes = [key for key, value in writes.items() if value is None]
         checks = [Check(actor.state_key, actor.version), *(each.check for each in effects if each.check)]
@@ -141,20 +157,21 @@ class Saver:
                 retention = resources.long_retention if turn.digest else resources.short_retention
                 puts.append(Put(key, reply, await retention.lease()))
                 checks.append(Check(key, ABSENT))
-                if turn.copy is not None and turn.caller is not None:
+                if turn.reply_copy is not None and turn.caller is not None:
                     # The copy expires only if the caller's journal does.
-                    lease = turn.caller.lease and await resources.long_retention.lease()
-                    puts.append(Put(turn.copy.key, turn.copy.value, lease))
+                    lease = await resources.long_retention.lease() if turn.caller.lease else 0
+                    puts.append(Put(turn.reply_copy.key, turn.reply_copy.value, lease))
         commit = Commit(tuple(puts), tuple(deletes), tuple(checks))
         try:
             with resources.runtime.operations.begin("commit", resources.spec.name, commit) as operation:
-                operation.result = revision = await actor.partition.owner.commit(commit)
+                revision = await actor.partition.owner.commit(commit)
+                operation.result = revision
         finally:  # A commit that failed may have been applied.
             for each in effects:
                 for key, due in each.due.items():
-                    actor.partition.agenda.expect(key, due)
+                    actor.partition.schedule.add(key, due)
         if actor.state_key in writes:
-            actor.note_saved(ABSENT if writes[actor.state_key] is None else revision, batch.state)
+            actor.mark_saved(ABSENT if writes[actor.state_key] is None else revision, batch.state)
         for turn, _ in batch.turns:
             turn.wrote = revision if turn.changed else 0
         for each in effects:

@@ -19,12 +19,12 @@ from coterie._core.ranges import Count, Range, check_known, field_rules
 from coterie.access import Who, rule_of
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
 from coterie.services import Policy, client, service
+from coterie.services.calling.clients import with_key
 from coterie.services.catalog import services_of
-from coterie.services.clients import with_key
 from coterie.services.methods import method_of, typevars_of
 from coterie.services.spec import MethodSpec, ServiceSpec, describe_method
 
-from .facts import EDITED
+from .node_requests import EDITED
 from .records import ActorKeys, Moved
 
 __all__ = ["ActorClass", "ActorMethod", "ActorOptions", "ActorSpec"]
@@ -164,18 +164,21 @@ class ActorSpec:
         async def refuse(*_: object) -> None:
             raise Moved("the node is still starting")
 
-        spec, kind = method.spec, inspect.Parameter.POSITIONAL_OR_KEYWORD
+        spec = method.spec
+        kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
         if any(each.name == KEY for each in spec.parameters):
             raise InvalidConfiguration(f"{spec.target}: the parameter name {KEY!r} is reserved")
         stub: Any = refuse
         marks = vars(getattr(self.cls, method.name)).items()
         vars(stub).update({name: mark for name, mark in marks if name.startswith("__coterie_")})
-        if (rule := rule_of(self.cls, method.name)) is not None:
+        rule = rule_of(self.cls, method.name)
+        if rule is not None:
             stub.__coterie_allow__ = rule
         own = [inspect.Parameter(each.name, kind, default=each.default) for each in spec.parameters]
         stub.__signature__ = inspect.Signature([*(inspect.Parameter(n, kind) for n in ("self", KEY)), *own])
         stub.__annotations__ = {KEY: str, **{p.name: p.type for p in spec.parameters}, "return": spec.returns}
-        stub.__name__, stub.__doc__ = method.name, spec.doc
+        stub.__name__ = method.name
+        stub.__doc__ = spec.doc
         return stub
 
     def client(self, app: App, *, policy: Policy | None, routed: bool) -> Any:
@@ -184,9 +187,9 @@ class ActorSpec:
             raise InvalidConfiguration(
                 f"a client of {self} takes only a policy", hint="for_key(key) decides where a call goes"
             )
-        return (
-            self._client if policy is None else self._reference(client(app, self.service.cls, policy=policy))
-        )
+        if policy is None:
+            return self._client
+        return self._reference(client(app, self.service.cls, policy=policy))
 
     def _reference(self, plain: Any) -> Any:
         """Return an actor reference that passes its key to each method of the service client `plain`."""

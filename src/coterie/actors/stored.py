@@ -1,4 +1,4 @@
-"""A partition and an actor as their owner knows them from the Store."""
+"""A node's view of the partitions that it owns, and of the stored state of their actors."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from coterie._core.ports.store import ABSENT, Entry
 from coterie.errors import LeaseLost, Outcome, Unavailable
 from coterie.events.partitions.groups import Ownership
 
-from .agenda import Agenda
 from .records import UNFINISHED, Interrupted, Moved
 from .resources import Resources
+from .schedule import ReminderSchedule
 
 __all__ = ["OwnedPartition", "StoredActor"]
 
 
 class OwnedPartition:
-    """This node's hold on a partition, and what it has learned of its reminders and unfinished messages."""
+    """This node's ownership of a partition, with the partition's due reminders and unfinished messages."""
 
     def __init__(self, owner: Ownership, runtime: Runtime) -> None:
         self.owner: Ownership = owner
-        self.agenda: Agenda = Agenda()
+        self.schedule: ReminderSchedule = ReminderSchedule()
         self.unfinished: set[str] = set()
-        """The keys of the actors that are known to have an unfinished message, or a commit of one."""
+        """The keys of the actors for which an unfinished message is stored, or is being stored."""
         self.closed: bool = False
         self._scanned = False
         self._membership = runtime.block(MembershipBlock).membership
@@ -31,7 +31,7 @@ class OwnedPartition:
         self._valid_until = 0.0
 
     def is_owned(self) -> bool:
-        """Return whether turns may begin: the partition is open, and the lease of this node lives."""
+        """Return whether turns may begin: the partition is open, and this node's lease has not expired."""
         now = self._boottime()
         if now >= self._valid_until:
             self._valid_until = now + self.owner.lease.valid_for_s
@@ -42,7 +42,7 @@ class OwnedPartition:
         return self._membership.is_certain(self.owner.lease)
 
     async def confirm(self) -> None:
-        """Return if `is_certain` was true at some moment of this call. Raises `Moved` otherwise."""
+        """Confirm that no other node has taken the partition over. Raises `Moved` if that is not certain."""
         try:
             await self._membership.confirm(self.owner.lease)
         except (LeaseLost, Unavailable) as error:
@@ -52,8 +52,8 @@ class OwnedPartition:
         """Let no more turns begin."""
         self.closed = True
 
-    def note_scanned(self) -> None:
-        """Note that `unfinished` is complete."""
+    def mark_scanned(self) -> None:
+        """Record that the partition was scanned, so `unfinished` lists all of its unfinished messages."""
         self._scanned = True
 
     def may_be_unfinished(self, key: str) -> bool:
@@ -62,7 +62,7 @@ class OwnedPartition:
 
 
 class StoredActor:
-    """The entries of one actor, and the version of its state that this node has last read or written."""
+    """The Store keys of one actor, and the state that this node has last read or committed."""
 
     __slots__ = ("key", "partition", "resources", "saved", "state_key", "version")
 
@@ -71,27 +71,27 @@ class StoredActor:
         self.partition: OwnedPartition = partition
         self.key: str = key
         self.state_key: str = resources.spec.keys.states + key
-        """The key of its state in the Store."""
         self.version: int = ABSENT
         self.saved: bytes = b""
-        """The state at `version`."""
+        """The encoded state that this node has last read from the Store or committed."""
 
     @property
     def name(self) -> str:
-        """Such as `Cart[ann]`."""
+        """The actor's type and key for logs and errors, such as `Cart[ann]`."""
         return f"{self.resources.spec.name}[{self.key}]"
 
     @property
     def unfinished_key(self) -> str:
-        """The key of the record of its unfinished message."""
+        """The Store key under which the actor's unfinished message is recorded."""
         return self.resources.spec.keys.reminder(self.key, UNFINISHED)
 
-    def note_saved(self, version: int, state: bytes) -> None:
-        """Note that the Store has `state` at `version`."""
-        self.version, self.saved = version, state
+    def mark_saved(self, version: int, state: bytes) -> None:
+        """Remember that the Store has `state` at `version`."""
+        self.version = version
+        self.saved = state
 
     async def get(self, key: str) -> Entry | None:
-        """Read an entry that no earlier commit of this partition can still change."""
+        """Read an entry from the Store, after settling any commit of this partition that is in doubt."""
         try:
             if self.partition.owner.in_doubt:
                 await self.partition.owner.settle()

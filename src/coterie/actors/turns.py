@@ -15,7 +15,7 @@ from coterie._core.effects.steps import NoEffects, Step, called_without_effects
 from coterie._core.ports.context import CURRENT, Call, Caller
 from coterie._core.ports.store import Put
 from coterie.errors import CoterieError, Diverged, InvalidArgument
-from coterie.services.remote import stored_call
+from coterie.services.calling.remote import stored_call
 
 from .effects import Effects
 from .intents import TurnIntent
@@ -26,62 +26,69 @@ from .stored import StoredActor
 __all__ = ["Turn", "effects_of"]
 
 
-_OTHER_KEYS = 8
-"""What a turn's commit needs beside its effects: the state, the reply with its copy, and their checks."""
+_RESERVED_KEYS = 8
+"""Keys reserved in a turn's commit for the state, the reply, the reply's copy, and the checks."""
 
 
 class Turn(msgspec.Struct, eq=False):
-    """One run of a method. It is the `Scope` of the message, whose execution is made at the first step."""
+    """One run of an actor's method, for a call, a reminder, a timer or a hook.
+
+    A turn is the `Scope` in which the method's operations are journaled. Most methods have none, so the
+    `Execution` with the journal is created on first use.
+    """
 
     actor: StoredActor
     method: ActorMethod
     arguments: tuple[Any, ...]
     id: str
-    """The same for all attempts at a message."""
+    """The id of the message. All attempts of a message have the same id."""
     callers: tuple[str, ...] = ()
     """The labels of the turns that wait for this one, outermost first."""
-    first: bool = True
-    """Whether this is the first attempt, so that there are no records to look for."""
-    replies: bool = False
-    """Whether the reply is recorded."""
+    is_first_attempt: bool = True
+    """Whether this is certainly the message's first attempt, so that no reply can be stored yet."""
+    stores_reply: bool = False
+    """Whether the reply may be stored, so that a duplicate of the message gets the same reply."""
     digest: bytes = b""
-    """Of the arguments, if the message has an idempotency key. Its reply is then kept for `replies_s`."""
+    """A hash of the arguments, if the caller chose an idempotency key.
+
+    The reply is then kept for `replies_s`.
+    """
     intent: TurnIntent | None = None
     effects: Effects | None = None
     execution: Execution | None = None
     caller: Caller | None = None
-    """The execution that has sent the message."""
-    copy: Put | None = None
-    """The write that copies its reply into the caller's journal, which keeps it for as long as needed."""
+    """Locates the journal of the task, handler or actor that sent the message, if any."""
+    reply_copy: Put | None = None
+    """The write that copies the reply into the caller's journal, where it lasts as long as the caller."""
     resumed: bool = False
-    """Whether it finishes a message that an earlier turn has left unfinished."""
+    """Whether this turn finishes a message that an earlier turn has left unfinished."""
     instance: object = None
-    """The object whose method it runs, for as long as the method is running."""
+    """The `Actor` object while the method is running, and None otherwise."""
     changed: bool = False
-    """Whether it has changed the state."""
+    """Whether this turn has changed the actor's state."""
     read: int | None = None
-    """For observers: the version of the state that the answer is based on."""
+    """The version of the state on which the reply is based. Only observers, such as checkers, use it."""
     wrote: int = 0
-    """For observers: the revision that saved its change of the state."""
+    """The Store revision that saved this turn's change of the state, or 0. Only observers use it."""
 
     @property
     def label(self) -> str:
-        """Its name for people, a space, and its id."""
+        """The turn's name in deadlock detection, such as `Cart[ann].add <message id>`."""
         return f"{self.actor.name}.{self.method.name} {self.id}"
 
     @property
     def is_reminder(self) -> bool:
-        """Whether it runs for a reminder, which has no caller to take an error."""
-        return self.intent is not None and not self.replies
+        """Whether this turn runs a reminder, so that no caller would receive an error."""
+        return self.intent is not None and not self.stores_reply
 
     @property
     def has_effects(self) -> bool:
-        """Whether it may have changed something outside its actor."""
+        """Whether this turn may have changed something outside its actor."""
         return self.execution is not None and self.execution.may_have_acted
 
     @property
-    def refusal(self) -> NoEffects | None:
-        """Its scope, if it may only read."""
+    def read_only_scope(self) -> NoEffects | None:
+        """A scope that rejects all side effects if this turn may only read, and None otherwise."""
         if self.method.reentrant:
             return NoEffects(
                 f"{self.method.spec.target} is @reentrant, so it may only read", "remove @reentrant"
@@ -91,21 +98,20 @@ class Turn(msgspec.Struct, eq=False):
         return None
 
     def changes(self, writes: Mapping[str, object]) -> bool:
-        """Return whether it has changed anything, if it saves `writes`.
-
-        Deleting its own records does not count.
-        """
-        if self.actor.resources.spec.repeatable and not self.first:
-            return True  # Nothing says what an earlier attempt has done.
-        own, steps = (self.actor.unfinished_key, self._cleanup_key), self.actor.resources.spec.keys.steps
+        """Return whether this turn has side effects, or `writes` change more than its intent and journal."""
+        if self.actor.resources.spec.repeatable and not self.is_first_attempt:
+            return True  # Without a journal, the effects of an earlier attempt are unknown.
+        own = (self.actor.unfinished_key, self._cleanup_key)
+        steps = self.actor.resources.spec.keys.steps
         return self.has_effects or any(key not in own and not key.startswith(steps) for key in writes)
 
     def prepare_intent(self, here: Call) -> None:
-        """Create the intent of a call or a reminder, before the method can change its arguments."""
+        """Copy the message for crash recovery, before the method can mutate its arguments. No I/O."""
         effects = self.effects
         reminder = effects.check.key if effects and effects.check else ""
-        if self.intent is None and (self.replies or reminder):
-            spec, now = self.method.spec, self.actor.resources.loop.time()
+        if self.intent is None and (self.stores_reply or reminder):
+            spec = self.method.spec
+            now = self.actor.resources.loop.time()
             target, body = stored_call(spec, self.arguments)
             timeout_s = (here.deadline or now) - now
             message = ActorMessage(
@@ -114,15 +120,19 @@ class Turn(msgspec.Struct, eq=False):
             self.intent = TurnIntent(self.actor, message)
 
     def clean_up(self) -> None:
-        """Let the commit of this turn delete its intent and its journal, if the Store may have them.
+        """Make this turn's commit delete its intent and its journal, if the Store may have them.
 
-        If the pages are too many or not all known, it sets a reminder to delete them.
+        If the journal's keys do not fit in the commit, or are not all known, a reminder deletes them later.
         """
         if self.intent is not None and self.intent.sent:
             self.intent.finish(self.open_effects())
-        if self.execution is not None and (keys := sorted(self.execution.pages.keys)):
-            effects, actor = self.open_effects(), self.actor
-            room = actor.resources.limits.max_commit_keys - _OTHER_KEYS - len(effects.writes)
+        if self.execution is None:
+            return
+        keys = sorted(self.execution.pages.keys)
+        if keys:
+            effects = self.open_effects()
+            actor = self.actor
+            room = actor.resources.limits.max_commit_keys - _RESERVED_KEYS - len(effects.writes)
             if len(keys) <= room and not self.execution.in_doubt:
                 effects.writes.update(dict.fromkeys(keys))
             else:
@@ -133,24 +143,31 @@ class Turn(msgspec.Struct, eq=False):
         return self.actor.resources.spec.keys.cleanup(self.actor.key, self.id)
 
     def open_effects(self) -> Effects:
-        """Return its effects. Most turns have none, so they are made at the first use."""
+        """Return the buffer for this turn's reminders, timers and events. It is created on first use."""
         if self.effects is None:
             self.effects = Effects(self.actor, self.id)
         return self.effects
 
     def scope(self) -> Execution | Step | None:
-        """Return what records the next step."""
-        return self.refusal or self.open(new=True).scope()
+        """Return the scope that journals the method's next operation, or rejects it in a read-only turn."""
+        read_only = self.read_only_scope
+        if read_only is not None:
+            return read_only
+        return self.open(new=True).scope()
 
     def forked(self, task: asyncio.Future[Any]) -> None:
-        """Note that the method has created a task."""
+        """Register an asyncio task that the method has created with the turn's execution."""
         self.open(new=True).forked(task)
 
     def open(self, *, new: bool) -> Execution:
-        """Return its execution. Only a turn that is resumed can find pages, since the intent comes first."""
+        """Return the `Execution` that journals this turn, and create it on first use.
+
+        `new` says that no earlier attempt can have left a journal in the Store.
+        """
         if self.execution is None:
             resources = self.actor.resources
-            prefix, owner = resources.spec.keys.journal(self.id), self.actor.partition.owner
+            prefix = resources.spec.keys.journal(self.id)
+            owner = self.actor.partition.owner
             self.execution = Execution(
                 Journal(
                     resources.store,
@@ -161,17 +178,17 @@ class Turn(msgspec.Struct, eq=False):
                 ),
                 prefix,
                 new=new,
-                repeatable=resources.spec.repeatable or not (self.replies or self.is_stored),
-                before_effect=self._record,
+                repeatable=resources.spec.repeatable or not (self.stores_reply or self.is_stored),
+                before_effect=self._record_intent,
             )
         return self.execution
 
     @property
     def is_stored(self) -> bool:
-        """Whether it runs for an entry of the Store: a reminder, or an unfinished message."""
+        """Whether this turn runs a stored call: a reminder, or an unfinished message."""
         return self.resumed or (self.effects is not None and self.effects.check is not None)
 
-    async def _record(self) -> None:
+    async def _record_intent(self) -> None:
         if self.intent is not None and not self.intent.recorded:
             now = await self.actor.resources.clock.now()
             if self.open(new=True).is_stopped:  # The turn has ended meanwhile, as one without effects.
@@ -180,9 +197,10 @@ class Turn(msgspec.Struct, eq=False):
 
     async def conclude(self, error: BaseException) -> tuple[BaseException, bool]:
         """Return why the method has failed, and whether the turn must be finished by a later attempt."""
-        execution, intent = self.execution, self.intent
+        execution = self.execution
+        intent = self.intent
         if intent is not None:
-            intent.is_ending = False  # What it has returned may have been refused.
+            intent.is_ending = False  # The method may have returned, and its state been rejected.
         if execution is None:
             return error, False
         is_reply = isinstance(error, Exception) and not self.is_reminder and not execution.is_stopped
@@ -192,7 +210,7 @@ class Turn(msgspec.Struct, eq=False):
                 await execution.end(error)
             except CoterieError as refused:
                 if isinstance(refused, Diverged) and not is_declared:
-                    execution.blame(error)  # An earlier attempt has got further, so the error may pass.
+                    execution.blame(error)  # An earlier attempt got further, so the error may be transient.
                 else:
                     error = refused
             else:

@@ -32,7 +32,7 @@ _ModelHandler: TypeAlias = Callable[[_Request], Awaitable[_Response]]
 _ToolResult: TypeAlias = ToolMessage | Command[Any]
 
 _TRUNCATION_ERRORS = frozenset({"ContentFilterFinishReasonError", "LengthFinishReasonError"})
-"""Errors of OpenAI's client, by name, because that package may not be installed."""
+"""The class names of OpenAI's errors for a truncated response. That package may not be installed."""
 
 
 class CoterieMiddleware(AgentMiddleware[Any, Any]):
@@ -182,7 +182,10 @@ def _load_response(stored: str, request: _Request) -> _Response:
 
 
 def _tagged(value: object) -> tuple[str, object]:
-    """Convert messages and commands to JSON data. LangGraph's serializer would import what the data names."""
+    """Convert messages and commands to JSON data, as pairs of a type tag and a value.
+
+    LangGraph's own serializer is avoided, because it imports any class that the stored data names.
+    """
     if isinstance(value, BaseMessage):
         return "message", message_to_dict(value)
     if isinstance(value, Command):
@@ -200,7 +203,7 @@ def _tagged(value: object) -> tuple[str, object]:
 
 
 def _untagged(tag: str, data: Any) -> Any:
-    """Reverse `_tagged`."""
+    """Rebuild a message, a command or a plain value from the type tag and the data of `_tagged`."""
     if tag == "scalar":
         return data
     if tag == "message":

@@ -24,6 +24,7 @@ from agents import (
     ModelProvider,
     ModelResponse,
     MultiProvider,
+    RunContextWrapper,
     ToolOutputFileContent,
     ToolOutputImage,
     ToolOutputText,
@@ -31,7 +32,7 @@ from agents import (
     UserError,
 )
 from agents.function_schema import function_schema
-from agents.items import TResponseStreamEvent
+from agents.items import TResponseInputItem, TResponseStreamEvent
 from agents.mcp import MCPServer
 from agents.tool_context import ToolContext
 from mcp.types import CallToolResult
@@ -55,7 +56,7 @@ _RESPONSE = TypeAdapter(ModelResponse)
 _MCP_TOOLS = TypeAdapter(list[McpTool])
 _MCP_RESULT = TypeAdapter(CallToolResult)
 _TRUNCATION_MARKS = ("response.incomplete", "finish_reason='length'")
-"""Only the message of the framework's error tells a truncated answer from a broken stream or an outage."""
+"""Texts in a `ModelBehaviorError` that mean a truncated response, as opposed to a broken stream."""
 
 
 def durable(
@@ -76,11 +77,14 @@ def durable(
     string, in place of `RunConfig.model_provider`.
     """
     adapter = _Adapter(output, tools, ToolOptions(retry=retry), provider or MultiProvider())
-    made = adapter.agent(agent)
+    clone = adapter.agent(agent)
     known = [each for _, each in adapter.copies.values()]
     if not any(each.mcp_servers or Handoff in map(type, each.handoffs) for each in known):
-        warn_of_unknown_tools(tools, (tool.name for each in known for tool in each.tools))
-    return made
+        names = []
+        for each in known:
+            names += [tool.name for tool in each.tools]
+        warn_of_unknown_tools(tools, names)
+    return clone
 
 
 @dataclass
@@ -99,38 +103,39 @@ class _Adapter:
         if isinstance(agent.model, _Model):
             return agent
         if id(agent) not in self.copies:
-            made = agent.clone(
+            clone = agent.clone(
                 model=_Model(agent, self),
                 model_settings=agent.model_settings,
                 tools=[self._tool(each) if isinstance(each, FunctionTool) else each for each in agent.tools],
                 mcp_servers=[cast("MCPServer", _Server(each, self)) for each in agent.mcp_servers],
             )
-            self.copies[id(agent)] = agent, made
-            made.handoffs = [
+            self.copies[id(agent)] = agent, clone
+            clone.handoffs = [
                 self.agent(each) if isinstance(each, Agent) else self._handoff(each)
                 for each in agent.handoffs
             ]
         return self.copies[id(agent)][1]
 
     def _handoff(self, handoff: Handoff[C, Any]) -> Handoff[C, Any]:
-        async def invoke(context: Any, arguments: str) -> Agent[Any]:
+        async def invoke(context: RunContextWrapper[C], arguments: str) -> Agent[Any]:
             return self.agent(await handoff.on_invoke_handoff(context, arguments))
 
-        made = copy.copy(handoff)
-        made.on_invoke_handoff = invoke
-        return made
+        clone = copy.copy(handoff)
+        clone.on_invoke_handoff = invoke
+        return clone
 
     def _tool(self, tool: FunctionTool) -> FunctionTool:
-        if (inner := tool._agent_instance) is not None:  # noqa: SLF001 - nothing public says so
+        inner = tool._agent_instance  # noqa: SLF001 - nothing public says so
+        if inner is not None:
             # An agent that is used as a tool runs in the workflow body. If it ran as a single step, a replay
             # would lose its approvals and its usage counts.
             if not isinstance(inner.model, _Model):
                 hint = "write durable(agent).as_tool(...)"
                 raise InvalidConfiguration(f"the agent of the tool {tool.name!r} is not durable", hint=hint)
             return tool
-        made = copy.copy(tool)
-        made.on_invoke_tool = _Tool(tool, self.tools.get(tool.name, ToolOptions())).invoke
-        return made
+        clone = copy.copy(tool)
+        clone.on_invoke_tool = _Tool(tool, self.tools.get(tool.name, ToolOptions())).invoke
+        return clone
 
 
 class _Tool:
@@ -140,26 +145,28 @@ class _Tool:
     """
 
     def __init__(self, tool: FunctionTool, options: ToolOptions) -> None:
-        self._tool, self._options = tool, options
+        self._tool = tool
+        self._options = options
         function = getattr(tool, "__wrapped__", None)
-        self._parameters = (
-            function_schema(function, strict_json_schema=False).params_pydantic_model
-            if function and options.undo
-            else None
-        )
+        self._parameters: type[BaseModel] | None = None
+        if function and options.undo:
+            self._parameters = function_schema(function, strict_json_schema=False).params_pydantic_model
         returns = get_type_hints(function).get("return") if function else None
         is_class = isinstance(returns, type) and (issubclass(returns, BaseModel) or is_dataclass(returns))
         self._result_class: Any = returns if is_class else None
 
     async def invoke(self, context: ToolContext[Any], arguments: str) -> object:
-        tool, options = self._tool, self._options
+        tool = self._tool
+        options = self._options
         if not is_in_body():
             return await tool.on_invoke_tool(context, arguments)
         try:
             given = dict(json.loads(arguments or "{}"))
-            given = dict(self._parameters(**given)) if self._parameters else given
+            if self._parameters:
+                given = dict(self._parameters(**given))
         except (TypeError, ValueError):  # The tool will not run, so there is nothing to undo.
-            given, options = {}, ToolOptions()
+            given = {}
+            options = ToolOptions()
         stored = await record(
             partial(self._work, context, arguments),
             name=f"tool {tool.name}",
@@ -171,22 +178,25 @@ class _Tool:
             interruptible=tool.timeout_seconds is not None,
         )
         has_class, result = from_json(stored)
-        return TypeAdapter(self._result_class).validate_json(result) if has_class else result
+        if has_class:
+            return TypeAdapter(self._result_class).validate_json(result)
+        return result
 
     async def _work(self, context: ToolContext[Any], arguments: str) -> str:
         result = await self._tool.on_invoke_tool(context, arguments)
         if type(result) is self._result_class:
             return to_json([True, to_json(result).decode()]).decode()
-        return to_json(
-            [False, result if self._tool.output_json_schema else _as_the_model_sees_it(result)]
-        ).decode()
+        if not self._tool.output_json_schema:
+            result = _as_the_model_sees_it(result)
+        return to_json([False, result]).decode()
 
 
 class _Model(Model):
     """Runs an agent's model calls as steps, keyed by the input's length, which grows with each turn."""
 
     def __init__(self, agent: Agent[Any], adapter: _Adapter) -> None:
-        self._agent, self._adapter = agent, adapter
+        self._agent = agent
+        self._adapter = adapter
 
     @cached_property
     def _model(self) -> Model:
@@ -194,19 +204,23 @@ class _Model(Model):
         return model if isinstance(model, Model) else self._adapter.provider.get_model(model)
 
     async def get_response(
-        self, system_instructions: str | None, input: Any, *args: Any, **kwargs: Any
+        self,
+        system_instructions: str | None,
+        input: str | list[TResponseInputItem],
+        *args: Any,
+        **kwargs: Any,
     ) -> ModelResponse:
-        async def ask() -> ModelResponse:
+        async def request() -> ModelResponse:
             if self._adapter.output is None:
                 return await self._model.get_response(system_instructions, input, *args, **kwargs)
             return await self._stream(system_instructions, input, *args, **kwargs)
 
-        return await self._call(ask, input)
+        return await self._call(request, input)
 
     async def stream_response(
         self,
         system_instructions: str | None,
-        input: Any,
+        input: str | list[TResponseInputItem],
         *args: Any,
         **kwargs: Any,
     ) -> AsyncIterator[TResponseStreamEvent]:
@@ -225,17 +239,20 @@ class _Model(Model):
             type="response.completed", response=response, sequence_number=len(deltas)
         )
 
-    async def _call(self, ask: Callable[[], Awaitable[ModelResponse]], given: Any) -> ModelResponse:
+    async def _call(
+        self, request: Callable[[], Awaitable[ModelResponse]], given: str | list[TResponseInputItem]
+    ) -> ModelResponse:
         if not is_in_body():
-            return await ask()
+            return await request()
 
         async def work() -> str:
-            response = await ask()
+            response = await request()
             items = [each.to_dict(mode="json", warnings=False) for each in response.output]
             rest = _RESPONSE.dump_python(response, mode="json", exclude={"output"}, exclude_unset=True)
             return to_json([items, rest]).decode()
 
-        name, turn = f"model of {self._agent.name}", 1 if isinstance(given, str) else len(given)
+        name = f"model of {self._agent.name}"
+        turn = 1 if isinstance(given, str) else len(given)
         stored = await record(
             work, name=name, key=turn, options=self._adapter.default, is_final=_is_final, interruptible=True
         )
@@ -248,7 +265,8 @@ class _Model(Model):
 
     async def _stream(self, *args: Any, **kwargs: Any) -> ModelResponse:
         """Stream a response, write its text to the output, and return the complete response."""
-        response, items = None, []
+        response = None
+        items = []
         async for event in self._model.stream_response(*args, **kwargs):
             if event.type == "response.output_text.delta" and self._adapter.output is not None:
                 await write_token(self._adapter.output, event.delta)
@@ -269,15 +287,17 @@ class _Server:
     """An MCP server whose tools are listed and called in steps."""
 
     def __init__(self, server: MCPServer, adapter: _Adapter) -> None:
-        self._server, self._adapter = server, adapter
+        self._server = server
+        self._adapter = adapter
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._server, name)
 
     async def list_tools(self, *args: Any, **kwargs: Any) -> list[McpTool]:
-        ask, name = partial(self._server.list_tools, *args, **kwargs), f"tools of {self._server.name}"
+        request = partial(self._server.list_tools, *args, **kwargs)
+        name = f"tools of {self._server.name}"
         return await _recorded(
-            ask, _MCP_TOOLS, name=name, key=name, options=ToolOptions(), interruptible=True
+            request, _MCP_TOOLS, name=name, key=name, options=ToolOptions(), interruptible=True
         )
 
     async def call_tool(
@@ -294,13 +314,15 @@ class _Server:
         )
 
 
-async def _recorded(ask: Callable[[], Awaitable[T]], kind: TypeAdapter[T], **how: Any) -> T:
-    """Return the result of `ask`, through a step if in a workflow body. `how` is passed to `record`."""
+async def _recorded(request: Callable[[], Awaitable[T]], kind: TypeAdapter[T], **step_options: Any) -> T:
+    """Await `request`, as a step if in a workflow body. `step_options` are passed to `record`."""
 
     async def work() -> str:
-        return kind.dump_json(await ask(), by_alias=True, exclude_unset=True).decode()
+        return kind.dump_json(await request(), by_alias=True, exclude_unset=True).decode()
 
-    return kind.validate_json(await record(work, is_final=_is_final, **how)) if is_in_body() else await ask()
+    if not is_in_body():
+        return await request()
+    return kind.validate_json(await record(work, is_final=_is_final, **step_options))
 
 
 def _text_deltas(response: ModelResponse) -> Iterator[ResponseTextDeltaEvent]:

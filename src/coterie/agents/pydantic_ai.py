@@ -80,9 +80,13 @@ class CoterieDurability(BaseDurabilityCapability[AgentDepsT]):
         event_stream_handler: EventStreamHandler[AgentDepsT] | None = None,
         name: str | None = None,
     ) -> None:
-        handler = event_stream_handler if output is None else _writing_to(output, event_stream_handler)
+        handler = event_stream_handler
+        if output is not None:
+            handler = _writing_to(output, event_stream_handler)
         super().__init__(models=models, event_stream_handler=handler, name=name)
-        self._tools, self._retry, self._wants_events = tools, retry, event_stream_handler is not None
+        self._tools = tools
+        self._retry = retry
+        self._wants_events = event_stream_handler is not None
 
     @property
     def in_durable_context(self) -> bool:
@@ -125,10 +129,13 @@ class _Step(Generic[Params, Wire, Result]):
     backend: _Backend
 
     async def __call__(self, params: Params, *, config: object = None) -> Result:
-        operation, backend = self.operation, self.backend
+        operation = self.operation
+        backend = self.backend
         if isinstance(operation.operation_id, EventStreamHandlerId) and not backend.wants_events:
             return cast("Result", None)  # Only the model's text is needed, so avoid a step per event.
-        label = operation.invocation_label and operation.invocation_label(params)
+        label = None
+        if operation.invocation_label is not None:
+            label = operation.invocation_label(params)
         name = backend.namer.invocation_name(operation.operation_id, label=label).operation_name
 
         async def work() -> str:
@@ -144,16 +151,19 @@ class _Step(Generic[Params, Wire, Result]):
 
         key: str | int = name
         deps: object = None
-        options, arguments = backend.default, {}
+        options = backend.default
+        arguments = {}
         if isinstance(params, ModelRequestParams):
             key = params.run_context.run_step
             warn_of_unknown_tools(backend.tools, params.model_request_parameters.tool_defs)
         elif isinstance(params, ToolsetCallToolParams | DynamicToolsetCallToolParams):
-            key, options = params.ctx.tool_call_id or name, ToolOptions()
+            key = params.ctx.tool_call_id or name
+            options = ToolOptions()
             deps = params.ctx.deps
             # This is a real tool call, not just argument validation.
             if isinstance(operation.operation_id, ToolsetCallToolId):
-                options, arguments = backend.tools.get(params.name, options), params.tool_args
+                options = backend.tools.get(params.name, options)
+                arguments = params.tool_args
         stored = await record(
             work,
             name=name,

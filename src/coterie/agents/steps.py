@@ -116,7 +116,8 @@ def _with_arguments(
 
 def warn_of_unknown_tools(options: Mapping[str, ToolOptions], names: Iterable[str]) -> None:
     """Warn about options that match no tool. With a misspelled tool name, an undo would never run."""
-    if unknown := sorted(options.keys() - set(names)):
+    unknown = sorted(options.keys() - set(names))
+    if unknown:
         warnings.warn(f"there are options for {unknown[0]!r}, but the agent has no such tool", stacklevel=3)
 
 

@@ -51,7 +51,8 @@ class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             raise Http404(error.message) from error
         except CoterieError as error:
             messages.error(request, str(error))
-            content, status = ("base", {}), 503
+            content = ("base", {})
+            status = 503
         if isinstance(content, HttpResponse):
             return content
         title = str(self.opts.verbose_name_plural).capitalize()

@@ -49,9 +49,10 @@ class _Connection:
         with self._connection.cursor() as cursor:
             cursor.execute(_PARAMETER.sub("%s", statement), values)
             columns = [each[0] for each in cursor.description or ()]
-            result = (
-                SqlResult(cursor.fetchall(), 0, columns) if columns else SqlResult((), cursor.rowcount, ())
-            )
+            if columns:
+                result = SqlResult(cursor.fetchall(), 0, columns)
+            else:
+                result = SqlResult((), cursor.rowcount, ())
         if self._after_commit is not None:
             self._connection.on_commit(self._after_commit)
         return result

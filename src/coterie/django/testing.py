@@ -54,12 +54,14 @@ def running_cluster(*, nodes: int = 1, lease_s: float = 30.0) -> Generator[Any, 
         raise InvalidConfiguration("this test has a cluster already")
     with ExitStack() as stack:
         turns = stack.enter_context(_Turns().shared())
-        stack.callback((orm := _OrmThread(turns)).close)
+        orm = _OrmThread(turns)
+        stack.callback(orm.close)
         stack.enter_context(patch.object(SyncToAsync, "single_thread_executor", orm))
         stack.enter_context(patch.object(SharedTestConnections, "turn", turns.turn))
         stack.enter_context(patch.object(Portal, "waiting", turns.waiting))
         # Use a separate context, so that the test and its views are not part of a node, as in production.
-        context, cluster = Context(), Cluster(app, nodes=nodes, lease_s=lease_s, workers=0).sync
+        context = Context()
+        cluster = Cluster(app, nodes=nodes, lease_s=lease_s, workers=0).sync
         running = context.run(cluster.__enter__)
         stack.callback(context.run, cluster.__exit__, None, None, None)
         yield running

@@ -1,4 +1,4 @@
-"""What the URLs of these engines have in common: lists of servers, logins and certificates."""
+"""Parses the parts that most engine URLs share: a list of servers, a login and certificates."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class ClientConfig:
     password: str = field(default="", repr=False)
     tls: bool = False
     ca_file: str = ""
-    """The certificates to verify the servers with; those of the machine when empty."""
+    """The CA certificates that verify the servers. If empty, the system's trust store is used."""
     cert_file: str = ""
     """The client's certificate, with `key_file`, for servers that ask for one."""
     key_file: str = ""
@@ -47,7 +47,7 @@ class ClientConfig:
             )
 
     def tls_context(self) -> ssl.SSLContext | None:
-        """Return what the client verifies the servers with; None without TLS."""
+        """Return the SSL context for connections to the servers, or None if TLS is off."""
         if not self.tls:
             return None
         try:
@@ -63,16 +63,17 @@ def servers_of(parts: SplitResult, port: int) -> tuple[str, ...]:
     """Return `host:port` of each server that a URL lists, where `port` is the default."""
     servers = []
     for server in parts.netloc.rpartition("@")[2].split(","):
-        if not (found := _SERVER.fullmatch(server)) or not _is_name(server.removesuffix(found[1] or "")):
-            problem = (
-                "a part of the URL is not the address of a server" if server else "the URL names no server"
-            )
+        found = _SERVER.fullmatch(server)
+        if not found or not _is_host_name(server.removesuffix(found[1] or "")):
+            problem = "the URL names no server"
+            if server:
+                problem = "a part of the URL is not the address of a server"
             raise InvalidConfiguration(problem, hint=f"write {parts.scheme}://host:{port},host:{port}")
         servers.append(server if found[1] else f"{server}:{port}")
     return tuple(servers)
 
 
-def _is_name(host: str) -> bool:
+def _is_host_name(host: str) -> bool:
     try:
         return bool(host.encode("idna"))
     except UnicodeError:

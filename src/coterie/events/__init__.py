@@ -9,15 +9,25 @@ can therefore share one commit with the handler's writes and the events that it 
 provides the Log. Events that a commit publishes wait in an outbox in the Store until a relay appends them to
 the Log.
 
-Start with `declarations` and `topic`, which are the public API. `block` assembles the parts on a node,
-`publishing` is the write path, and `consumer` runs the handlers.
+Start with `declarations` and `topic`, which are the public API. `block` assembles these parts on a node:
+
+    publishing   the write path: straight to the Log, or through the outbox and its relay
+    consuming    the read path: fetches events, calls handlers, and saves each group's progress
+    partitions   assigns each partition to one node
+    views        aggregations, windows and joins, built on consumer groups
+    formats      encodes events as MessagePack, JSON, CloudEvents, Avro or Protobuf
+    storage      Store keys, Log positions, retention and dead letters
+    external     Kafka topics and RabbitMQ queues that belong to other programs
+    ops          the `coterie topics` commands, the doctor's checks and the lag metrics
+
+See docs/decisions 15 (progress in the Store), 54 (order), 24 and 55 (views), 18 (Kafka) and 20 (RabbitMQ).
 """
 
 from .block import TopicBlock
 from .declarations import Join, Topic, View
 from .events import Event
-from .formats import CloudEvents, Format, Json, Raw
-from .schema_formats import Avro, Protobuf
+from .formats.base import CloudEvents, Format, Json, Raw
+from .formats.schemas import Avro, Protobuf
 from .topic import Subscription, SubscriptionOptions
 from .views import Hopping, Latest, SessionWindow, Sliding, Tumbling, ViewStatus
 

@@ -1,9 +1,9 @@
-"""The block that runs topics on a node: publishers, outbox relays, consumer groups and views."""
+"""The extension that runs topics on a node: publishers, outbox relays, consumer groups and views."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -27,21 +27,21 @@ from coterie.engines.api.external import ExternalTopic
 from coterie.engines.api.queue import ExternalQueue
 from coterie.errors import Unsupported
 
-from .checkpoints import fix_start
-from .consumer import Consumer
-from .delegation import assist
-from .doctor import CHECKS, examine
-from .external import ExternalLog
-from .facts import LagMetrics, progress_of
-from .handling import EventHandler
-from .keys import INBOX, RELAY, TopicKeys
-from .log_clock import LogClock
-from .native import NativeConsumer, NativeGroup
+from .consuming.checkpoints import store_start_offsets
+from .consuming.consumer import Consumer
+from .consuming.delegation import serve_as_remote_worker
+from .consuming.handling import EventHandler
+from .external.log import ExternalLog
+from .external.native_groups import NativeConsumer, NativeGroup
+from .external.queues import Inbox, sending_topic
+from .ops.doctor import CHECKS, examine
+from .ops.facts import LagMetrics, progress_of
 from .partitions.groups import Groups, Ownership, Unit, Worker
-from .publishing import IDS_S, PUBLISHES, Publisher
-from .queues import Inbox, sending_topic
-from .relay import TopicRelay
-from .sweeping import Sweeper
+from .publishing.publisher import IDS_S, PUBLISHES, Publisher
+from .publishing.relay import TopicRelay
+from .publishing.sweeping import Sweeper
+from .storage.keys import INBOX, RELAY, TopicKeys
+from .storage.retention import LogClock
 from .topic import BaseTopic, Subscription, Topics
 from .views import Views, check_version, coordinator_unit
 
@@ -73,17 +73,12 @@ def _open_external(runtime: Runtime, topic: BaseTopic[Any]) -> ExternalTopic | E
     return opened
 
 
-def _unit(name: str, topic: BaseTopic[Any], work: Callable[[Ownership], Worker], **options: Any) -> Unit:
-    """Return a unit of work that has the same partitions as `topic`, even if their number grows."""
-    return Unit(name, topic.partitions, work, growing=lambda: topic.partitions, **options)
-
-
 class TopicBlock(Extension):
     """The extension that publishes events and runs this node's share of the consumer groups."""
 
     name = "topics"
     order = 50
-    commands: ClassVar[tuple[str, ...]] = (f"{__package__}.admin", f"{__package__}.cli")
+    commands: ClassVar[tuple[str, ...]] = (f"{__package__}.ops.admin", f"{__package__}.ops.cli")
     console: ClassVar[Path] = Path(__file__).with_name("console")
     checks: ClassVar[Mapping[str, DoctorCheck]] = CHECKS
     work: ClassVar[tuple[WorkKind, ...]] = (PUBLISHES, _DELIVERIES)
@@ -115,7 +110,9 @@ class TopicBlock(Extension):
 
     async def open(self) -> None:
         runtime = self.runtime
-        topics = [each for topic in runtime.app.state(Topics).values() for each in topic.with_dead_letters]
+        topics: list[BaseTopic[Any]] = []
+        for topic in runtime.app.state(Topics).values():
+            topics += topic.with_dead_letters
         if runtime.ports.log is None:
             raise Unsupported(
                 f"the app {runtime.app.name!r} declares topics, and the engine keeps no events",
@@ -146,16 +143,7 @@ class TopicBlock(Extension):
             log_clock = LogClock(runtime, runtime.ports.log)
             units = [
                 *(self._relays(each, log_clock) for each in topics),
-                *(
-                    _unit(
-                        each.name,
-                        each.topic,
-                        partial(self._consume, each),
-                        handover_s=each.handover_s,
-                        planned=not each.native,
-                    )
-                    for each in subscriptions
-                ),
+                *(self._consumers(each) for each in subscriptions),
                 *(coordinator_unit(runtime, view) for view in views),
                 *self._inboxes(),
             ]
@@ -165,7 +153,7 @@ class TopicBlock(Extension):
             runtime.units += tuple(unit.name for unit in units)
             for subscription in subscriptions:
                 if subscription.delegates:
-                    assist(runtime, EventHandler(runtime, subscription, self._events))
+                    serve_as_remote_worker(runtime, EventHandler(runtime, subscription, self._events))
 
     def _open_external(
         self, topics: Iterable[BaseTopic[Any]]
@@ -175,7 +163,8 @@ class TopicBlock(Extension):
         Returns the log of each external topic and, for each topic backed by a queue, the internal topic that
         sends to that queue.
         """
-        logs, sending = {}, {}
+        logs = {}
+        sending = {}
         for topic in (each for each in topics if each.at):
             opened = self._external[topic] = _open_external(self.runtime, topic)
             self._connections.push_async_callback(opened.close)
@@ -203,14 +192,23 @@ class TopicBlock(Extension):
             f"{RELAY}/{topic.name}", topic.partitions, relay, growing=lambda: publisher.routing.layout.base
         )
 
+    def _consumers(self, subscription: Subscription[Any]) -> Unit:
+        topic = subscription.topic
+        return Unit(
+            subscription.name,
+            topic.partitions,
+            partial(self._consume, subscription),
+            handover_s=subscription.handover_s,
+            growing=lambda: topic.partitions,
+            planned=not subscription.native,
+        )
+
     def _consume(self, subscription: Subscription[Any], owner: Ownership) -> Worker:
         handler = EventHandler(self.runtime, subscription, self._events)
         consumer = Consumer(self.runtime, owner, handler, self._publishers[subscription.topic])
-        return (
-            NativeConsumer(self.runtime, self._native[subscription], owner, consumer)
-            if subscription.native
-            else consumer
-        )
+        if subscription.native:
+            return NativeConsumer(self.runtime, self._native[subscription], owner, consumer)
+        return consumer
 
     async def prepare(self) -> None:
         # Do this before the node joins, so that a node that cannot start is never assigned partitions.
@@ -226,7 +224,7 @@ class TopicBlock(Extension):
             if publisher.routing.layout.partitions < topic.declared_partitions:
                 await publisher.create(grow=True)
         for each in runtime.app.declared(Subscription).values():
-            await fix_start(runtime, each, self._publishers[each.topic])
+            await store_start_offsets(runtime, each, self._publishers[each.topic])
 
     async def run(self) -> None:
         if self._groups is not None:
@@ -279,8 +277,11 @@ class TopicBlock(Extension):
 
     def queues(self) -> Iterable[Usage]:
         yield from queues_of(*self._publishers.values())
-        for owner in () if self._groups is None else self._groups.owned.values():
-            if (progress := progress_of(owner)) is not None:
+        if self._groups is None:
+            return
+        for owner in self._groups.owned.values():
+            progress = progress_of(owner)
+            if progress is not None:
                 yield Usage("consumer", owner.unit, progress.load, 1)
 
     def collect(self) -> Iterable[Family]:

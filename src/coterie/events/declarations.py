@@ -14,7 +14,7 @@ from coterie.errors import InvalidConfiguration
 
 from . import sync_types
 from .block import TopicBlock
-from .formats import Format
+from .formats.base import Format
 from .topic import BaseTopic, Subscription, Topics
 from .views import (
     BaseView,
@@ -67,11 +67,13 @@ class Topic(BaseTopic[E], Synchronous):
         wait_for_groups: bool = False,
     ) -> None:
         app.use(TopicBlock)
+        if not partitions:
+            partitions = 1 if at else 16
         super().__init__(
             name,
             tp,
             key=key,
-            partitions=partitions or (1 if at else 16),
+            partitions=partitions,
             retention_s=retention_s,
             at=at,
             format=format,

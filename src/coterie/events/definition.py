@@ -1,4 +1,4 @@
-"""`TopicDefinition`: the name, the partitions and the type of a topic, and how its records are read."""
+"""`TopicDefinition`: a topic's name, partitions and event type, and the decoding of its records."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie._core.ranges import Range
 from coterie.engines.api.external import TOMBSTONE
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
-from .formats import Format, Json, MessagePack, when_ready
+from .formats.base import Format, Json, MessagePack, when_ready
 
 __all__ = ["TopicDefinition", "check_plain_functions"]
 
@@ -26,7 +26,10 @@ _DEAD = "-dead"
 
 
 class TopicDefinition(Generic[E]):
-    """A topic as the program declares it. With `holds_dead_letters`, it takes those of the topic `name`."""
+    """The declared settings of a topic.
+
+    With `holds_dead_letters`, this defines the dead-letter topic of the topic `name`.
+    """
 
     def __init__(
         self,
@@ -52,19 +55,22 @@ class TopicDefinition(Generic[E]):
             raise InvalidConfiguration(f"the retention of the external topic {name!r} cannot wait for groups")
         self.payload_hook: PayloadHook = PLAIN_PAYLOADS if at else payload_hook
         self.holds_foreign_events: bool = bool(at)
-        """Whether it is an external topic, or holds the dead letters of one. Those are never encoded."""
+        """Whether this is an external topic or its dead-letter topic. Both bypass the payload codec."""
         self.type: type[E] = tp
         self.codec: Codec[E] = codec_for(tp)
         self.declared_partitions: int = partitions
         self.partitions: int = partitions
-        """How many it has, once it is used. Another version, or its external owner, may add some."""
+        """The current number of partitions. A newer app version, or an external owner, may add more."""
         self.wait_for_groups: bool = wait_for_groups
         self.retention_s: float = retention_s
         self.at: str = at
         """The URL of the topic, if it belongs to other programs."""
         self.is_external: bool = bool(at)
-        """Whether it is declared with such a URL. The simulator takes the URL away, and leaves this."""
-        url, unbound = urlsplit(at), format or (Json() if at else MessagePack())
+        """Whether the topic was declared with `at=`. This stays true when the simulator clears `at`."""
+        url = urlsplit(at)
+        unbound = format
+        if unbound is None:
+            unbound = Json() if at else MessagePack()
         self.format: Format = unbound.bind(self.codec, url.path.strip("/") or name)
         self.has_keys: bool = key is not None or bool(at)
         self._native = type(self.format) is MessagePack and not at
@@ -75,22 +81,22 @@ class TopicDefinition(Generic[E]):
         return f"<topic {self.name}>"
 
     @property
-    def layout(self) -> tuple[object, ...]:
-        """All that decides how its records are read."""
+    def encoding(self) -> tuple[object, ...]:
+        """The settings that determine how records are decoded: event type, format and payload codec."""
         return self.type, type(self.format), self.payload_hook.is_active
 
     @property
-    def ruled_as(self) -> str:
-        """The topic whose rules apply: dead letters hold the same events as their topic."""
+    def permission_name(self) -> str:
+        """The topic name for permission checks. A dead-letter topic uses the name of its source topic."""
         return self.name.removesuffix(_DEAD) if self.holds_dead_letters else self.name
 
     def plain(self, record: Record) -> Record:
-        """Undo what the payload codec has done to a record. Raises `Unavailable` if that is not possible."""
+        """Decode a record's value with the payload codec (e.g. decrypt it), or raise `Unavailable`."""
         if self.holds_foreign_events:
             return record
         try:
             return Record(self.payload_hook.decode(record.value), record.key, record.headers)
-        except UndecodablePayload as error:  # The event may be fine, so it waits for the key.
+        except UndecodablePayload as error:  # The event may be valid, and only the decryption key missing.
             raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from None
 
     def decode(self, record: Record) -> E:
@@ -104,7 +110,7 @@ class TopicDefinition(Generic[E]):
             raise
 
     def decode_plain(self, record: Record) -> E:
-        """Like `decode`, for a record that `plain` has returned."""
+        """Decode the event in a record whose payload codec has already been undone by `plain`."""
         if self._native:
             return self.codec.decode(record.value)
         if not record.value and TOMBSTONE in record.headers:

@@ -31,7 +31,7 @@ __all__ = [
 E = TypeVar("E")
 
 ID = "id"
-PROGRAMS_ID = ESCAPE + ID
+APPLICATION_ID = ESCAPE + ID
 """The name under which an application's own `id` header is stored, unless the topic is external."""
 NUMBER = "number"
 """The header with an event's sequence number in the outbox. The relay may append an event twice."""
@@ -94,7 +94,9 @@ def journal_of(event: Stored) -> int:
 def time_of(event: Stored) -> float:
     """Return when an event was published for the first time, in seconds since 1970."""
     micros = header(event.record, TIME)
-    return int(micros) / 1e6 if micros.isdecimal() and len(micros) < 20 else event.time
+    if micros.isdecimal() and len(micros) < 20:
+        return int(micros) / 1e6
+    return event.time
 
 
 read_outgoing: Callable[[bytes], Record] = record_decoder(Record, "an event in the outbox")
@@ -155,10 +157,11 @@ def default_id(topic: str, partition: int, offset: int, event: Stored) -> str:
 def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int = 1) -> Event[E]:
     """Build the `Event` that a handler receives for a stored record."""
     record = stored.record
-    id_, shown = header(record, ID), [each for each in record.headers if each[0] not in _HIDDEN]
+    id_ = header(record, ID)
+    shown = [each for each in record.headers if each[0] not in _HIDDEN]
     # A replayed event may carry a generated id that it did not have when it was published.
     had_none = id_.startswith(f"{topic}/") and header(record, ONLY)
-    if id_ and (had_none or PROGRAMS_ID in dict(shown)):
+    if id_ and (had_none or APPLICATION_ID in dict(shown)):
         shown.remove((ID, id_))
     headers = [(unescaped(name), text) for name, text in shown]
     return Event(

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Generic, Self, TypeVar
 
 from coterie.events.events import Event
-from coterie.events.positions import Start
+from coterie.events.storage.positions import Start
 from coterie.events.topic import GivenHeaders
 
 _E = TypeVar("_E")

@@ -49,13 +49,13 @@ from coterie.engines.api.external import TOMBSTONE, as_text
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from . import sync_types
+from .consuming.progress import Order
 from .definition import TopicDefinition
-from .events import ID, PROGRAMS_ID, Event, checked_id, encode, escaped
-from .formats import Format, MessagePack, SchemaPending, when_ready
-from .outbox import checked_delay
-from .positions import Start, checked_start
-from .progress import Order
-from .publishing import Publisher
+from .events import APPLICATION_ID, ID, Event, checked_id, encode, escaped
+from .formats.base import Format, MessagePack, SchemaPending, when_ready
+from .publishing.outbox import checked_delay
+from .publishing.publisher import Publisher
+from .storage.positions import Start, checked_start
 from .tracing import producing, with_context
 
 __all__ = [
@@ -73,7 +73,7 @@ E_co = TypeVar("E_co", covariant=True)
 
 GivenHeaders: TypeAlias = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
 """Headers as a publisher passes them: a mapping, or a sequence of pairs in which names may repeat."""
-HandlerArgument: TypeAlias = Literal["value", "event", "batch", "stretch"]
+HandlerArgument: TypeAlias = Literal["value", "event", "batch", "range"]
 """The argument that a handler receives: a value, an `Event`, a list of values, or an `EventRange`."""
 
 _MAX_EVENTS = 1000
@@ -127,12 +127,13 @@ class BaseTopic(TopicDefinition[E], Destination):
             payload_hook=self.payload_hook,
             holds_dead_letters=True,
         )
-        letters.holds_foreign_events, letters.max_bytes = self.holds_foreign_events, _MAX_BYTES
+        letters.holds_foreign_events = self.holds_foreign_events
+        letters.max_bytes = _MAX_BYTES
         return letters
 
     def is_like(self, other: object) -> bool:
         """Return whether `other` is a topic that can hold the records of this one."""
-        return isinstance(other, BaseTopic) and other.layout == self.layout
+        return isinstance(other, BaseTopic) and other.encoding == self.encoding
 
     @property
     def with_dead_letters(self) -> tuple[Self, Self]:
@@ -157,7 +158,8 @@ class BaseTopic(TopicDefinition[E], Destination):
 
     def staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> EventWrite:
         """Validate and authorize an event for a transaction or an actor, and return its pending write."""
-        record, publisher = self._authorized(self.outgoing(event, key, headers)), self.binding().sender
+        record = self._authorized(self.outgoing(event, key, headers))
+        publisher = self.binding().sender
         with producing("create", self.name) as span:
             record = with_context(span, record)
 
@@ -205,18 +207,20 @@ class BaseTopic(TopicDefinition[E], Destination):
         If this fails, some may have been published.
         """
         await self.format.prepare()
-        events, known = tee(events) if recording() else (events, iter(()))
-        publisher, records = self.binding(), map(self.outgoing, events)
+        known: Iterable[E] = ()
+        if recording():
+            events, known = tee(events)
+        publisher = self.binding()
+        records = map(self.outgoing, events)
         if publisher.operations.is_restricted:
             records = map(self._authorized, records)
         with producing("send", self.name) as span:
-            await publisher.sender.publish_many(
-                map(partial(with_context, span), records) if span.carrier else records,
-                ((event, None, ()) for event in known),
-            )
+            if span.carrier:
+                records = map(partial(with_context, span), records)
+            await publisher.sender.publish_many(records, ((event, None, ()) for event in known))
 
     def _authorized(self, record: Record) -> Record:
-        self.binding().operations.authorize("publish", self.ruled_as, record.key)
+        self.binding().operations.authorize("publish", self.permission_name, record.key)
         return record
 
     def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
@@ -225,10 +229,13 @@ class BaseTopic(TopicDefinition[E], Destination):
             own: Mapping[str, str] = {}
             if self._native:
                 value = self.codec.encode_valid(event)
-            elif (checked := self.codec.validate(event)) is None and self.at:
-                value, own = b"", dict([TOMBSTONE])
             else:
-                value, own = self.format.encode(self.codec, checked)
+                checked = self.codec.validate(event)
+                if checked is None and self.at:
+                    value = b""
+                    own = dict([TOMBSTONE])
+                else:
+                    value, own = self.format.encode(self.codec, checked)
         # This is also a `ValueError`, but it does not mean that the event is invalid.
         except InvalidConfiguration:
             raise
@@ -236,8 +243,9 @@ class BaseTopic(TopicDefinition[E], Destination):
             raise InvalidArgument(f"an event of the topic {self.name!r}: {error}") from error
         value = self.payload_hook.encode(value)
         key = self.key_for(event, key, len(value))
-        merged = _merged(own, headers, is_external=self.is_external) if headers else (*own.items(),)
-        return Record(value, key, merged)
+        if headers:
+            return Record(value, key, _merged(own, headers, is_external=self.is_external))
+        return Record(value, key, (*own.items(),))
 
     def key_for(self, event: E, key: str | bytes | None, size: int) -> str:
         """Return the key under which an event of `size` bytes is stored.
@@ -267,7 +275,7 @@ class BaseTopic(TopicDefinition[E], Destination):
         Events with the same key arrive in order. Events that cannot be decoded, or that retention has
         deleted, are skipped with a warning in the log.
         """
-        self.binding().operations.authorize("subscribe", self.ruled_as)
+        self.binding().operations.authorize("subscribe", self.permission_name)
         async with aclosing(self.binding().tail.events(checked_start(start, self))) as events:
             async for event in events:
                 yield event
@@ -326,9 +334,9 @@ class BaseTopic(TopicDefinition[E], Destination):
         """
         return self._subscribing("batch", group=group, most=most, within_s=within_s, **options)
 
-    def _subscribing(self, gives: Any, **options: Any) -> SubscribeDecorator[Any]:
+    def _subscribing(self, gives: HandlerArgument, **options: Any) -> SubscribeDecorator[Any]:
 
-        def subscribe(handler: Any) -> Subscription[E]:
+        def subscribe(handler: Callable[..., Awaitable[None]]) -> Subscription[E]:
             subscription: Subscription[E] = Subscription(self, handler=handler, gives=gives, **options)
             self._declare(subscription)
             return subscription
@@ -387,14 +395,15 @@ class _StagedEvent(msgspec.Struct, frozen=True):
         headers = _header_strings(self.headers)
         # Validate the headers now: an outbox row that a node rejects would block all later rows of its key.
         _merged({}, headers, is_external=topic.is_external)
-        authorize("publish", topic.ruled_as, key)
+        authorize("publish", topic.permission_name, key)
         row = _Row(value, checked_delay(self.after_s), None if self.key is None else key, headers)
         return Serialized(topic, encode(row), key)
 
 
 def _header_strings(given: GivenHeaders) -> list[tuple[str, str]]:
     pairs = []
-    for name, value in given.items() if isinstance(given, Mapping) else given:
+    items = given.items() if isinstance(given, Mapping) else given
+    for name, value in items:
         if type(name) is not str or not isinstance(value, str | bytes):
             raise InvalidArgument(f"a header must be a name with text or bytes, not {(name, value)!r:.80}")
         pairs.append((name, as_text(value) if isinstance(value, bytes) else value))
@@ -407,11 +416,14 @@ def _merged(own: Mapping[str, str], given: GivenHeaders, *, is_external: bool) -
     In an external topic, other programs identify an event by its `id` header. In Coterie's own topics, only
     `publish(id=...)` sets an event's id, because only that checks that the id is new.
     """
-    pairs = [
-        (PROGRAMS_ID if name == ID and not is_external else escaped(name), text)
-        for name, text in _header_strings(given)
-    ]
-    if (size := sum(len(f"{name}{text}".encode()) for name, text in pairs)) > _MAX_HEADER_BYTES:
+    pairs = []
+    for name, text in _header_strings(given):
+        if name == ID and not is_external:
+            pairs.append((APPLICATION_ID, text))
+        else:
+            pairs.append((escaped(name), text))
+    size = sum(len(f"{name}{text}".encode()) for name, text in pairs)
+    if size > _MAX_HEADER_BYTES:
         raise InvalidArgument(f"the headers of an event have {size} bytes; the limit is {_MAX_HEADER_BYTES}")
     names = {name for name, _ in pairs}
     return (*(each for each in own.items() if each[0] not in names), *pairs)
@@ -491,9 +503,11 @@ class Subscription(Synchronous, Generic[E]):
         self.gives: HandlerArgument = gives
         self.decodes: bool = decodes
         """Whether the `EventRange` that the handler receives includes decoded values."""
-        self.batches: bool = gives in {"batch", "stretch"}
+        self.batches: bool = gives in {"batch", "range"}
         self.ordered: bool = ordered
-        self.order: Order = "partition" if gives == "stretch" else "key" if ordered else "none"
+        self.order: Order = "key" if ordered else "none"
+        if gives == "range":
+            self.order = "partition"
         self.delegates: bool = not ordered
         """Whether partition owners may delegate handler calls to nodes that own no partition."""
         self.concurrency: int = 1 if self.batches else concurrency
@@ -530,7 +544,10 @@ class Subscription(Synchronous, Generic[E]):
 
     async def __call__(self, event: E | Sequence[E]) -> None:
         """Call the handler directly, in a transaction if it takes one. This is meant for tests."""
-        await (self.handler if self.transaction is None else self.transaction)(event)
+        if self.transaction is None:
+            await self.handler(event)
+        else:
+            await self.transaction(event)
 
     async def lag(self) -> int:
         """Return the approximate number of events that the group has not handled yet."""
@@ -554,7 +571,7 @@ def _takes_transaction(handler: Callable[..., object]) -> bool:
     second = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD][1:2]
     takes = any(each.default is each.empty or "Transaction" in str(each.annotation) for each in second)
     try:
-        signature.bind(*range(1 + takes))
+        signature.bind(*range(2 if takes else 1))
     except TypeError as error:  # Fail now, or every event would become a dead letter.
         raise InvalidConfiguration(
             f"a handler takes an event and perhaps a transaction, but {handler!r} is {error}"
@@ -564,7 +581,9 @@ def _takes_transaction(handler: Callable[..., object]) -> bool:
 
 def _dead_letter_topic(topic: BaseTopic[E], given: BaseTopic[E] | bool) -> BaseTopic[E] | None:
     if isinstance(given, bool):
-        return topic.dead_letters if given and not topic.holds_dead_letters else None
+        if given and not topic.holds_dead_letters:
+            return topic.dead_letters
+        return None
     if given is topic or not topic.is_like(given):
         raise InvalidConfiguration(
             f"the dead letters of {topic!r} cannot go to {given!r}",

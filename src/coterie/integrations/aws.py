@@ -47,7 +47,8 @@ def invoke(handler: str, event: Any, *, timeout_s: float = _LONGEST_S) -> Any:
     is the same in each attempt of a run. Raises what the handler raises.
     """
     module, _, function = handler.replace("/", ".").rpartition(".")
-    name, key = os.environ.get("AWS_LAMBDA_FUNCTION_NAME", module), running_step_key()
+    name = os.environ.get("AWS_LAMBDA_FUNCTION_NAME", module)
+    key = running_step_key()
     region = os.environ.get("AWS_REGION", "local")
     context = _Context(
         function_name=name,

@@ -54,17 +54,19 @@ class _Guarded(aio.UnaryUnaryClientInterceptor):  # type: ignore[misc]
     async def intercept_unary_unary(
         self, continuation: _Continuation, details: aio.ClientCallDetails, request: object
     ) -> aio.UnaryUnaryCall:
-        path, time = details.method.decode(), asyncio.get_running_loop().time
+        path = details.method.decode()
+        time = asyncio.get_running_loop().time
         until = None if details.timeout is None else time() + details.timeout
 
         async def attempt() -> aio.UnaryUnaryCall:
             left_s = None if until is None else until - time()  # The stub's timeout covers all attempts.
-            call = await _passing_on(None, continuation, details._replace(timeout=left_s), request)
+            call = await _call_with_context(None, continuation, details._replace(timeout=left_s), request)
             try:
                 await call
             except aio.AioRpcError as error:
-                if (ours := _translated(path, error)) is not None:
-                    raise ours from error
+                translated = _translated(path, error)
+                if translated is not None:
+                    raise translated from error
                 if error.code() in _FAULTS:  # Other codes must not open the circuit breaker.
                     raise
             return call
@@ -72,11 +74,12 @@ class _Guarded(aio.UnaryUnaryClientInterceptor):  # type: ignore[misc]
         return await self._guard.run(attempt, idempotent=path in self._idempotent)
 
 
-async def _passing_on(
+async def _call_with_context(
     _: object, continuation: _Continuation, details: aio.ClientCallDetails, request: object
 ) -> Any:
     """Start a call with the current deadline and trace context."""
-    if (here := CURRENT.get(None)) is not None:
+    here = CURRENT.get(None)
+    if here is not None:
         metadata = aio.Metadata(*(details.metadata or ()))
         for name, value in (current_carrier() or {}).items():
             if name not in metadata:
@@ -89,28 +92,32 @@ async def _passing_on(
 
 # grpcio applies each interceptor to only one kind of call.
 class _ServerStream(aio.UnaryStreamClientInterceptor):  # type: ignore[misc]
-    intercept_unary_stream = _passing_on
+    intercept_unary_stream = _call_with_context
 
 
 class _ClientStream(aio.StreamUnaryClientInterceptor):  # type: ignore[misc]
-    intercept_stream_unary = _passing_on
+    intercept_stream_unary = _call_with_context
 
 
 class _BothStreams(aio.StreamStreamClientInterceptor):  # type: ignore[misc]
-    intercept_stream_stream = _passing_on
+    intercept_stream_stream = _call_with_context
 
 
 def _translated(path: str, error: aio.AioRpcError) -> CoterieError | None:
-    """Convert a gRPC error for the policy. Only a Coterie server can report that a call had no effect."""
+    """Return the Coterie error for a gRPC outage, overload or timeout, and None for other errors.
+
+    The outcome is unknown unless the server is a Coterie node and reports that the call had no effect.
+    """
     trailers = error.trailing_metadata() or aio.Metadata()
-    had_none = trailers.get("coterie-outcome") == Outcome.NOT_APPLIED.value
-    outcome, message = Outcome.NOT_APPLIED if had_none else Outcome.UNKNOWN, f"{path}: {error.details()}"
+    had_no_effect = trailers.get("coterie-outcome") == Outcome.NOT_APPLIED.value
+    outcome = Outcome.NOT_APPLIED if had_no_effect else Outcome.UNKNOWN
+    message = f"{path}: {error.details()}"
     after = str(trailers.get("retry-after", ""))
     after_s = float(after) if after.isdecimal() else None
     if error.code() is StatusCode.UNAVAILABLE:
         return Unavailable(message, outcome=outcome, retry_after_s=after_s)
     if error.code() is StatusCode.RESOURCE_EXHAUSTED and after_s is not None:
         return Overloaded(message, outcome=outcome, retry_after_s=after_s)
-    return (
-        DeadlineExceeded(message, outcome=outcome) if error.code() is StatusCode.DEADLINE_EXCEEDED else None
-    )
+    if error.code() is StatusCode.DEADLINE_EXCEEDED:
+        return DeadlineExceeded(message, outcome=outcome)
+    return None

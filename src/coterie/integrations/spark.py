@@ -30,7 +30,7 @@ from coterie._core.node.target import load_app
 from coterie._core.storage.reading import pages
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration
 from coterie.events import Topic
-from coterie.events.reading import Gap, Position
+from coterie.events.consuming.reading import Gap, Position
 
 try:
     from pyspark.sql import types
@@ -91,7 +91,9 @@ class CoterieSource(DataSource):
                 f"the format coterie cannot work with the options {', '.join(options) or 'left out'}",
                 hint="give app, and map or topic; there are also engine, rows and failOnDataLoss",
             )
-        return (_MapReader if "map" in options else _TopicReader)(options)
+        if "map" in options:
+            return _MapReader(options)
+        return _TopicReader(options)
 
 
 class _Reader(DataSourceReader):
@@ -105,14 +107,18 @@ class _Reader(DataSourceReader):
         self.options = options
 
     def schema(self) -> types.StructType:
-        key, value = types.StringType(), _column(self._declared().codec.info).type
+        key = types.StringType()
+        value = _column(self._declared().codec.info).type
         return types.StructType(
             [types.StructField("key", key), types.StructField("value", value), *self.details]
         )
 
     def partitions(self) -> list[InputPartition]:
         with self._connected() as call:
-            return [InputPartition(each) for each in call(self._split, self._declared()) or [None]]
+            bounds = call(self._split, self._declared())
+            if not bounds:
+                return [InputPartition(None)]  # Spark needs at least one partition.
+            return [InputPartition(each) for each in bounds]
 
     def read(self, partition: InputPartition) -> Iterator[tuple[Any, ...]]:
         if partition.value is None:
@@ -124,7 +130,8 @@ class _Reader(DataSourceReader):
                 yield from ((key, convert(value), *details) for key, value, *details in rows)
 
     def _declared(self) -> Any:
-        app, name = load_app(self.options["app"]), self.options[self.kind]
+        app = load_app(self.options["app"])
+        name = self.options[self.kind]
         declared = app.declared(StrongMap) if self.kind == "map" else app.declared(Topic)
         if name not in declared:
             what = "strong map" if self.kind == "map" else self.kind
@@ -134,7 +141,8 @@ class _Reader(DataSourceReader):
 
     def _engine(self) -> str:
         """Return the engine's URL. There is no default, or each executor would create an empty engine."""
-        if not (url := self.options.get("engine") or os.environ.get("COTERIE_ENGINE")):
+        url = self.options.get("engine") or os.environ.get("COTERIE_ENGINE")
+        if not url:
             raise InvalidConfiguration("a process of Spark does not know the engine", hint=_SAME_ENGINE)
         return url
 
@@ -146,7 +154,7 @@ class _Reader(DataSourceReader):
 
     @abstractmethod
     async def _split(self, declared: Any) -> list[Any]:
-        """Return the bounds of each partition. The result may be empty, although Spark needs one."""
+        """Return the bounds of each Spark partition. The list may be empty if there is nothing to read."""
 
     @abstractmethod
     def _pages(self, declared: Any, where: Any) -> AsyncIterator[Rows]: ...
@@ -158,17 +166,20 @@ class _MapReader(_Reader):
     kind = "map"
 
     async def _split(self, declared: StrongMap[Any]) -> list[tuple[str, str]]:
-        binding, rows = binding_of(declared), self.options.get("rows", "50000")
+        binding = binding_of(declared)
+        rows = self.options.get("rows", "50000")
         if not rows.isdecimal() or not int(rows):
             raise InvalidConfiguration(f"rows must be a whole number above 0, not {rows!r}")
-        ends, count = [], 0
+        ends = []
+        count = 0
         async for entries in pages(binding.store, binding.locate_prefix(""), size=_PAGE):
             ends += [each.key for at, each in enumerate(entries, count + 1) if at % int(rows) == 0]
             count += len(entries)
         return list(pairwise(["", *ends, ""])) if count else []
 
     async def _pages(self, declared: StrongMap[Any], where: tuple[str, str]) -> AsyncIterator[Rows]:
-        binding, (after, last) = binding_of(declared), where
+        binding = binding_of(declared)
+        after, last = where
         prefix = binding.locate_prefix("")
         if not (await binding.store.scan(prefix, limit=1)).entries:
             raise CorruptData(f"{declared!r} is empty here, but not for the driver", hint=_SAME_ENGINE)
@@ -193,12 +204,19 @@ class _TopicReader(_Reader):
 
     async def _split(self, declared: Topic[Any]) -> list[tuple[int, int, int]]:
         tail = declared.binding().tail
-        firsts, ends = await tail.positions("earliest"), await tail.positions("latest")
-        # A partition that was added meanwhile starts at offset 0.
-        return [(at, firsts[at].offset if at < len(firsts) else 0, end.offset) for at, end in enumerate(ends)]
+        firsts = await tail.positions("earliest")
+        ends = await tail.positions("latest")
+        bounds = []
+        for partition, end in enumerate(ends):
+            # A partition that was added between the two reads starts at offset 0.
+            first = firsts[partition].offset if partition < len(firsts) else 0
+            bounds.append((partition, first, end.offset))
+        return bounds
 
     async def _pages(self, declared: Topic[Any], where: tuple[int, int, int]) -> AsyncIterator[Rows]:
-        tail, (partition, first, end), rows = declared.binding().tail, where, Rows()
+        tail = declared.binding().tail
+        partition, first, end = where
+        rows = Rows()
         positions = await tail.positions("latest")
         if partition >= len(positions) or positions[partition].offset < end:
             raise CorruptData(f"{declared!r} is shorter here than for the driver", hint=_SAME_ENGINE)
@@ -239,7 +257,7 @@ def _column_without_none(info: Any, within: tuple[type, ...]) -> _Column:
     if type(info) in _SCALARS:
         return _Column(_SCALARS[type(info)], _in_utc)
     if isinstance(info, inspect.DecimalType):
-        return _Column(_DECIMAL, _exactly)
+        return _Column(_DECIMAL, _checked_decimal)
     if isinstance(info, _TEXTS):
         return _Column(types.StringType(), lambda value: str(to_builtins(value)))
     if isinstance(info, LISTS):
@@ -251,7 +269,8 @@ def _column_without_none(info: Any, within: tuple[type, ...]) -> _Column:
         return _Column(
             mapping, lambda value: {_in_utc(key): item.convert(each) for key, each in value.items()}
         )
-    if (fields := fields_of(info)) and info.cls not in within and not _may_have_more(info.cls, fields):
+    fields = fields_of(info)
+    if fields and info.cls not in within and not _may_have_other_fields(info.cls, fields):
         columns = {each.name: _column(each.type, (*within, info.cls)) for each in fields}
         get = dict.get if isinstance(info, inspect.TypedDictType) else getattr
         struct = types.StructType([types.StructField(name, each.type) for name, each in columns.items()])
@@ -261,28 +280,28 @@ def _column_without_none(info: Any, within: tuple[type, ...]) -> _Column:
     return _Column(types.StringType(), _as_json)
 
 
-def _may_have_more(cls: Any, fields: tuple[inspect.Field, ...]) -> bool:
+def _may_have_other_fields(cls: Any, fields: tuple[inspect.Field, ...]) -> bool:
     return is_model(cls) and (cls.model_config.get("extra") == "allow" or len(cls.model_fields) > len(fields))
 
 
-def _exactly(value: Decimal) -> Decimal:
-    """Return a value that fits `_DECIMAL`. Spark would round any other, or turn it into null."""
-    whole_digits, exact = _DECIMAL.precision - _DECIMAL.scale, Context(prec=MAX_PREC)
-    if (
-        not value.is_finite()
-        or value.adjusted() >= whole_digits
-        or (scaled := value.scaleb(_DECIMAL.scale, exact)) != int(scaled)
-    ):
-        raise InvalidArgument(
-            f"the value {value} does not fit Spark's {_DECIMAL.simpleString()}",
-            hint="round it before you store it",
-        )
-    return value
+def _checked_decimal(value: Decimal) -> Decimal:
+    """Return `value`, or raise `InvalidArgument` if Spark would round it or turn it into null."""
+    whole_digits = _DECIMAL.precision - _DECIMAL.scale
+    if value.is_finite() and value.adjusted() < whole_digits:
+        scaled = value.scaleb(_DECIMAL.scale, Context(prec=MAX_PREC))
+        if scaled == int(scaled):
+            return value
+    raise InvalidArgument(
+        f"the value {value} does not fit Spark's {_DECIMAL.simpleString()}",
+        hint="round it before you store it",
+    )
 
 
 def _in_utc(value: object) -> object:
     """Treat a naive datetime as UTC. Spark would use the time zone of each executor."""
-    return value.replace(tzinfo=UTC) if isinstance(value, datetime) and value.tzinfo is None else value
+    if isinstance(value, datetime) and value.tzinfo is None:
+        return value.replace(tzinfo=UTC)
+    return value
 
 
 def _as_json(value: object) -> str:

@@ -37,11 +37,11 @@ except ModuleNotFoundError as _error:
 __all__ = ["Application", "JobFailed", "Yarn"]
 
 _TAGS = "{tags}"
-_TAGGING = (
+_TAGS_HINT = (
     "give spark-submit --conf=spark.yarn.tags={tags}, "
     "and a MapReduce program that uses ToolRunner -Dmapreduce.job.tags={tags}"
 )
-_LEASH = 'exec 3<&0; (cat <&3; kill -KILL 0) & exec "$@" </dev/null 3<&-'
+_KILL_AT_EOF = 'exec 3<&0; (cat <&3; kill -KILL 0) & exec "$@" </dev/null 3<&-'
 """A script that runs a command and kills its process group at EOF, so that it dies with its node."""
 _IN_CLUSTER = re.compile(r"(--deploy-mode=|.*deployMode=)?cluster").fullmatch
 _OUTPUT_BYTES = 2000
@@ -123,7 +123,7 @@ class Yarn:
         Raises `JobFailed`, with the end of the command's output and with what YARN says.
         """
         if not any(_TAGS in part for part in command):
-            raise InvalidArgument("without tags, the job could not be found after a crash", hint=_TAGGING)
+            raise InvalidArgument("without tags, the job could not be found after a crash", hint=_TAGS_HINT)
         if "spark-submit" in {PurePath(part).name for part in command} and not any(map(_IN_CLUSTER, command)):
             raise InvalidArgument(
                 "a driver outside the cluster would die with its node, and YARN would call that a success",
@@ -144,27 +144,31 @@ class Yarn:
                 job = await retry_during_outage(
                     partial(self._only_job, known, submitter.tag), self._entropy.random
                 )
-                if job is not None and (news := job.described()) != known:
-                    await progress.report(known := news)
+                if job is not None:
+                    latest = job.described()
+                    if latest != known:
+                        known = latest
+                        await progress.report(latest)
                 if not is_submitting and (job is None or job.has_ended):
                     break
                 if known is not None and step_here("a job").run.is_leaving:
                     raise Unavailable("the node leaves the job to another", outcome=Outcome.UNKNOWN)
                 await asyncio.sleep(_POLL_S)
             if job is None or known is None:
-                raise JobFailed(f"the command has submitted no job with its tags:\n{submitter.last_words()}")
+                raise JobFailed(f"the command has submitted no job with its tags:\n{submitter.output_tail()}")
             if known.state != "SUCCEEDED":
                 raise JobFailed(f"{known.url} ended as {known.state}: {job.diagnostics[:_OUTPUT_BYTES]}")
             if submitter.tag in job.application_tags and submitter.has_failed():
                 raise JobFailed(
-                    f"the command has failed after it submitted {job.id}:\n{submitter.last_words()}"
+                    f"the command has failed after it submitted {job.id}:\n{submitter.output_tail()}"
                 )
         return known
 
     async def _only_job(self, known: Application | None, tag: str) -> _Report | None:
         """Return the step's job, and kill any duplicate that a frozen node may have submitted."""
         found = await self._find()
-        if sum(tag in each.application_tags for each in found) > 1:
+        submitted_here = [each for each in found if tag in each.application_tags]
+        if len(submitted_here) > 1:
             await self._kill(found)
             raise JobFailed("the command submits several jobs; give each a step of its own")
         job = next((each for each in found if known is None or each.id == known.id), None)
@@ -179,15 +183,15 @@ class Yarn:
             await asyncio.sleep(_POLL_S)
 
     async def _find(self) -> list[_Report]:
-        """Return the applications of the running step, the oldest first."""
+        """Return the YARN applications that are tagged with the running step's key, the oldest first."""
         for url in self._urls[:-1]:
             with suppress(Unavailable):
                 return await self._find_at(url)
         return await self._find_at(self._urls[-1])
 
     async def _find_at(self, url: str) -> list[_Report]:
-        answer = await self._ask(url, "GET", "", {"applicationTags": step_key()})
-        found = [each | {"manager": url} for each in (answer["apps"] or {}).get("app", [])]
+        response = await self._request(url, "GET", "", {"applicationTags": step_key()})
+        found = [each | {"manager": url} for each in (response["apps"] or {}).get("app", [])]
         # If a proxy dropped the query, other people's jobs would be killed as duplicates.
         ours = (each for each in msgspec.convert(found, list[_Report]) if step_key() in each.application_tags)
         return sorted(ours, key=lambda each: (each.started_time, each.id))
@@ -195,13 +199,20 @@ class Yarn:
     async def _kill(self, jobs: Sequence[_Report]) -> None:
         for job in jobs:
             if not job.has_ended:
-                await self._ask(job.manager, "PUT", f"/{job.id}/state", {}, {"state": "KILLED"})
+                await self._request(job.manager, "PUT", f"/{job.id}/state", {}, {"state": "KILLED"})
 
-    async def _ask(self, url: str, method: str, path: str, query: dict[str, str], body: object = None) -> Any:
-        """Send a request. Every error but a refusal counts as an outage, so it cannot end a healthy job."""
-        name, timeout = f"YARN at {mask_url(url)}", httpx.Timeout(30, connect=5)
+    async def _request(
+        self, url: str, method: str, path: str, query: dict[str, str], body: object = None
+    ) -> Any:
+        """Send a request to a ResourceManager, and return its JSON response.
+
+        A 4xx status other than 429 raises `RemoteError`. Every other failure counts as an outage, so that it
+        cannot end a healthy job.
+        """
+        name = f"YARN at {mask_url(url)}"
+        timeout = httpx.Timeout(30, connect=5)
         try:
-            async with httpx.AsyncClient(auth=self._auth, verify=_trust(), timeout=timeout) as client:
+            async with httpx.AsyncClient(auth=self._auth, verify=_tls_context(), timeout=timeout) as client:
                 where = f"{url}/ws/v1/cluster/apps{path}"
                 # A standby redirects to the active manager, or to nowhere during an election.
                 reply = await client.request(
@@ -217,7 +228,7 @@ class Yarn:
 
 
 @cache
-def _trust() -> ssl.SSLContext:
+def _tls_context() -> ssl.SSLContext:
     return httpx.create_ssl_context()  # Creating it blocks for about 50 ms.
 
 
@@ -231,7 +242,7 @@ class _Submitter:
 
     def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(  # noqa: S603 - the program's own command
-            ["/bin/sh", "-c", _LEASH, "sh", *command],
+            ["/bin/sh", "-c", _KILL_AT_EOF, "sh", *command],
             stdin=subprocess.PIPE,
             stdout=self._output,
             stderr=self._output,
@@ -245,7 +256,7 @@ class _Submitter:
     def has_failed(self) -> bool:
         return self._process is not None and bool(self._process.poll())
 
-    def last_words(self) -> str:
+    def output_tail(self) -> str:
         file = self._output.fileno()
         start = max(0, os.fstat(file).st_size - _OUTPUT_BYTES)
         return os.pread(file, _OUTPUT_BYTES, start).decode(errors="replace")

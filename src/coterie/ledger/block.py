@@ -64,7 +64,8 @@ class LedgerBlock(Extension):
             runtime.bindings[LedgerStorage, ledger.name] = ledger.storage
             if not runtime.node:
                 continue
-            signer, policy = ledger.signer(), ledger.policy()
+            signer = ledger.signer()
+            policy = ledger.policy()
             if policy.log != signer.verifier:
                 raise InvalidConfiguration(
                     f"the policy of {ledger!r} has another key than the ledger",
@@ -82,7 +83,8 @@ class LedgerBlock(Extension):
             await self.runtime.with_engine(ledger.sequencer.check_partitions)
 
     def routes(self, gateway: Gateway) -> Mapping[str, Route]:
-        if not (names := self.runtime.config.of(LedgerSettings).ledgers):
+        names = self.runtime.config.of(LedgerSettings).ledgers
+        if not names:
             return {}
         return {f"{LEDGERS}*": Route(LedgerPages(self.runtime, gateway, names).answer)}
 
@@ -93,7 +95,8 @@ class LedgerBlock(Extension):
             if status.alarm:
                 summary = f"The ledger {name} is no longer sealed: {status.alarm}"
                 found.append(_CHECKS.finding("ledger_alarm", summary, name))
-            elif status.waits_since is not None and (waited_s := facts.now - status.waits_since) >= LAG_S:
+            elif status.waits_since is not None and facts.now - status.waits_since >= LAG_S:
+                waited_s = facts.now - status.waits_since
                 summary = f"The ledger {name} has waited for its witnesses for {span(waited_s)}"
                 found.append(_CHECKS.finding("ledger_unsealed", summary, name))
         return found

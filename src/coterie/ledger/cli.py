@@ -76,7 +76,8 @@ def prove(program: CliProgram, name: str, id_: str, file: File, *, position: boo
     ledger = _named(program, name)
     receipt = program.run(lambda _: ledger.prove(int(id_) if position else id_))
     write_private(file, receipt.data)
-    write_private(proof := _proof_path(file), receipt.proof.encode())
+    proof = _proof_path(file)
+    write_private(proof, receipt.proof.encode())
     program.report(f"Wrote {file} and {proof}.", data=str(file), proof=str(proof))
 
 
@@ -90,7 +91,8 @@ def check(terminal: Terminal, file: File, policy: File) -> None:
         coterie ledger check sale-17.json sales.policy
     """
     position, id_, checkpoint = verify_receipt(Receipt(_read(file), _text(_proof_path(file))), _text(policy))
-    text = f"{file} is entry {position} of {checkpoint.origin}" + (f", with the id {id_!r}." if id_ else ".")
+    ending = f", with the id {id_!r}." if id_ else "."
+    text = f"{file} is entry {position} of {checkpoint.origin}{ending}"
     terminal.report(text, position=position, id=id_, origin=checkpoint.origin, size=checkpoint.size)
 
 
@@ -106,7 +108,8 @@ def verify(
     Examples:
         coterie ledger verify shop:app sales --checkpoint monday.checkpoint
     """
-    ledger, kept = _named(program, name), [_text(Path(each)) for each in files]
+    ledger = _named(program, name)
+    kept = [_text(Path(each)) for each in files]
     size = program.run(lambda _: ledger.verify(*kept))
     program.report(f"All {size:,} entries are intact.", entries=size)
 

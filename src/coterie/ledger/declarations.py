@@ -77,7 +77,8 @@ class Ledger(BaseLedger[E], Synchronous):
         for mapping in (self.storage.parts, self.storage.pages, self.storage.ids):
             declare_map(app, mapping)
         app.declare("subscription", self.sequencer.subscription)
-        permissions, pages = permissions_of(app), self.storage.pages.name
+        permissions = permissions_of(app)
+        pages = self.storage.pages.name
         permissions.restrict("read", pages, permissions.rules.get(("subscribe", topic.name)))
         permissions.restrict("write", pages, erase or permissions.rules.get(("publish", topic.name)))
         permissions.restrict("view", f"ledger {topic.name}", allow)

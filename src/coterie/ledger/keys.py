@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from pathlib import Path
-
-__all__ = ["KeyReader", "key_reader"]
-
-
 from functools import cache, partial
+from pathlib import Path
 
 from coterie._core.kernel.secrets import read_secret
 from coterie.errors import InvalidConfiguration
 
+__all__ = ["KeyReader", "key_reader"]
+
 KeyReader = Callable[[], tuple[str, ...]]
-"""Returns the lines of a key. Only the first successful call reads them."""
+"""A function that returns the private keys in a file or a variable, one per line. The result is cached."""
 
 
 _PRIVATE_KEY = re.compile(r"PRIVATE\+KEY\+|(0x)?[0-9a-fA-F]{64}\b")

@@ -44,7 +44,7 @@ class LedgerEntry(msgspec.Struct, Generic[E], frozen=True):
 
 
 class LedgerStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The size of a ledger, and the state of its sealing."""
+    """The size of a ledger, and how much of it is sealed, which means covered by a published checkpoint."""
 
     name: str
     origin: str
@@ -95,7 +95,8 @@ class BaseLedger(Generic[E]):
             raise InvalidArgument(f"prove takes the id of an event or its position, not {id!r:.60}")
         id = self._checked_id(id)  # noqa: A001
         position, checkpoint = await self._wait_sealed(id, Range(0, DAY_S).number("wait_s", wait_s))
-        if (record := await self.storage.record_at(position)) is None or record.id is None:
+        record = await self.storage.record_at(position)
+        if record is None or record.id is None:
             raise NotFound(f"entry {position} of {self!r} was erased, or records an erasure")
         hashes = await self.storage.tree.hashes(inclusion(position, checkpoint.size))
         proof = Proof(record.extra, position, hashes, checkpoint.text)
@@ -151,10 +152,12 @@ class BaseLedger(Generic[E]):
             raise InvalidArgument(
                 f"the reason of an erasure is one line of up to {_MAX_REASON_CHARACTERS:,} characters"
             )
-        if isinstance(id := self._checked_id(id), str):  # noqa: A001
+        id = self._checked_id(id)  # noqa: A001
+        positions = []
+        if isinstance(id, str):
             positions = [each.value async for each in self.storage.ids.scan(id_key(id))]
-        else:
-            positions = [id] if type(id) is int and 0 <= id < (await self.storage.head()).size else []
+        elif type(id) is int and 0 <= id < (await self.storage.head()).size:
+            positions = [id]
         if not positions:
             raise NotFound(
                 f"{self!r} has no event {id!r:.60}", hint="if it was just published, await `prove`"
@@ -169,14 +172,16 @@ class BaseLedger(Generic[E]):
         private key can compute and sign a new tree. Only witnesses can reveal that, or checkpoints that were
         stored elsewhere and are passed as `kept`.
         """
-        storage, policy = self.storage, self.policy()
+        storage = self.storage
+        policy = self.policy()
         seal = await storage.seal(self.origin)
         checkpoints = [Checkpoint.parse(each) if isinstance(each, str) else each for each in kept]
         checkpoints += [Checkpoint.parse(each) for each in (seal.published, seal.signed) if each]
         for each in checkpoints:
             if each.origin != self.origin or not each.signers([policy.log]):
                 raise CorruptData(f"a checkpoint of {each.origin!r:.80} is not signed by {policy.log}")
-        size, gone = (await storage.head()).size, set[int]()
+        size = (await storage.head()).size
+        gone: set[int] = set()
         roots = [(each.size, each.root) for each in checkpoints]
         await storage.tree.verify(0, self._leaves(0, size, gone), roots)
         if gone:  # The missing records may have been erased while the verification was running.
@@ -196,7 +201,8 @@ class BaseLedger(Generic[E]):
 
         Returns None if no checkpoint covers them yet.
         """
-        checkpoint, tile = await self.checkpoint(), Tile(level or 0, number)
+        checkpoint = await self.checkpoint()
+        tile = Tile(level or 0, number)
         if checkpoint is None or tile.width_in(checkpoint.size) < width:
             return None
         if level is None:
@@ -236,7 +242,9 @@ class BaseLedger(Generic[E]):
         return id_
 
     async def _wait_sealed(self, id_: str | int, wait_s: float) -> tuple[int, Checkpoint]:
-        loop, storage, looks = asyncio.get_running_loop(), self.storage, 0
+        loop = asyncio.get_running_loop()
+        storage = self.storage
+        polls = 0
         until = loop.time() + wait_s
         while True:
             position = id_ if isinstance(id_, int) else await storage.ids.get(id_key(id_))
@@ -248,8 +256,8 @@ class BaseLedger(Generic[E]):
                 raise CorruptData(f"{self!r} is no longer sealed: {seal.alarm}")
             if loop.time() >= until:
                 break
-            await asyncio.sleep(min(until - loop.time(), backoff_s(looks, first_s=0.05, longest_s=0.5)))
-            looks += 1
+            await asyncio.sleep(min(until - loop.time(), backoff_s(polls, first_s=0.05, longest_s=0.5)))
+            polls += 1
         if position is None or position >= (await storage.head()).size:
             raise NotFound(
                 f"{self!r} has no event {id_!r:.60} after {wait_s:g} s",
@@ -267,7 +275,9 @@ class BaseLedger(Generic[E]):
 
         `gone` collects the positions of missing records for which no erasure has been found.
         """
-        storage, entries, checked = self.storage, list[bytes](), list[LedgerRecord]()
+        storage = self.storage
+        entries: list[bytes] = []
+        checked: list[LedgerRecord] = []
         async for position, record in storage.records(start, end):
             number, at = divmod(position, WIDTH)
             if at == 0 or not entries:
@@ -310,4 +320,6 @@ async def _erase(txn: Transaction, ledger: str, position: int, id_: str | None, 
 
 
 def _named(record: LedgerRecord) -> str:
-    return f"entry {record.position}" + (f", the event {record.id!r}," if record.id else "")
+    if record.id:
+        return f"entry {record.position}, the event {record.id!r},"
+    return f"entry {record.position}"

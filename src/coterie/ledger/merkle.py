@@ -1,7 +1,8 @@
-"""Merkle trees, without I/O.
+"""The algorithms of Merkle trees: roots, inclusion proofs and consistency proofs. No I/O.
 
-Sources: RFC 6962 for hashes and proofs, and c2sp.org/tlog-tiles for tiles. A tile holds up to 256 hashes:
-at level 0 of leaves, and at each higher level of the full tiles below. Tiles only grow.
+Sources: RFC 6962 for hashes and proofs, and c2sp.org/tlog-tiles for tiles. A tile holds up to 256 hashes. At
+level 0 they are leaf hashes, and at each higher level they are the roots of the full tiles below. Tiles only
+grow.
 """
 
 from __future__ import annotations
@@ -24,9 +25,12 @@ __all__ = [
     "roots_from",
 ]
 
-HASH, WIDTH = 32, 256
-"""The bytes of a hash, and the hashes of a full tile."""
-_HEIGHT, _LEVELS = 8, 8
+HASH = 32
+"""The size of a SHA-256 hash, in bytes."""
+WIDTH = 256
+"""The number of hashes in a full tile."""
+_HEIGHT = 8
+_LEVELS = 8
 
 
 class Tile(NamedTuple):
@@ -34,7 +38,7 @@ class Tile(NamedTuple):
     number: int
 
     def width_in(self, size: int) -> int:
-        """Return how many hashes it has in a tree of `size` leaves."""
+        """Return how many hashes this tile has in a tree of `size` leaves."""
         return max(0, min(WIDTH, (size >> _HEIGHT * self.level) - WIDTH * self.number))
 
 
@@ -45,7 +49,7 @@ class LeafRange(NamedTuple):
     end: int
 
     def parts(self) -> Iterator[tuple[Tile, slice]]:
-        """Yield where the hashes are from which each of its perfect subtrees is computed."""
+        """Split the range into perfect subtrees, and yield the tile and byte slice with each one's hashes."""
         start = self.start
         while start < self.end:
             height = (self.end - start).bit_length() - 1
@@ -56,7 +60,10 @@ class LeafRange(NamedTuple):
 
 
 class RightEdge:
-    """The tiles of a tree that are not full. Its root, and each append, need no others."""
+    """The partly filled tiles at the right edge of a Merkle tree.
+
+    They suffice to append leaves and to compute the root.
+    """
 
     def __init__(self, size: int, tiles: Mapping[Tile, bytes]) -> None:
         self.size: int = size
@@ -64,7 +71,7 @@ class RightEdge:
 
     @staticmethod
     def tiles_of(size: int) -> list[Tile]:
-        """Return the tiles at the edge of a tree."""
+        """Return the partly filled tiles of a tree with `size` leaves."""
         last = (Tile(level, size >> _HEIGHT * (level + 1)) for level in range(_LEVELS))
         return [each for each in last if each.width_in(size)]
 
@@ -73,12 +80,16 @@ class RightEdge:
         changed: dict[Tile, bytes] = {}
         while leaves:
             room = WIDTH - self.size % WIDTH
-            tile, added = Tile(0, self.size // WIDTH), b"".join(leaves[:room])
-            self.size, leaves = self.size + len(added) // HASH, leaves[room:]
+            tile = Tile(0, self.size // WIDTH)
+            added = b"".join(leaves[:room])
+            self.size = self.size + len(added) // HASH
+            leaves = leaves[room:]
             while len(hashes := self.tiles.pop(tile, b"") + added) == WIDTH * HASH:
                 changed[tile] = hashes
-                tile, added = Tile(tile.level + 1, tile.number // WIDTH), _fold(hashes)
-            changed[tile] = self.tiles[tile] = hashes
+                tile = Tile(tile.level + 1, tile.number // WIDTH)
+                added = _fold(hashes)
+            changed[tile] = hashes
+            self.tiles[tile] = hashes
         return changed
 
     def root(self) -> bytes:
@@ -90,7 +101,7 @@ def leaf_of(entry: bytes) -> bytes:
 
 
 def root_of(span: LeafRange, tiles: Mapping[Tile, bytes]) -> bytes:
-    """Return the hash of a subtree. `tiles` must have those of its `parts`."""
+    """Return the root hash of the subtree `span`. `tiles` must contain every tile of `span.parts()`."""
     roots = [_fold(tiles[tile][part]) for tile, part in span.parts()]
     root = roots.pop() if roots else sha256().digest()
     while roots:
@@ -100,29 +111,45 @@ def root_of(span: LeafRange, tiles: Mapping[Tile, bytes]) -> bytes:
 
 def inclusion(index: int, size: int) -> list[LeafRange]:
     """Return the subtrees whose hashes prove that a leaf is in a tree, from the bottom up."""
-    start, end, spans = 0, size, []
+    start = 0
+    end = size
+    spans = []
     while end - start > 1:
         left, right = _halves(start, end)
-        (start, end), other = (left, right) if index < right.start else (right, left)
-        spans.append(other)
+        if index < right.start:
+            start, end = left
+            spans.append(right)
+        else:
+            start, end = right
+            spans.append(left)
     return spans[::-1]
 
 
 def consistency(old: int, size: int) -> list[LeafRange]:
-    """Return the subtrees whose hashes prove that a tree continues that of its first `old` leaves."""
-    start, end, spans = 0, size, []
+    """Return the subtrees whose hashes prove that a tree extends the tree of its first `old` leaves."""
+    start = 0
+    end = size
+    spans = []
     while 0 < old < end:
         left, right = _halves(start, end)
-        (start, end), other = (left, right) if old <= right.start else (right, left)
-        spans.append(other)
+        if old <= right.start:
+            start, end = left
+            spans.append(right)
+        else:
+            start, end = right
+            spans.append(left)
     if start:  # Otherwise the subtree that is left is the old tree, whose root the verifier has.
         spans.append(LeafRange(start, end))
     return spans[::-1]
 
 
 def root_from(leaf: bytes, index: int, size: int, proof: Iterable[bytes]) -> bytes | None:
-    """Return the root that a proof of inclusion leads to; None if it cannot be one for this place."""
-    spans, hashes = inclusion(index, size), list(proof)
+    """Compute the root from a leaf and its inclusion proof.
+
+    Return None if the proof does not fit `index` and `size`.
+    """
+    spans = inclusion(index, size)
+    hashes = list(proof)
     if not 0 <= index < size or len(spans) != len(hashes):
         return None
     for span, other in zip(spans, hashes, strict=True):
@@ -131,13 +158,19 @@ def root_from(leaf: bytes, index: int, size: int, proof: Iterable[bytes]) -> byt
 
 
 def roots_from(old: int, root: bytes, proof: Iterable[tuple[LeafRange, bytes]]) -> tuple[bytes, bytes]:
-    """Return the old and the new root that a proof of consistency leads to. It may build on `root`."""
-    before = after = root
+    """Compute the old and the new root from a consistency proof.
+
+    `root` is the known root of the first `old` leaves. A proof omits it if `old` is a power of two.
+    """
+    before = root
+    after = root
     for span, other in proof:
         if span.end == old:
-            before = after = other
+            before = other
+            after = other
         elif span.start < old:
-            before, after = _parent(other, before), _parent(other, after)
+            before = _parent(other, before)
+            after = _parent(other, after)
         else:
             after = _parent(after, other)
     return before, after
@@ -154,7 +187,7 @@ def _parent(left: bytes, right: bytes) -> bytes:
 
 
 def _fold(hashes: bytes) -> bytes:
-    """Return the root above a power of two of hashes."""
+    """Return the Merkle root of concatenated hashes, whose number must be a power of two."""
     while len(hashes) > HASH:
         pairs = range(0, len(hashes), 2 * HASH)
         hashes = b"".join([sha256(b"\1" + hashes[at : at + 2 * HASH]).digest() for at in pairs])

@@ -30,8 +30,10 @@ __all__ = [
     "from_base64",
 ]
 
-SIGNATURE, COSIGNATURE = b"\1", b"\4"
-"""The type bytes of Ed25519 keys: a ledger's key and a witness's key."""
+SIGNATURE = b"\1"
+"""The type byte of a ledger's Ed25519 key."""
+COSIGNATURE = b"\4"
+"""The type byte of a witness's Ed25519 key."""
 
 _NAME = r"[^\s+\0-\x1f\ud800-\udfff]+"
 _LINE = r"[^\0-\x1f\ud800-\udfff]+\n"
@@ -39,7 +41,9 @@ _NOTE = re.compile(rf"(?P<body>{_LINE}(0|[1-9][0-9]{{0,18}})\n({_LINE})(?:{_LINE
 _SIGNATURE = re.compile(rf"— ({_NAME}) (.+)")
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
 _PRIVATE = "PRIVATE+KEY+"
-_ID_BYTES, _KEY_BYTES, _TIME_BYTES = 4, 32, 8
+_ID_BYTES = 4
+_KEY_BYTES = 32
+_TIME_BYTES = 8
 _MAX_BODY_BYTES = 1_000_000
 """The maximum size of a checkpoint's body, the same as in the Go library torchwood."""
 
@@ -50,7 +54,10 @@ def as_base64(data: bytes) -> str:
 
 def from_base64(text: str) -> bytes | None:
     """Decode Base64, or return None if Go's decoder would reject it. Like Go, ignore carriage returns."""
-    return b64decode(text) if _BASE64.fullmatch(text := text.replace("\r", "")) else None
+    text = text.replace("\r", "")
+    if not _BASE64.fullmatch(text):
+        return None
+    return b64decode(text)
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
@@ -65,16 +72,12 @@ class Checkpoint(msgspec.Struct, frozen=True):
     def parse(cls, text: str) -> Checkpoint:
         """Parse a checkpoint without verifying its signatures. Raises `CorruptData` if it is malformed."""
         found = _NOTE.fullmatch(text)
-        if (
-            not found
-            or len(found["body"].encode()) > _MAX_BODY_BYTES
-            or int(found[2]) >= 2**63
-            or len(root := from_base64(found[3][:-1]) or b"") != HASH
-        ):
-            raise CorruptData(
-                "the checkpoint is malformed", hint="keep its text exactly, with the last newline"
-            )
-        return cls(text.partition("\n")[0], int(found[2]), root, text)
+        if found and len(found["body"].encode()) <= _MAX_BODY_BYTES:
+            size = int(found[2])
+            root = from_base64(found[3][:-1]) or b""
+            if size < 2**63 and len(root) == HASH:
+                return cls(text.partition("\n")[0], size, root, text)
+        raise CorruptData("the checkpoint is malformed", hint="keep its text exactly, with the last newline")
 
     @property
     def body(self) -> str:
@@ -86,11 +89,13 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
         Raises `CorruptData` if a signature is malformed, or if a signature by one of `keys` is invalid.
         """
-        known, body = {(each.name, each.id): each for each in keys}, self.body
+        known = {(each.name, each.id): each for each in keys}
+        body = self.body
         signed: dict[Verifier, str] = {}
         for line in self.text[len(body) + 1 : -1].split("\n"):
             found = _SIGNATURE.fullmatch(line)
-            if not found or len(signature := from_base64(found[2]) or b"") <= _ID_BYTES:
+            signature = from_base64(found[2]) if found else None
+            if not found or signature is None or len(signature) <= _ID_BYTES:
                 raise CorruptData("a signature of the checkpoint is malformed")
             key = known.get((found[1], signature[:_ID_BYTES]))
             if key is not None and key not in signed:
@@ -131,7 +136,8 @@ class Verifier(NamedTuple):
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
         if self.kind == COSIGNATURE:
-            time, signature = int.from_bytes(signature[:_TIME_BYTES]), signature[_TIME_BYTES:]
+            time = int.from_bytes(signature[:_TIME_BYTES])
+            signature = signature[_TIME_BYTES:]
             if time >= 2**63:
                 return False
             body = f"cosignature/v1\ntime {time}\n{body}"
@@ -156,13 +162,16 @@ class Signer:
     def parse(cls, text: str) -> Signer:
         """Parse a private key in the format of `reveal`. Error messages never quote the key."""
         origin, id_, material = _split_key(text.removeprefix(_PRIVATE))
-        if material[:1] != SIGNATURE or (signer := cls(origin, material[1:])).verifier.id.hex() != id_:
-            raise InvalidConfiguration("it is no private key of a ledger", hint="see `coterie ledger key`")
-        return signer
+        if material[:1] == SIGNATURE:
+            signer = cls(origin, material[1:])
+            if signer.verifier.id.hex() == id_:
+                return signer
+        raise InvalidConfiguration("it is no private key of a ledger", hint="see `coterie ledger key`")
 
     def reveal(self) -> str:
         """Return the private key in the format of Go's package `sumdb/note`."""
-        public, material = self.verifier, as_base64(SIGNATURE + self._key.private_bytes_raw())
+        public = self.verifier
+        material = as_base64(SIGNATURE + self._key.private_bytes_raw())
         return f"{_PRIVATE}{public.name}+{public.id.hex()}+{material}"
 
     def sign(self, size: int, root: bytes) -> Checkpoint:
@@ -188,9 +197,11 @@ def _split_key(key: str) -> tuple[str, str, bytes]:
     All are empty if it is malformed.
     """
     found = re.fullmatch(rf"({_NAME})\+([0-9a-fA-F]{{8}})\+(.+)", key)
-    if not found or len(material := from_base64(found[3]) or b"") != 1 + _KEY_BYTES:
-        return "", "", b""
-    return found[1], found[2].lower(), material
+    if found:
+        material = from_base64(found[3]) or b""
+        if len(material) == 1 + _KEY_BYTES:
+            return found[1], found[2].lower(), material
+    return "", "", b""
 
 
 def _require_cryptography() -> None:

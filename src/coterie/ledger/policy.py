@@ -1,4 +1,4 @@
-"""Whose signatures make a checkpoint valid. Source: c2sp.org/tlog-policy.
+"""Parses a policy, which says whose signatures make a checkpoint valid. Source: c2sp.org/tlog-policy.
 
 log shop.example/sales+1a2b3c4d+AQ...
 witness bank bank.example+5e6f7a8b+BA... https://witness.bank.example
@@ -20,23 +20,26 @@ from .notes import COSIGNATURE, SIGNATURE, Checkpoint, Verifier
 __all__ = ["Policy", "Witness"]
 
 _MAX_WITNESSES = 64
-"""A checkpoint has room for 100 signatures."""
+"""The most witnesses that a policy may name. A checkpoint can hold at most 100 signatures."""
 
 
 class Witness(NamedTuple):
     name: str
     key: Verifier
     url: str
-    """Where it takes checkpoints. Only the ledger needs it."""
+    """The URL to which the ledger sends checkpoints for cosigning. Verifiers do not need it."""
 
 
 class _Group(NamedTuple):
-    least: int
+    threshold: int
     members: list[str]
 
 
 class Policy:
-    """The key of one ledger, and its witnesses. Raises `InvalidConfiguration`, which names the line."""
+    """A parsed policy file: a ledger's public key, its witnesses, and the quorum that must cosign.
+
+    Invalid text raises `InvalidConfiguration`.
+    """
 
     def __init__(self, text: str) -> None:
         self.witnesses: dict[str, Witness] = {}
@@ -58,13 +61,13 @@ class Policy:
     def is_met(self, keys: Container[Verifier]) -> bool:
         """Return whether the witnesses with these keys are a quorum."""
         met = {name for name, each in self.witnesses.items() if each.key in keys}
-        for name, group in self._groups.items():  # Each has only earlier members.
-            if len(met.intersection(group.members)) >= group.least:
+        for name, group in self._groups.items():  # A group's members are defined before it.
+            if len(met.intersection(group.members)) >= group.threshold:
                 met.add(name)
         return self._quorums[0] in met
 
     def verify(self, text: str) -> Checkpoint:
-        """Return a checkpoint. Raises `CorruptData` unless the ledger and a quorum have signed it."""
+        """Parse a checkpoint. Raises `CorruptData` unless the ledger and a quorum have signed it."""
         checkpoint = Checkpoint.parse(text)
         signers = checkpoint.signers([self.log, *(each.key for each in self.witnesses.values())])
         if checkpoint.origin != self.log.name or self.log not in signers:
@@ -83,15 +86,15 @@ class Policy:
                 self._add_witness(
                     Witness(self._new(name), Verifier.parse(key, COSIGNATURE), "".join(url[:1]))
                 )
-            case ["group", name, least, *members] if members:
+            case ["group", name, threshold, *members] if members:
                 counts = {"any": 1, "all": len(members)} | {str(n + 1): n + 1 for n in range(len(members))}
-                if least not in counts:
+                if threshold not in counts:
                     raise InvalidConfiguration(
                         f"this group can need any, all, or 1 to {len(members)} members"
                     )
                 if len(set(members)) < len(members) or "none" in members:
                     raise InvalidConfiguration("a member stands twice in the group, or is `none`")
-                self._groups[self._new(name)] = _Group(counts[least], list(map(self._known, members)))
+                self._groups[self._new(name)] = _Group(counts[threshold], list(map(self._known, members)))
             case ["quorum", name]:
                 self._quorums.append(self._known(name))
             case _:

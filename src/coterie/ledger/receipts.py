@@ -23,7 +23,8 @@ from .policy import Policy
 __all__ = ["ERASURE", "EVENT", "SALT_BYTES", "Proof", "Proven", "Receipt", "entry_of", "verify_receipt"]
 
 SALT_BYTES = 16
-EVENT, ERASURE = b"event ", b"erasure"
+EVENT = b"event "
+ERASURE = b"erasure"
 _HEAD = "c2sp.org/tlog-proof@v1\n"
 _PROOF = re.compile(
     rf"{re.escape(_HEAD)}(?:extra (.*)\n)?index (?:\+?0*([0-9]{{1,19}})|-0+)\n((?:.+\n){{0,63}})\n((?s:.*))"
@@ -55,7 +56,8 @@ class Proof(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Proof:
-        if found := _PROOF.fullmatch(text):
+        found = _PROOF.fullmatch(text)
+        if found:
             extra = from_base64(found[1] or "")
             hashes = [from_base64(line) or b"" for line in found[3].split("\n")[:-1]]
             if extra is not None and all(len(each) == HASH for each in hashes):
@@ -85,8 +87,10 @@ def verify_receipt(receipt: Receipt, policy: str) -> Proven:
     `policy` is the content of a policy file. Raises `CorruptData` if the receipt is invalid, and
     `InvalidConfiguration` if the policy cannot be parsed.
     """
-    trusted, proof = Policy(policy), Proof.parse(receipt.proof)
-    checkpoint, label = trusted.verify(proof.checkpoint), proof.extra[SALT_BYTES:]
+    trusted = Policy(policy)
+    proof = Proof.parse(receipt.proof)
+    checkpoint = trusted.verify(proof.checkpoint)
+    label = proof.extra[SALT_BYTES:]
     if not proof.leads_to(checkpoint, entry_of(proof.extra, receipt.data)):
         raise CorruptData(f"the data of the receipt is not entry {proof.position} of {checkpoint.origin}")
     if not label.startswith(EVENT):

@@ -1,4 +1,7 @@
-"""What a ledger keeps in the engine: three strong maps, so that one transaction spans them and the cursor."""
+"""The stored form of a ledger.
+
+It consists of three strong maps, so that one transaction can change them all and move the topic's cursor.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ HEAD = "head"
 
 
 class TreeHead(msgspec.Struct, frozen=True, array_like=True):
-    """The size of the tree, and the place and time in the topic of the last event that it has seen."""
+    """The size of the Merkle tree, and the offset and time of the last event that was read from the topic."""
 
     size: int = 0
     offset: int = -1
@@ -33,7 +36,10 @@ class TreeHead(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LedgerRecord(msgspec.Struct, frozen=True, array_like=True):
-    """What an entry is the hash of. See `receipts`."""
+    """The data of an event or an erasure, whose hash is in the tree.
+
+    `extra` is a salt and a label: see `receipts`.
+    """
 
     position: int
     extra: bytes
@@ -41,28 +47,30 @@ class LedgerRecord(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def id(self) -> str | None:
-        """The id of its event, perhaps empty. None if it is an erasure."""
+        """The event's id, which may be empty, or None if this record describes an erasure."""
         label = self.extra[SALT_BYTES:]
-        return label.removeprefix(EVENT).decode(errors="replace") if label.startswith(EVENT) else None
+        if not label.startswith(EVENT):
+            return None
+        return label.removeprefix(EVENT).decode(errors="replace")
 
 
 class Erasure(msgspec.Struct, frozen=True):
-    """The data, in JSON, of the entry that says why the record at `position` is gone."""
+    """The content of a ledger entry that says why the event at `position` was erased. Stored as JSON."""
 
     position: int
     reason: str
 
 
 class Seal(msgspec.Struct, frozen=True):
-    """The checkpoints of one origin, as text."""
+    """The stored state of a ledger's signing: its latest checkpoints as text, and its alarm."""
 
     signed: str = ""
-    """The latest that any witness may have seen."""
+    """The latest checkpoint that the ledger has signed. It is stored before any witness sees it."""
     signed_at: float = 0.0
     published: str = ""
-    """The latest that a quorum has cosigned."""
+    """The latest checkpoint that a quorum of witnesses has cosigned."""
     alarm: str = ""
-    """Why nothing is signed any more."""
+    """The reason why the ledger has stopped signing checkpoints, or an empty string."""
 
 
 _read_head = record_decoder(TreeHead, "the size of a ledger")
@@ -71,28 +79,34 @@ read_erasure: Callable[[bytes], Erasure] = msgspec.json.Decoder(Erasure).decode
 
 
 def id_key(id_: str) -> str:
-    """Return the key of the first event with an id. That of each later one has its position after this."""
+    """Return the index key of the first event with this id. Later events with the id add `/<position>`."""
     return sha256(id_.encode(errors="replace")).hexdigest()[:32]
 
 
 class LedgerStorage:
-    """The maps of the ledger `name`. No map of a program can have a dot in its name."""
+    """Reads and writes the maps of the ledger `name`.
+
+    Their names contain a dot, so they cannot clash with the maps of a program.
+    """
 
     def __init__(self, name: str, payload_hook: PayloadHook) -> None:
         # A tree that loses its end would be signed twice, differently.
         self.parts: StrongMap[bytes] = StrongMap(f"{name}.tree", bytes, durability=Durability.POWER_LOSS)
-        """The head, tiles, the entries of each tile, and seals."""
+        """The map with the tree's size, its tiles, the entries of each tile, and the signed checkpoints."""
         self.pages: StrongMap[list[LedgerRecord]] = StrongMap(
             f"{name}.records", list[LedgerRecord], payload_hook=payload_hook
         )
-        """The records that were appended together, under the position of the last."""
+        """The map of record pages. A page holds the records of one append, keyed by its last position."""
         self.ids: StrongMap[int] = StrongMap(f"{name}.ids", int)
-        """Positions, by `id_key`."""
+        """The index from the `id_key` of an event to its position in the ledger."""
         self._what = f"the ledger {name!r}"
         self.tree: Tree = Tree(self._what, self.parts.get, hint="see docs/ledger.md#after-an-alarm")
 
     async def head(self, txn: Transaction | None = None) -> TreeHead:
-        stored = await self.parts.get(HEAD, b"") if txn is None else await txn.get(self.parts, HEAD, b"")
+        if txn is None:
+            stored = await self.parts.get(HEAD, b"")
+        else:
+            stored = await txn.get(self.parts, HEAD, b"")
         return _read_head(stored) if stored else TreeHead()
 
     async def seal(self, origin: str) -> Seal:
@@ -111,13 +125,14 @@ class LedgerStorage:
         return [stored[at : at + HASH] for at in range(0, width * HASH, HASH)]
 
     async def page_at(self, position: int) -> tuple[int, list[LedgerRecord]] | None:
-        """Return the last position and the records of the page that has, or had, the one at `position`."""
+        """Return the last position and the records of the page that covers `position`, if there is one."""
         binding = binding_of(self.pages)
         after = binding.locate(_page_key(position - 1)) if position else ""
         found, _ = await binding.page(binding.locate_prefix(""), after, 1)
         if not found:
             return None
-        if not re.fullmatch("[0-9]{16}", last := found[0].key.removeprefix(binding.prefix)):
+        last = found[0].key.removeprefix(binding.prefix)
+        if not re.fullmatch("[0-9]{16}", last):
             raise self.tree.tampered(f"{last!r:.60} stands among its records")
         return int(last), self.pages.decode(found[0])
 
@@ -135,23 +150,32 @@ class LedgerStorage:
             start = max(start, last) + 1
 
     async def verify_ids(self, records: Iterable[LedgerRecord]) -> None:
-        """Raise `CorruptData` unless each record is found by its id, perhaps behind an earlier one."""
-        keys = {each.position: id_key(id_) for each in records if (id_ := each.id)}
+        """Raise `CorruptData` unless the id index points to each of these records that has an id."""
+        keys = {}
+        for record in records:
+            id_ = record.id
+            if id_:
+                keys[record.position] = id_key(id_)
         firsts = await self.ids.get_many(keys.values())
         for position, key in keys.items():
-            if (first := firsts.get(key, math.inf)) != position and (
-                first > position or await self.ids.get(f"{key}/{position}") != position
-            ):
+            first = firsts.get(key, math.inf)
+            if first == position:
+                continue
+            if first > position or await self.ids.get(f"{key}/{position}") != position:
                 raise self.tree.tampered(f"entry {position} is no longer found by its id")
 
     async def append(self, txn: Transaction, head: TreeHead, records: Sequence[LedgerRecord]) -> None:
-        """Add records to the tree. `head` is the one that `txn` has read, but for its place in the topic."""
+        """Append records to the ledger in `txn`.
+
+        `head` must have the size that `txn` has read, and the topic offset and time to store.
+        """
         entries = [entry_of(each.extra, each.data) for each in records]
         edge = await Tree(self._what, partial(txn.get, self.parts)).edge(head.size)
         for tile, hashes in edge.append([leaf_of(each) for each in entries]).items():
             txn.put(self.parts, key_of(tile), hashes)
             if tile.level == 0:
-                first, key = tile.number * WIDTH - head.size, f"entries/{tile.number}"
+                first = tile.number * WIDTH - head.size
+                key = f"entries/{tile.number}"
                 earlier = await txn.get(self.parts, key, b"") if first < 0 else b""
                 txn.put(self.parts, key, b"".join([earlier, *entries[max(0, first) : first + WIDTH]]))
         if records:

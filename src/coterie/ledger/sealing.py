@@ -1,8 +1,9 @@
-"""The leader that signs what the tree has committed, and publishes it once a quorum has cosigned.
+"""Seals a ledger: signs a checkpoint of its tree, and publishes it once a quorum of witnesses has cosigned.
 
-Two signed trees of one size are proof of fraud. So it never signs within a transaction, which may run again,
-and it stores a checkpoint before any witness sees it. It begins by showing the witnesses the last one again:
-after a restore they know a later one, and say so before it has signed a fork.
+Two different signed trees of one size are proof of fraud. The sealer therefore never signs within a
+transaction, which may run again, and it stores a checkpoint before any witness sees it. A new leader first
+sends the last checkpoint to the witnesses again. After a restore from a backup they know a later checkpoint,
+and report that before the sealer has signed a fork.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ _log = logging.getLogger("coterie.ledger")
 
 _PAUSE_S = 1.0
 _ALARM_S = 30.0
-"""How often an alarm is checked again. It ends by itself if the right data returns."""
+"""How often sealing is retried after an alarm. The alarm clears once the right data is restored."""
 
 
 class Sealer:
-    """Seals one ledger whenever its node leads."""
+    """Signs and publishes the checkpoints of one ledger, while this node is the ledger's leader."""
 
     def __init__(
         self, storage: LedgerStorage, signer: Signer, policy: Policy, clock: Clock, entropy: Entropy
@@ -49,21 +50,24 @@ class Sealer:
         self._entropy = entropy
         self._origin = signer.verifier.name
         self._signed: Checkpoint | None = None
-        """The latest that this process knows to be stored. It outlives a restore of the engine."""
-        self._answers: dict[Verifier, str | Conflict] = {}
-        """For that checkpoint: the signature of each witness, or why it refuses."""
-        self._has_grown, self._has_answer = asyncio.Event(), asyncio.Event()
-        self._asking: list[asyncio.Event] = []
+        """The latest checkpoint that this process has seen stored. It reveals a rollback of the engine."""
+        self._responses: dict[Verifier, str | Conflict] = {}
+        """Each witness's response to the latest signed checkpoint: its signature, or its refusal."""
+        self._has_grown = asyncio.Event()
+        self._has_response = asyncio.Event()
+        self._wakeups: list[asyncio.Event] = []
 
     async def lead(self, lease: Lease) -> None:
         background = Background(self._entropy.random, longest_pause_s=10.0)
-        self._answers, self._asking = {}, []
+        self._responses = {}
+        self._wakeups = []
         async with AsyncExitStack() as stack:
             witnesses = [each for each in self._policy.witnesses.values() if each.url]
             for client in (WitnessClient(each, self._storage.tree) for each in witnesses):
                 stack.push_async_callback(client.aclose)
-                self._asking.append(due := asyncio.Event())
-                background.run(f"cosigning {self._origin}", partial(self._keep_asking, client, due))
+                due = asyncio.Event()
+                self._wakeups.append(due)
+                background.run(f"cosigning {self._origin}", partial(self._request_cosignatures, client, due))
             background.run(f"watching the ledger {self._origin}", self._watch)
             stack.push_async_callback(background.stop)
             await self._keep_sealing(lease)
@@ -77,30 +81,35 @@ class Sealer:
                 await self._store(lease, alarm=error.message)
                 _log.error("%s is no longer sealed: %s", self._origin, error)
                 await asyncio.sleep(_ALARM_S)
-                self._answers = {}
+                self._responses = {}
             else:
                 await asyncio.sleep(_PAUSE_S)
                 if not is_behind:
                     await wait_at_most(self._has_grown, 10 * _ALARM_S)
 
     async def _seal(self, lease: Lease) -> bool:
-        """Publish a checkpoint, and return whether the tree was larger. Raises `CorruptData` for a fork."""
+        """Publish a checkpoint, and return whether entries remain unsealed.
+
+        Raises `CorruptData` for a fork.
+        """
         storage = self._storage
-        seal, size = await storage.seal(self._origin), (await storage.head()).size
+        seal = await storage.seal(self._origin)
+        size = (await storage.head()).size
         signed = await self._last_signed(seal, size, lease)
         if signed.size < size and signed == self._signed and self._is_cosigned():
             signed = self._signer.sign(size, await storage.tree.root_after(signed.size, signed.root, size))
         if signed.text != seal.signed:
             await self._store(lease, signed=signed.text, signed_at=self._clock.time())
         if signed != self._signed:
-            self._signed, self._answers = signed, {}
+            self._signed = signed
+            self._responses = {}
         cosignatures = await self._wait_for_quorum()
         if seal.alarm or not self._is_published(signed, seal.published):
             await self._store(lease, published=signed.text + cosignatures, alarm="")
         return signed.size < size
 
     async def _last_signed(self, seal: Seal, size: int, lease: Lease) -> Checkpoint:
-        """Return the latest checkpoint. Raises `CorruptData` unless the tree continues it."""
+        """Return the latest signed checkpoint. Raises `CorruptData` unless the stored tree extends it."""
         tree = self._storage.tree
         stored = Checkpoint.parse(seal.signed) if seal.signed else self._signer.sign(0, await tree.root(0))
         if not stored.signers([self._signer.verifier]):
@@ -119,47 +128,52 @@ class Sealer:
         return False
 
     def _is_cosigned(self) -> bool:
-        return self._policy.is_met([key for key, answer in self._answers.items() if isinstance(answer, str)])
+        return self._policy.is_met(
+            [key for key, response in self._responses.items() if isinstance(response, str)]
+        )
 
     async def _wait_for_quorum(self) -> str:
-        """Return the lines of the witnesses. A few that refuse may be lying, and so stop nothing."""
-        self._ask_all()
+        """Wait until a quorum of witnesses has cosigned, and return their signature lines.
+
+        A witness may lie, so refusals raise `CorruptData` only if they make a quorum impossible.
+        """
+        self._wake_requesters()
         while not self._is_cosigned():
-            refusals = {key: each for key, each in self._answers.items() if isinstance(each, Conflict)}
+            refusals = {key: each for key, each in self._responses.items() if isinstance(each, Conflict)}
             willing = [each.key for each in self._policy.witnesses.values() if each.url]
             if not self._policy.is_met([key for key in willing if key not in refusals]):
-                told = "; ".join(sorted(each.message for each in refusals.values()))
+                reasons = "; ".join(sorted(each.message for each in refusals.values()))
                 raise CorruptData(
-                    f"its witnesses know another history, as after a restore from a backup: {told}",
+                    f"its witnesses know another history, as after a restore from a backup: {reasons}",
                     hint="see docs/ledger.md#after-an-alarm",
                 )
-            self._has_answer.clear()
-            await wait_at_most(self._has_answer, _ALARM_S)
-            if not self._has_answer.is_set():  # They may have thought better of it.
+            self._has_response.clear()
+            await wait_at_most(self._has_response, _ALARM_S)
+            if not self._has_response.is_set():  # A witness that refused may accept by now.
                 for key in refusals:
-                    del self._answers[key]
-                self._ask_all()
-        return "".join(sorted(each for each in self._answers.values() if isinstance(each, str)))
+                    del self._responses[key]
+                self._wake_requesters()
+        return "".join(sorted(each for each in self._responses.values() if isinstance(each, str)))
 
-    def _ask_all(self) -> None:
-        for due in self._asking:
+    def _wake_requesters(self) -> None:
+        for due in self._wakeups:
             due.set()
 
-    async def _keep_asking(self, client: WitnessClient, due: asyncio.Event) -> NoReturn:
-        """Each witness goes at its own pace, and is always shown the latest checkpoint."""
+    async def _request_cosignatures(self, client: WitnessClient, due: asyncio.Event) -> NoReturn:
+        """Send the latest checkpoint to one witness whenever `due` is set, and record the response."""
         key = client.witness.key
         while True:
             await due.wait()
-            answers = self._answers
-            if self._signed is None or key in answers:
+            responses = self._responses
+            if self._signed is None or key in responses:
                 due.clear()
                 continue
             try:
-                answers[key] = await client.cosign(self._signed)
+                responses[key] = await client.cosign(self._signed)
             except Conflict as refusal:
-                answers[key] = refusal
+                responses[key] = refusal
                 _log.warning("a witness refuses %s: %s", self._origin, refusal.message)
-            self._has_answer.set()
+            self._has_response.set()
 
     async def _watch(self) -> None:
         async with aclosing(self._storage.parts.watch(HEAD)) as changes:

@@ -1,4 +1,4 @@
-"""The group that gives each event of a topic its place in the tree, in the commit that moves its cursor."""
+"""The consumer group that appends a topic's events to its ledger, in the commit that moves its cursor."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.log import Stored
 from coterie.errors import CoterieError, InvalidConfiguration
 from coterie.events import Subscription, Topic
+from coterie.events.consuming.handling import EventRange, SplitBatch
 from coterie.events.events import given_id
-from coterie.events.handling import EventRange, SplitBatch
-from coterie.events.retention import LEDGER_GROUP
+from coterie.events.storage.retention import LEDGER_GROUP
 
 from .receipts import EVENT, SALT_BYTES
 from .records import LedgerRecord, LedgerStorage, TreeHead, id_key
@@ -25,54 +25,72 @@ __all__ = ["MAX_EVENT_BYTES", "Sequencer"]
 _log = logging.getLogger("coterie.ledger")
 
 MAX_EVENT_BYTES = 240_000
-"""Also of a page of records. Every engine takes a value of this size."""
+"""The maximum size of an event, and of a page of records. Every engine accepts a value of this size."""
 _MAX_ID_CHARACTERS = 200
-_MOST = 100
-"""Each id takes one of the 128 keys of a commit."""
+_MAX_BATCH = 100
+"""The most events that one transaction appends. Each event's id uses one of the 128 keys of a commit."""
 
 
 class Sequencer:
-    """Every change of a ledger writes its head. So a transaction that reads it need check no other key."""
+    """Appends the events of a topic to its ledger in order, and skips duplicates.
+
+    Every change of a ledger writes its `TreeHead`, so a transaction that has read the head need check no
+    other key for conflicts.
+    """
 
     def __init__(self, topic: Topic[Any], storage: LedgerStorage, id_of: Callable[[Any], str] | None) -> None:
         self._topic = topic
         self._storage = storage
         self._id_of = id_of
         self.subscription: Subscription[Any] = Subscription(
-            topic, LEDGER_GROUP, self._append, gives="stretch", most=_MOST, dead_letter=False, decodes=False
+            topic,
+            LEDGER_GROUP,
+            self._append,
+            gives="range",
+            most=_MAX_BATCH,
+            dead_letter=False,
+            decodes=False,
         )
 
     async def check_partitions(self) -> None:
-        """Raise `InvalidConfiguration` if another version of the program gave the topic several."""
+        """Raise `InvalidConfiguration` if the topic has more than one partition in the engine."""
         if (await self._topic.binding().routing.current()).partitions > 1:
-            raise self._has_no_order()
+            raise self._too_many_partitions()
 
-    def _has_no_order(self) -> InvalidConfiguration:
+    def _too_many_partitions(self) -> InvalidConfiguration:
         return InvalidConfiguration(
             f"a ledger has one order, and the engine has several partitions of {self._topic!r}",
             hint="a topic never loses partitions: give the ledger a new topic with partitions=1",
         )
 
-    async def _append(self, stretch: EventRange, txn: Transaction) -> None:
-        if stretch.partition:  # The head has one offset. These events wait, and are not lost.
-            raise self._has_no_order()
-        storage, last = self._storage, stretch.events[-1]
-        _check_size(stretch.events)
+    async def _append(self, batch: EventRange, txn: Transaction) -> None:
+        if batch.partition:  # The head has one offset. These events wait, and are not lost.
+            raise self._too_many_partitions()
+        storage = self._storage
+        last = batch.events[-1]
+        _check_size(batch.events)
         head = await storage.head(txn)
         # Somebody may rewind the group. A restored Log gives the same offsets to later events.
-        new = [each for each in stretch.events if each.offset > head.offset or each.time > head.time]
+        new = [each for each in batch.events if each.offset > head.offset or each.time > head.time]
         events = [(await self._id(each), self._topic.plain(each.record).value) for each in new]
         keys = {id_: id_key(id_) for id_, _ in events if id_}
         firsts = await storage.ids.get_many(keys.values())
-        salts, records = current().bindings[Entropy].secret(SALT_BYTES * len(events)), list[LedgerRecord]()
+        salts = current().bindings[Entropy].secret(SALT_BYTES * len(events))
+        records: list[LedgerRecord] = []
         for id_, data in events:
-            position, key = head.size + len(records), keys.get(id_)
-            if key is not None and (first := firsts.setdefault(key, position)) != position:
-                earlier = records[first - head.size] if first >= head.size else await storage.record_at(first)
-                if earlier is not None and (earlier.id, earlier.data) == (id_, data):
-                    continue
-                key = f"{key}/{position}"
+            position = head.size + len(records)
+            key = keys.get(id_)
             if key is not None:
+                first = firsts.setdefault(key, position)
+                if first != position:
+                    earlier: LedgerRecord | None
+                    if first >= head.size:
+                        earlier = records[first - head.size]
+                    else:
+                        earlier = await storage.record_at(first)
+                    if earlier is not None and (earlier.id, earlier.data) == (id_, data):
+                        continue
+                    key = f"{key}/{position}"
                 txn.put(storage.ids, key, position)
             salt = salts[SALT_BYTES * len(records) :][:SALT_BYTES]
             records.append(LedgerRecord(position, salt + EVENT + id_.encode(errors="replace"), data))
@@ -81,7 +99,10 @@ class Sequencer:
             await storage.append(txn, TreeHead(head.size, last.offset, time), records)
 
     async def _id(self, event: Stored) -> str:
-        """Return the id of an event, or nothing. No event may be left out, or hold up the others."""
+        """Return the id of an event, or an empty string if it has none.
+
+        A failure of the app's `id` function is only logged, because it must not drop or block any event.
+        """
         if self._id_of is None:
             return given_id(event.record)
         try:

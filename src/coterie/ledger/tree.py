@@ -1,4 +1,4 @@
-"""`Tree`: a Merkle tree whose tiles are in the engine. Ledgers stand on it."""
+"""Reads and verifies a ledger's Merkle tree, whose tiles are stored in the engine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["Tree", "key_of"]
 
 
 def key_of(tile: Tile) -> str:
-    """Return where a tile is kept, below the prefix of its tree."""
+    """Return the map key under which a tile is stored."""
     return f"tiles/{tile.level}/{tile.number}"
 
 
@@ -30,13 +30,14 @@ class Tree:
         self._hint = hint
 
     def tampered(self, how: str) -> CorruptData:
-        """Return the error for a tree that is not what it was."""
+        """Return the error that reports tampering with this tree. `how` describes the evidence."""
         return CorruptData(f"{self._name} was tampered with: {how}", hint=self._hint or None)
 
     async def tile(self, tile: Tile, size: int) -> bytes:
         """Return a tile as it was when the tree had `size` leaves."""
         length = HASH * tile.width_in(size)
-        if len(hashes := await self._read(key_of(tile)) or b"") < length:
+        hashes = await self._read(key_of(tile)) or b""
+        if len(hashes) < length:
             raise self.tampered(f"hashes are missing from {key_of(tile)}")
         return hashes[:length]
 
@@ -46,17 +47,21 @@ class Tree:
     async def hashes(self, spans: Sequence[LeafRange]) -> list[bytes]:
         """Return the hash of each subtree."""
         size = max((each.end for each in spans), default=0)
-        needed = dict.fromkeys(tile for each in spans for tile, _ in each.parts())
-        tiles = {each: await self.tile(each, size) for each in needed}
+        tiles: dict[Tile, bytes] = {}
+        for span in spans:
+            for tile, _ in span.parts():
+                if tile not in tiles:
+                    tiles[tile] = await self.tile(tile, size)
         return [root_of(each, tiles) for each in spans]
 
     async def root(self, size: int) -> bytes:
         return (await self.edge(size)).root()
 
     async def root_after(self, old: int, root: bytes, size: int) -> bytes:
-        """Return the root for `size`, with certainty that it continues the tree of `old` leaves with `root`.
+        """Return the root at `size`, after verifying that the first `old` leaves still hash to `root`.
 
-        Both come from the same hashes. Two roots that were read one by one could be of unrelated trees.
+        Both roots are computed from the same hashes. Roots that were read separately could belong to
+        unrelated trees.
         """
         if not old:
             return await self.root(size)
@@ -73,7 +78,8 @@ class Tree:
 
         `roots` are pairs of a size, none below `start`, and the root that the tree had at that size.
         """
-        edge, waiting = await self.edge(start), sorted(roots, reverse=True)
+        edge = await self.edge(start)
+        waiting = sorted(roots, reverse=True)
 
         def compare_roots() -> None:
             while waiting and waiting[-1][0] == edge.size:
@@ -92,7 +98,8 @@ class Tree:
 
     async def _compare(self, computed: Mapping[Tile, bytes], size: int) -> None:
         for tile, hashes in sorted(computed.items()):
-            if (stored := await self.tile(tile, size)) != hashes:
+            stored = await self.tile(tile, size)
+            if stored != hashes:
                 at = next(at for at, byte in enumerate(hashes) if stored[at] != byte) // HASH
                 what = key_of(tile) if tile.level else f"entry {tile.number * WIDTH + at}"
                 raise self.tampered(f"{what} does not have its hash")

@@ -15,11 +15,11 @@ from .tree import Tree
 __all__ = ["WitnessClient"]
 
 _TIMEOUT_S = 10.0
-_MAX_ANSWER_BYTES = 16 * 1024
+_MAX_RESPONSE_BYTES = 16 * 1024
 
 
 class WitnessClient:
-    """A witness signs only what continues the last checkpoint that it has signed."""
+    """The HTTP client for one witness, which cosigns a checkpoint only if it extends the previous one."""
 
     def __init__(self, witness: Witness, tree: Tree) -> None:
         import aiohttp
@@ -27,50 +27,52 @@ class WitnessClient:
         self.witness: Witness = witness
         self._tree = tree
         self._http = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_TIMEOUT_S))
-        self._known = 0
-        """The size that it is believed to have signed last."""
+        self._known_size = 0
+        """The size of the last checkpoint that the witness has signed, as far as this client knows."""
 
     async def cosign(self, checkpoint: Checkpoint) -> str:
-        """Return its signature, as a line.
+        """Request the witness's signature of `checkpoint`, and return the signature line.
 
-        Raises `Conflict` if it knows another history, and `Unavailable` for any other answer, or none.
+        Raises `Conflict` if the witness knows another history, and `Unavailable` for any other failure.
         """
-        name, key = self.witness.name, self.witness.key
-        status, answer = await self._ask(checkpoint)
-        if status == HTTPStatus.CONFLICT and re.fullmatch(r"[0-9]{1,19}\n?", answer):
-            if int(answer) > checkpoint.size:
-                raise Conflict(f"{name} has seen {int(answer):,} entries, not {checkpoint.size:,}")
-            if int(answer) != self._known:
-                self._known = int(answer)
-                status, answer = await self._ask(checkpoint)
+        name = self.witness.name
+        key = self.witness.key
+        status, body = await self._post(checkpoint)
+        if status == HTTPStatus.CONFLICT and re.fullmatch(r"[0-9]{1,19}\n?", body):
+            if int(body) > checkpoint.size:
+                raise Conflict(f"{name} has seen {int(body):,} entries, not {checkpoint.size:,}")
+            if int(body) != self._known_size:
+                self._known_size = int(body)
+                status, body = await self._post(checkpoint)
         # With a size that was not expected, an earlier request has only now arrived.
-        is_fork = status == HTTPStatus.CONFLICT and answer.strip() in {"", str(self._known)}
+        is_fork = status == HTTPStatus.CONFLICT and body.strip() in {"", str(self._known_size)}
         if is_fork or status == HTTPStatus.UNPROCESSABLE_ENTITY:
-            raise Conflict(f"{name} has seen other entries among the first {self._known:,}")
+            raise Conflict(f"{name} has seen other entries among the first {self._known_size:,}")
         if status != HTTPStatus.OK:
             hint = "has it been given the key of the ledger?" if status in {403, 404} else None
             raise Unavailable(f"the witness {name} answers {status}", hint=hint, outcome=Outcome.UNKNOWN)
         try:
-            line = Checkpoint.parse(f"{checkpoint.body}\n{answer}").signers([key])[key]
+            line = Checkpoint.parse(f"{checkpoint.body}\n{body}").signers([key])[key]
         except (CorruptData, KeyError):
             raise Unavailable(f"the witness {name} has not signed with its key in the policy") from None
-        self._known = checkpoint.size
+        self._known_size = checkpoint.size
         return line
 
     async def aclose(self) -> None:
         await self._http.close()
 
-    async def _ask(self, checkpoint: Checkpoint) -> tuple[int, str]:
+    async def _post(self, checkpoint: Checkpoint) -> tuple[int, str]:
         import aiohttp
 
-        proof = await self._tree.hashes(consistency(self._known, checkpoint.size))
-        request = "\n".join([f"old {self._known}", *map(as_base64, proof), "", checkpoint.text]).encode()
-        url, answer = f"{self.witness.url.rstrip('/')}/add-checkpoint", b""
+        proof = await self._tree.hashes(consistency(self._known_size, checkpoint.size))
+        request = "\n".join([f"old {self._known_size}", *map(as_base64, proof), "", checkpoint.text]).encode()
+        url = f"{self.witness.url.rstrip('/')}/add-checkpoint"
+        body = b""
         try:
             async with self._http.post(url, data=request, allow_redirects=False) as reply:
-                while piece := await reply.content.read(_MAX_ANSWER_BYTES - len(answer)):
-                    answer += piece
-                return reply.status, answer.decode(errors="replace")
+                while piece := await reply.content.read(_MAX_RESPONSE_BYTES - len(body)):
+                    body += piece
+                return reply.status, body.decode(errors="replace")
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:  # Its text may quote the URL.
             problem = f"the witness {self.witness.name} does not answer: {type(error).__name__}"
             raise Unavailable(problem) from None

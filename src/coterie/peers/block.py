@@ -75,11 +75,15 @@ class PeersBlock(Extension):
         self._background = Background(runtime.ports.entropy.random)
 
     async def prepare(self) -> None:
-        runtime, answers, fallback = self.runtime, self.runtime.answers, self.fallback
+        runtime = self.runtime
+        answers = self.runtime.answers
+        fallback = self.fallback
 
         def request(request: Request) -> Coroutine[Any, Any, bytes]:
             answer = answers.get(request.target)
-            return fallback.request(request) if answer is None else answer(request.body)
+            if answer is None:
+                return fallback.request(request)
+            return answer(request.body)
 
         datagram = runtime.block(DetectionBlock).datagram
         handlers = self.guard(msgspec.structs.replace(fallback, request=request, datagram=datagram))

@@ -46,7 +46,7 @@ class Reachability:
             if not peers:
                 await membership.wait_changed()
                 continue
-            answers = await asyncio.gather(*(self._ask(peer) for peer in peers))
+            answers = await asyncio.gather(*(self._request_call_back(peer) for peer in peers))
             if "" in answers:
                 await self._report(me, "")
                 return
@@ -70,7 +70,7 @@ class Reachability:
             )
         await self._membership.update(unreachable=problem)
 
-    async def _ask(self, peer: Member) -> str | None:
+    async def _request_call_back(self, peer: Member) -> str | None:
         """Return why `peer` cannot reach this node: empty if it can, and None if it does not respond."""
         try:
             channel = self._runtime.channels[peer.address]
@@ -80,11 +80,14 @@ class Reachability:
 
     async def _call_back(self, id_: str) -> str:
         # The address comes from the Store, so a caller cannot make this node connect to an arbitrary host.
-        runtime, member = self._runtime, await self._membership.get(id_)
+        runtime = self._runtime
+        member = await self._membership.get(id_)
         if id_ == runtime.id:
             return "another node advertises the same address"
         try:
             answer = await PING.ask_at(runtime.ports.wire, member.address, None, timeout_s=_TIMEOUT_S)
         except CoterieError as error:
             return f"{runtime.name} reports: {error.message}"
-        return "" if answer == id_ else f"{runtime.name} finds another node there"
+        if answer != id_:
+            return f"{runtime.name} finds another node there"
+        return ""

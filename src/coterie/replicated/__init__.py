@@ -10,18 +10,22 @@ The price of that availability is that reads may be stale, and that a map cannot
 "never below zero". Use a strong map for that.
 
 Start with `declarations`, which is the public API of the maps. `crdt` has the value types, `merged`
-replicates eventual and causal maps, `large` implements large maps, and `edge` implements edge nodes.
+replicates eventual and causal maps, `large` implements large maps, and `edge` implements edge nodes. An
+update becomes a `crdt` delta, which one of the last three packages stores and replicates.
+
+See docs/decisions 44 (one merge for all types), 46 (causal tokens), 47 (edge nodes) and 76 (the engine keeps
+merged maps).
 """
 
 from .crdt import AddWinsSet, Flag, Mergeable, MultiValue, PNCounter, Record, Register, RemoveWinsSet
 from .declarations import CausalMap, EventualMap, LargeMap
-from .edge.client import Edge, EdgeStatus, edge_of, this_edge
+from .edge.device.client import Edge, EdgeStatus, edge_of, this_edge
 from .edge.extension import EdgesBlock
 from .edge.settings import EdgeSettings
 from .large.block import LargeMapBlock, LargeMapSettings
+from .merged.access.maps import MergedMap
+from .merged.access.tokens import Seen, SeenChange, SeenItem, compare_tokens
 from .merged.block import ReplicationBlock
-from .merged.maps import MergedMap
-from .merged.tokens import Seen, SeenChange, SeenItem
 
 __all__ = [
     "AddWinsSet",
@@ -46,6 +50,7 @@ __all__ = [
     "Seen",
     "SeenChange",
     "SeenItem",
+    "compare_tokens",
     "edge_of",
     "this_edge",
 ]

@@ -16,10 +16,10 @@ from coterie._ops.admin.registry import query
 from coterie._ops.admin.text import counted, listed, span
 
 from .edge.settings import EdgeSettings
+from .merged.access.maps import MergedMap
 from .merged.block import ReplicationBlock
 from .merged.inspection import ReplicaReport
-from .merged.maps import MergedMap
-from .merged.messenger import Counters
+from .merged.peers.messenger import Counters
 
 __all__ = ["MapHealth", "Replication", "replication"]
 
@@ -81,7 +81,8 @@ class Replication(msgspec.Struct, frozen=True):
 @query("maps copies")
 async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
     """Return all maps, and whether the engine has their changes. With `count`, nodes count their keys."""
-    summaries, declared = await maps(runtime), runtime.app.declared(MergedMap)
+    summaries = await maps(runtime)
+    declared = runtime.app.declared(MergedMap)
     is_edge = bool(runtime.config.of(EdgeSettings).edge)
     if is_edge or not declared:
         strong = [_health(each, None, {}) for each in summaries if each.name not in declared]
@@ -92,7 +93,8 @@ async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
     reports = await runtime.block(ReplicationBlock).reports(with_census=count)
     healths = [_health(each, declared.get(each.name), reports) for each in summaries]
     nodes = [_node(name, report) for name, report in reports.items()]
-    if trouble := _worst_problem(healths, nodes):
+    trouble = _worst_problem(healths, nodes)
+    if trouble:
         return Replication(False, *trouble, healths, nodes)
     if any(copy.behind or copy.undelivered for each in healths for copy in each.copies):
         return Replication(
@@ -115,7 +117,8 @@ def _health(
     if mapping is None:
         return MapHealth(**msgspec.structs.asdict(summary))
     having = {node: each for node, each in reports.items() if each and mapping.log in each.logs}
-    newest, copies = max((each.logs[mapping.log].records for each in having.values()), default=0), []
+    newest = max((each.logs[mapping.log].records for each in having.values()), default=0)
+    copies = []
     for node, report in having.items():
         log = report.logs[mapping.log]
         keys = report.census.keys.get(mapping.name, 0) if report.census else None
@@ -137,11 +140,14 @@ def _worst_problem(healths: list[MapHealth], nodes: list[ReplicaNode]) -> tuple[
             "No node answers.",
             "The engine has the eventual and causal maps, but only a node can show them.",
         )
-    if refusing := [each for each in nodes if each.refusal]:
+    refusing = [each for each in nodes if each.refusal]
+    if refusing:
         return f"{refusing[0].name} does not accept changes.", f"The reason: {refusing[0].refusal}."
-    if silent := [each.name for each in nodes if each.state == "unreachable"]:
+    silent = [each.name for each in nodes if each.state == "unreachable"]
+    if silent:
         return f"{listed(silent)} cannot be reached.", "Changes that wait there are not counted here."
-    if cut := [each.name for each in nodes if each.state == "cut off"]:
+    cut = [each.name for each in nodes if each.state == "cut off"]
+    if cut:
         detail = "Writes still work, and spread by gossip. Keep the disks until the engine has them."
         return f"{listed(cut)} cannot reach the engine.", detail
     waiting_s, name, node, count = max(

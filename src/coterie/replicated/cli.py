@@ -21,12 +21,12 @@ from coterie._ops.cli.output import Cell, echo, note, on_terminal, print_json, p
 from coterie.errors import Unavailable
 
 from .admin import MapHealth, Replication, replication
+from .edge.centre.registry import EdgeRecord, known_edges
 from .edge.cli import print_edges
-from .edge.registry import known_edges
+from .merged.access.maps import MergedMap
 from .merged.block import ReplicationBlock
 from .merged.directories import remembered_nodes, replicas_directory
-from .merged.maps import MergedMap
-from .merged.messenger import Contact
+from .merged.peers.messenger import Contact
 
 __all__ = [
     "list_copies",
@@ -48,28 +48,33 @@ def list_copies(program: CliProgram, name: str | None = None) -> None:
         coterie maps copies shop.py carts                # each copy of one map
         coterie maps copies shop.py --json | jq .healthy
     """
-    app, config = program.app, program.config
+    app = program.app
+    config = program.config
     try:
-        found, far = program.run(lambda runtime: asyncio.gather(replication(runtime), known_edges(runtime)))
+        found, edges = program.run(lambda runtime: asyncio.gather(replication(runtime), known_edges(runtime)))
     except Unavailable as error:
-        if not (known := remembered_nodes(replicas_directory(app.name, config))):
+        known = remembered_nodes(replicas_directory(app.name, config))
+        if not known:
             raise
         note(f"{error.message}; asking the nodes that the replicas on this machine know")
-        found, far = run_async(_without_engine(app, config, known)), []
+        found = run_async(_without_engine(app, config, known))
+        edges = []
     if name is not None:
         found = msgspec.structs.replace(
             found, maps=[find_declared("map", name, {each.name: each for each in found.maps})]
         )
     if program.json:
-        print_json({**msgspec.structs.asdict(found), "edges": far})
+        print_json({**msgspec.structs.asdict(found), "edges": edges})
         return
     _print_maps(found.maps)
     if found.nodes:
         _print_nodes(found, found.maps[0] if name else None)
-    if far := [each for each in far if name in {None, *(part.partition("=")[0] for part in each.sync)}]:
-        print_edges(far[:_MAX_EDGES])
-        if len(far) > _MAX_EDGES:
-            echo(f"and {len(far) - _MAX_EDGES:,} more: {suggested('coterie maps edges TARGET')}")
+    if name is not None:
+        edges = [each for each in edges if _syncs(each, name)]
+    if edges:
+        print_edges(edges[:_MAX_EDGES])
+        if len(edges) > _MAX_EDGES:
+            echo(f"and {len(edges) - _MAX_EDGES:,} more: {suggested('coterie maps edges TARGET')}")
     summary = click.style(visible(found.summary), fg="green" if found.healthy else "yellow", bold=True)
     echo(f"{summary}\n{visible(found.detail)}".rstrip())
 
@@ -87,8 +92,16 @@ async def _without_engine(app: App, config: NodeConfig, nodes: list[Contact]) ->
         return await replication(here.runtime)
 
 
+def _syncs(edge: EdgeRecord, map_name: str) -> bool:
+    return any(subscription.partition("=")[0] == map_name for subscription in edge.sync)
+
+
 def _number(number: int | None, style: str = "") -> Cell:
-    return ("?", "dim") if number is None else (f"{number:,}", style if number else "")
+    if number is None:
+        return "?", "dim"
+    if number == 0:
+        return "0", ""
+    return f"{number:,}", style
 
 
 def _lag(seconds: float) -> Cell:
@@ -127,7 +140,9 @@ def _print_nodes(found: Replication, chosen: MapHealth | None) -> None:
     rows = []
     for node in found.nodes:
         row: dict[str, Cell] = {"node": (node.name, "bold"), "state": node.state}
-        if chosen and (copy := next((each for each in chosen.copies if each.node == node.name), None)):
+        copies = chosen.copies if chosen else []
+        copy = next((each for each in copies if each.node == node.name), None)
+        if chosen and copy:
             row |= {
                 "keys": _number(copy.keys),
                 "behind": _number(copy.behind, "yellow"),
@@ -138,5 +153,7 @@ def _print_nodes(found: Replication, chosen: MapHealth | None) -> None:
                 row["tokens refused"] = _number(node.counters.tokens_refused, "yellow")
         problem = node.refusal or node.problem
         disk = "" if chosen or node.disk_bytes is None else decimal(node.disk_bytes)
-        rows.append(row | {"disk": disk, "problem": problem and (problem, "red")})
+        row["disk"] = disk
+        row["problem"] = (problem, "red") if problem else ""
+        rows.append(row)
     _print(rows)

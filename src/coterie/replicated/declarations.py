@@ -7,20 +7,18 @@ from contextlib import aclosing
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn, TypeVar
 
-from coterie._core.maps.kinds import declare_map
-
-from . import sync_types
-from .merged.maps import MergedMap
-from .merged.spec import LARGE
-from .merged.tokens import Dependencies, Seen, SeenChange, SeenItem
-
-__all__ = ["CausalMap", "EventualMap", "LargeMap"]
-
-
 from coterie import App, Item, MapChange
 from coterie._core.effects.steps import recorded, recording
+from coterie._core.maps.kinds import declare_map
 from coterie._core.ranges import DAY_S, Range
 from coterie.errors import Unsupported
+
+from . import sync_types
+from .merged.access.maps import MergedMap
+from .merged.access.tokens import Dependencies, Seen, SeenChange, SeenItem
+from .merged.spec import LARGE
+
+__all__ = ["CausalMap", "EventualMap", "LargeMap"]
 
 from .crdt import EMPTY, CrdtEntries, Mergeable
 from .edge.extension import EdgesBlock

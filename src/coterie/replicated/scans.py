@@ -1,4 +1,4 @@
-"""Scans of merged maps that a retry replays."""
+"""Journaled scans of replicated maps, so that code that runs again sees the same items."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["recorded_scan"]
 T = TypeVar("T")
 
 _SCAN_ITEMS = 500
-"""How many items one record holds."""
+"""The maximum number of scanned items in one journal record."""
 
 
 async def recorded_scan(
@@ -23,32 +23,39 @@ async def recorded_scan(
     *arguments: object,
     limit: int | None = None,
 ) -> AsyncGenerator[tuple[str, T], None]:
-    """Yield up to `limit` keys and values of a scan, and record them in parts. Each value is a `tp`.
+    """Yield up to `limit` keys and values of a scan, and journal them in pages. Each value is a `tp`.
 
-    `scan(after)` yields a place, a key and a value for all places above `after`, in their order. It continues
-    where the replayed parts end, so it does not find what the code has written behind it.
+    `scan(after)` must yield `(cursor, key, value)` for all cursors above `after`, in order. After a replay,
+    the scan resumes at the last journaled cursor, so it does not see keys written before that cursor since.
     """
-    replayed, after = set[str](), ""
+    replayed = set[str]()
+    after = ""
     left = math.inf if limit is None else limit
     items: AsyncGenerator[tuple[str, str, T], None] | None = None
 
     async def read() -> list[tuple[str, str, T]]:
         nonlocal items
-        items, part = items or scan(after), list[tuple[str, str, T]]()
+        if items is None:
+            items = scan(after)
+        part: list[tuple[str, str, T]] = []
         while len(part) < size and (item := await anext(items, None)) is not None:
             if item[1] not in replayed:  # A key may have moved ahead.
                 part.append(item)
         return part
 
     try:
-        while (size := min(left, 1 if recording() is None else _SCAN_ITEMS)) > 0:
+        while left > 0:
+            page_size = 1 if recording() is None else _SCAN_ITEMS
+            size = min(left, page_size)
             part = await recorded(name, read, list[tuple[str, str, tp]], *arguments, limit)
             if items is None and part:
                 replayed.update(key for _, key, _ in part)
                 after = part[-1][0]
             for _, key, value in part:
                 yield key, value
-            left = left - size if len(part) == size else 0
+            if len(part) != size:
+                break
+            left -= size
     finally:
         if items is not None:
             await items.aclose()

@@ -5,7 +5,7 @@ from typing import Generic, NoReturn, Self, TypeVar
 
 from coterie import Item, MapChange
 from coterie.replicated.crdt.kinds import Mergeable
-from coterie.replicated.merged.tokens import Seen, SeenChange, SeenItem
+from coterie.replicated.merged.access.tokens import Seen, SeenChange, SeenItem
 
 _Mergeable = TypeVar("_Mergeable", bound=Mergeable)
 

@@ -10,19 +10,27 @@ The class is the only interface definition. Clients, argument validation, the Op
 protobuf schema are all derived from its type annotations, so they cannot drift apart. A call runs in process
 if the caller's node hosts the service, and goes over the wire otherwise.
 
-Start reading at `declarations`, which has `service` and `client`. `ServiceBinding` (in `binding`) sends
-calls, `CallDispatcher` (in `dispatch`) handles them, and `ServiceBlock` sets up both on a node. The
-`resilience` package has the timeouts, retries and circuit breakers that protect calls.
+Start reading at `declarations`, which has `service` and `client`. These inspect the class (`spec`) and record
+it in the app's `catalog`. On each node, `block` then sets up these parts:
+
+    calling     the client side: finds a node in the `directory`, sends the call, and retries it
+    serving     the server side: admits the call, deduplicates it, and runs the method
+    http, grpc  pass requests from outside the cluster to the server side
+    exports     calls between different apps
+    resilience  retry budgets, circuit breakers, limits and load balancers, which also work without an app
+    telemetry   metrics, traces and observers
+    ops         admin operations, commands and the doctor's checks
+
+See decisions 35 (exports), 79 (gRPC), 86 (idempotency keys) and 91 (load shedding) in docs/decisions.
 """
 
-from .admission import limit, priority
 from .block import ServiceBlock
-from .clients import quorum
+from .calling.clients import quorum
+from .calling.fallbacks import fallback, last_good
+from .calling.quorums import Replicated
 from .declarations import Instances, RateLimit, client, on_policy, service, set_defaults
-from .fallbacks import fallback, last_good
-from .instances import Instance
-from .policies import cacheable, idempotent, policy
-from .quorums import Replicated
+from .directory import Instance
+from .policies import cacheable, idempotent, limit, policy, priority
 from .resilience import Policy, idempotency_key
 from .settings import ServiceSettings
 

@@ -30,29 +30,29 @@ from coterie._ops.http.server import HttpListener
 from coterie.errors import InvalidConfiguration
 from coterie.peers import PeersBlock
 
-from .binding import Send, ServiceBinding
+from .calling.binding import Send, ServiceBinding
+from .calling.clients import ClientSpec
+from .calling.fallbacks import Fallbacks
+from .calling.plans import Plans
+from .calling.routing import Router
 from .catalog import ServiceCatalog, services_of
-from .clients import ClientSpec
 from .contracts import ClientRoute
 from .directory import OFFER, Offer, ServiceDirectory
-from .dispatch import CallDispatcher, Receiver
-from .doctor import CHECKS, TROUBLE, policy_findings
 from .exports import ExportBlock
-from .fallbacks import Fallbacks
 from .grpc import needs_extra
 from .http.routes import ServiceRoutes
+from .http.versions import offer_methods
 from .http.workflows import served_services
-from .observed import ObservedBinding, ObservedDispatcher
-from .plans import Plans
+from .ops.doctor import CHECKS, TROUBLE, policy_findings
 from .policies import policy_of
-from .replies import Replies, is_retained
 from .resilience import Balancer, Limiter, Local
 from .resilience.events import PolicyEvents
-from .routing import Router
+from .serving.dispatch import CallDispatcher, Receiver
+from .serving.replies import Replies, is_retained
 from .settings import ServiceSettings
 from .spec import MethodSpec, ServiceSpec
-from .statistics import CALLS, PEER_CALLS
-from .versions import offer_methods
+from .telemetry.observed import ObservedBinding, ObservedDispatcher
+from .telemetry.statistics import CALLS, PEER_CALLS
 
 __all__ = ["BREAKERS", "ServiceBlock"]
 
@@ -69,7 +69,7 @@ class ServiceBlock(Extension):
     order = 30
     settings: ClassVar[type[ServiceSettings]] = ServiceSettings
     commands: ClassVar[tuple[str, ...]] = tuple(
-        f"{__package__}.{each}" for each in ("admin", "cli.call", "cli.envoy", "cli.proto")
+        f"{__package__}.ops.{each}" for each in ("admin", "cli.call", "cli.envoy", "cli.proto")
     )
     console: ClassVar[Path] = Path(__file__).with_name("console")
     checks: ClassVar[Mapping[str, DoctorCheck]] = CHECKS
@@ -163,8 +163,10 @@ class ServiceBlock(Extension):
             self.runtime.bindings[ServiceBinding, each] = self._binding(client)
 
     def _binding(self, client: ClientSpec) -> ServiceBinding:
-        runtime, spec = self.runtime, client.service
-        operations, delegate = runtime.operations, self._senders.get(spec)
+        runtime = self.runtime
+        spec = client.service
+        operations = runtime.operations
+        delegate = self._senders.get(spec)
         plans = Plans(
             spec,
             lambda method: policy_of(spec, method, client=client.policy, app=self.catalog.policy),
@@ -184,11 +186,11 @@ class ServiceBlock(Extension):
             "delegate": delegate,
             "is_balanced": client.balancer is not None,
         }
-        route = (
-            runtime.bindings[ClientRoute, client]
-            if client.provider
-            else runtime.bindings.get((ClientRoute, spec.name))
-        )
+        route: ClientRoute | None
+        if client.provider:
+            route = runtime.bindings[ClientRoute, client]
+        else:
+            route = runtime.bindings.get((ClientRoute, spec.name))
         if route is not None:
             options |= {"directory": route, "channels": route, "is_foreign": True}
         if operations.observed("call"):
@@ -201,12 +203,12 @@ class ServiceBlock(Extension):
         return binding
 
     async def prepare(self) -> None:
-        runtime, services = self.runtime, self.catalog.services
+        runtime = self.runtime
+        services = self.catalog.services
         instances = {name: await self._instance(spec) for name, spec in services.items()}
         observed = runtime.operations.observed("serve") or runtime.operations.is_restricted
-        self.dispatcher = runtime.bindings[CallDispatcher] = (
-            ObservedDispatcher if observed else CallDispatcher
-        )(
+        dispatcher_class = ObservedDispatcher if observed else CallDispatcher
+        self.dispatcher = dispatcher_class(
             runtime.name,
             services,
             instances,
@@ -220,12 +222,14 @@ class ServiceBlock(Extension):
             receivers=self._receivers,
             failures=runtime.failures,
         )
+        runtime.bindings[CallDispatcher] = self.dispatcher
         for binding in self._bindings:
             if binding.spec.name in instances:
                 binding.host(self.dispatcher)
         if runtime.node:
             runtime.block(PeersBlock).fallback = self.dispatcher.handlers()
-            methods, settings = offer_methods(runtime, services), self._settings
+            methods = offer_methods(runtime, services)
+            settings = self._settings
             OFFER.make(runtime, Offer(tuple(sorted(services)), methods, settings.release, settings.weight))
 
     def routes(self, gateway: Gateway) -> Mapping[str, Route]:

@@ -1,4 +1,4 @@
-"""What an app declares about its services."""
+"""The registry of an app's declared services, clients and default policies."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from coterie._core.kernel.declarations import Declarations
 
-from .clients import ClientSpec
+from .calling.clients import ClientSpec
 from .resilience import Listener, Policy
 from .spec import Admission, ServiceSpec
 
@@ -23,15 +23,15 @@ class ServiceCatalog:
         self.clients: dict[str, ServiceSpec] = {}
         """The services that have a client, whether or not this app hosts them."""
         self.tuned: list[ClientSpec] = []
-        """Clients with a policy or a balancer of their own."""
+        """The clients that have their own policy or balancer, or that call another app."""
         self.proxies: dict[type, Callable[..., Any]] = {}
-        """What makes the clients of classes that another extension declares, such as actors."""
+        """Client factories for the classes that other extensions declare, such as actors."""
         self.policy: Policy | None = None
         """The policy of all clients, unless a service, a method or a client has its own."""
         self.admission: Admission | None = None
-        """The limit of each service that has none of its own."""
+        """The default concurrency limit, for services that do not set their own."""
         self.listeners: list[Listener] = []
-        """What `on_policy` has added."""
+        """The listeners for policy events, which the app has registered with `on_policy`."""
 
     def find(self, cls: type) -> ServiceSpec | None:
         """Return the service or the client that was declared for `cls`."""

@@ -1,4 +1,7 @@
-"""What an app offers to other apps, and what it asks of them. `exports` enforces it."""
+"""Describes the services that an app exports to other apps, and the other apps that its clients call.
+
+The `exports` module enforces these declarations.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +32,13 @@ class Export(msgspec.Struct, frozen=True):
             _parse(version)
 
     def satisfies(self, wanted: str) -> bool:
-        """Return whether one of its versions has the major number of `wanted`, and at least its minor one."""
+        """Return whether an exported version has the same major as `wanted`, and at least its minor."""
         major, minor = _parse(wanted)
         return any(each[0] == major and each[1] >= minor for each in map(_parse, self.versions))
 
 
 class Provider(msgspec.Struct, frozen=True):
-    """The app that a client calls. Without `addresses`, its nodes are found in the engine."""
+    """Another app whose service a client calls. Without `addresses`, its nodes are found in the engine."""
 
     app: str
     version: str
@@ -48,10 +51,10 @@ class Provider(msgspec.Struct, frozen=True):
 
 
 class ClientRoute(Protocol):
-    """Leads a client to another app, or from an edge node to the centre, and not to this app's members."""
+    """Routes a client's calls out of the cluster: to another app, or from an edge node to the centre."""
 
     def endpoints(self, service: str) -> Sequence[ServiceEndpoint]:
-        """Return where `service` is answered."""
+        """Return the endpoints that accept calls to `service`."""
         ...
 
 

@@ -15,11 +15,11 @@ from coterie.errors import InvalidConfiguration
 
 from . import sync_types
 from .block import ServiceBlock
+from .calling.clients import ClientSpec, make_client
 from .catalog import services_of
-from .clients import ClientSpec, make_client
 from .contracts import Export, Provider
+from .directory import ServiceInstances
 from .exports import ExportBlock
-from .instances import ServiceInstances
 from .resilience import Balancer, Listener, Policy, QueueConfig
 from .resilience.block import LimitBlock
 from .resilience.shared_rate import SharedRate, WhenUnsure
@@ -112,12 +112,15 @@ def client(
     """
     _check_app(declaring, "client")
     catalog = services_of(declaring)
-    if (of_actor := catalog.proxies.get(cls)) is not None:
+    of_actor = catalog.proxies.get(cls)
+    if of_actor is not None:
         routed = any((balancer, key, app, version, at, identity))
         return cast("S", of_actor(declaring, policy=policy, routed=routed))
     if hasattr(cls, "__coterie_actor__"):
         raise InvalidConfiguration(f"the actor {cls.__name__} is not declared", hint="add @actor(app)")
-    provider = Provider(app, version, _as_tuple(at), identity) if app or version or at or identity else None
+    provider = None
+    if app or version or at or identity:
+        provider = Provider(app, version, _as_tuple(at), identity)
     known = catalog.find(cls)
     spec = known or describe(cls)
     # A client without options, for a service that is already known, needs no new declaration.
@@ -204,7 +207,9 @@ class RateLimit(SharedRate):
         burst: int | None = None,
         when_unsure: WhenUnsure = "open",
     ) -> None:
-        allowed = Rate(rate=rate, per=per, burst=max(1, round(rate)) if burst is None else burst)
+        if burst is None:
+            burst = max(1, round(rate))
+        allowed = Rate(rate=rate, per=per, burst=burst)
         super().__init__(checked_name("a rate limit", name), allowed, when_unsure=when_unsure)
         app.use(ServiceBlock)
         app.use(LimitBlock)

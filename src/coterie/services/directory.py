@@ -1,23 +1,24 @@
-"""Which nodes take calls to a service."""
+"""Service discovery: derives from the cluster's membership which nodes accept calls to each service."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping, Sequence
 
 import msgspec
 
 from coterie._core.cluster.members import Announcement, Member, MemberState
 from coterie._core.cluster.membership.membership import Membership
+from coterie._core.ports.context import current
 
-__all__ = ["OFFER", "Offer", "ServiceDirectory", "ServiceEndpoint"]
+__all__ = ["OFFER", "Instance", "Offer", "ServiceDirectory", "ServiceEndpoint", "ServiceInstances"]
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """What a node tells the others about its services."""
+    """The services that a node hosts, as announced to the other members of the cluster."""
 
     services: tuple[str, ...] = ()
     methods: int = 0
-    """A fingerprint of their methods and parameters."""
+    """A fingerprint of the node's service methods and their parameters, to tell versions apart."""
     release: str = ""
     weight: float = 1.0
 
@@ -34,13 +35,13 @@ class ServiceEndpoint(msgspec.Struct, frozen=True):
     zone: str = ""
     weight: float = 1.0
     suspected: bool = False
-    """Whether other nodes take it for dead: then it is called last."""
+    """Whether the node is suspected to be dead, in which case callers prefer other nodes."""
 
 
 class ServiceDirectory:
-    """The members that take calls, by service.
+    """Maps each service to the cluster members that accept its calls.
 
-    The Store says which nodes are members. That other nodes take one of them for dead is only a hint.
+    The Store decides which nodes are members. A node that is merely suspected to be dead stays listed.
     """
 
     def __init__(self, membership: Membership, suspected: Callable[[], Collection[str]] = tuple) -> None:
@@ -50,7 +51,7 @@ class ServiceDirectory:
 
     @property
     def serving(self) -> Mapping[str, Sequence[ServiceEndpoint]]:
-        """The nodes that take calls, by service: another object whenever anything changes."""
+        """The endpoints by service. The mapping is replaced on each change, so compare it by identity."""
         if self._serving is None:
             found: dict[str, list[ServiceEndpoint]] = {}
             for member, offer in self._offers():
@@ -72,7 +73,7 @@ class ServiceDirectory:
                 yield member, OFFER.of(member)
 
     def refresh(self) -> None:
-        """Read the view of the cluster again at the next use: many changes may come before that."""
+        """Invalidate the cached endpoints. They are rebuilt lazily, because changes come in bursts."""
         self._serving = None
 
     def endpoints(self, service: str) -> Sequence[ServiceEndpoint]:
@@ -80,5 +81,50 @@ class ServiceDirectory:
         return self.serving.get(service, ())
 
     async def wait_changed(self) -> None:
-        """Return at the next change of the view."""
+        """Wait until the cluster's membership changes."""
         await self._membership.wait_changed()
+
+
+class Instance(msgspec.Struct, frozen=True):
+    """A node that accepts calls to a service."""
+
+    id: str
+    """The node's id, which changes every time the node starts."""
+    node: str
+    address: str
+    """The address at which other nodes call this node."""
+    http: str = ""
+    """The base URL of the node's HTTP gateway, or an empty string."""
+
+
+class ServiceInstances:
+    """The local node's view of the nodes that accept calls to one service. See `Instances`.
+
+    The view does not change while the Store is unreachable.
+    """
+
+    def __init__(self, service: str) -> None:
+        self.service: str = service
+
+    def __repr__(self) -> str:
+        return f"Instances({self.service!r})"
+
+    def now(self) -> Sequence[Instance]:
+        """Return the instances, ordered by id."""
+        members = _directory().members(self.service)
+        return [Instance(member.id, member.name, member.address, member.http) for member in members]
+
+    async def watch(self) -> AsyncGenerator[Sequence[Instance], None]:
+        """Yield the current instances, then again after each change, forever. States may be skipped."""
+        last: Sequence[Instance] | None = None
+        while True:
+            found = self.now()
+            if found != last:
+                last = found
+                yield found
+            else:
+                await _directory().wait_changed()
+
+
+def _directory() -> ServiceDirectory:
+    return current().bindings[ServiceDirectory]

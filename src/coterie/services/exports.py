@@ -39,7 +39,7 @@ from coterie.peers.tls.credentials import NodeCredentials
 from .catalog import services_of
 from .contracts import VERSION, ClientRoute, Export, Provider
 from .directory import ServiceDirectory, ServiceEndpoint
-from .dispatch import CallDispatcher
+from .serving.dispatch import CallDispatcher
 from .settings import ServiceSettings
 
 __all__ = ["ExportBlock"]
@@ -52,7 +52,10 @@ _log = logging.getLogger("coterie.security")
 
 
 class ExportBlock(Extension):
-    """Runs if the app exports a service or calls an export, or if its nodes accept further `tls_peers`."""
+    """Restricts other apps to this app's exported services, and routes this app's calls to theirs.
+
+    The block is active if the app exports a service, calls another app, or sets `tls_peers`.
+    """
 
     name = "exports"
     uses: ClassVar[tuple[type[Extension], ...]] = (PeersBlock,)
@@ -73,7 +76,8 @@ class ExportBlock(Extension):
         if self.runtime.node:
             wire = self.runtime.block(PeersBlock)
             wire.guard = lambda handlers: _Guard(self.runtime, self._credentials, handlers).handlers()
-        if (credentials := self._credentials) is not None:
+        credentials = self._credentials
+        if credentials is not None:
             peers = self.runtime.config.of(ServiceSettings).tls_peers.replace(",", " ").split()
             credentials.peers = (*credentials.peers, *peers)
             providers = [(each, _identity_of(each.provider, credentials)) for each in self._routes]
@@ -94,7 +98,8 @@ class ExportBlock(Extension):
             await route.close()
 
     def status(self) -> Mapping[str, Any]:
-        app, config = self.runtime.app, self.runtime.config
+        app = self.runtime.app
+        config = self.runtime.config
         status = {name: " and ".join(each.versions) for name, each in app.declared(Export).items()}
         if status and not self._isolated and config.cluster_key:
             status["warning"] = _NOT_ISOLATED
@@ -102,10 +107,11 @@ class ExportBlock(Extension):
 
 
 def _identity_of(provider: Provider, credentials: NodeCredentials) -> str:
-    """Return the pattern that the certificates of a provider must match."""
+    """Return the identity pattern that the TLS certificates of another app's nodes must match."""
     if provider.identity:
         return provider.identity
-    if domain := _TRUST_DOMAIN.match(credentials.identity):
+    domain = _TRUST_DOMAIN.match(credentials.identity)
+    if domain:
         return f"{domain[0]}app/{provider.app}/node/*"
     raise InvalidConfiguration(
         f"{credentials.identity} is not a SPIFFE ID, so the identity of the app {provider.app} is unknown",
@@ -114,7 +120,7 @@ def _identity_of(provider: Provider, credentials: NodeCredentials) -> str:
 
 
 class _Guard:
-    """Stands between the wire and the handlers of a node."""
+    """Wraps a node's wire handlers, so that other apps can call only the exported services."""
 
     def __init__(self, runtime: Runtime, credentials: NodeCredentials | None, inner: Handlers) -> None:
         members = [] if credentials is None else [*credentials.members]
@@ -122,7 +128,9 @@ class _Guard:
             members.append("")  # A connection without TLS has no identity.
         self._members = re.compile("|".join(map(translate, members)))
         domain = _TRUST_DOMAIN.match("" if credentials is None else credentials.identity)
-        self._apps = domain and re.compile(rf"{re.escape(domain[0])}app/([^/]+)/node/")
+        self._apps: re.Pattern[str] | None = None
+        if domain:
+            self._apps = re.compile(rf"{re.escape(domain[0])}app/([^/]+)/node/")
         self._app = runtime.app.name
         self._exports = runtime.app.declared(Export)
         self._inner = inner
@@ -137,16 +145,23 @@ class _Guard:
         return self._members.match(identity) is not None
 
     def _principal(self, identity: str, claimed: str) -> Principal:
-        """Return who calls an export. The name of an app counts only within this node's trust domain."""
-        if self._apps and (certified := self._apps.match(identity)):
+        """Return the caller's principal. A certificate's app name counts only in our trust domain."""
+        certified = self._apps.match(identity) if self._apps else None
+        if certified:
             return Principal("app", certified[1])
-        return Principal("app", claimed) if self._is_member(identity) else Principal("cert", identity)
+        if self._is_member(identity):
+            return Principal("app", claimed)
+        return Principal("cert", identity)
 
     def _request(self, request: Request) -> Coroutine[Any, Any, bytes]:
-        return self._answer(request) if self._admit(request) else self._inner.request(request)
+        if self._admit(request):
+            return self._answer(request)
+        return self._inner.request(request)
 
     def _stream(self, request: Request) -> AsyncGenerator[bytes, None]:
-        return self._items(request) if self._admit(request) else self._inner.stream(request)
+        if self._admit(request):
+            return self._items(request)
+        return self._inner.stream(request)
 
     async def _answer(self, request: Request) -> bytes:
         with self._hiding_bugs():
@@ -160,20 +175,24 @@ class _Guard:
 
     @contextmanager
     def _hiding_bugs(self) -> Iterator[None]:
-        """Keep the message and the traceback of an undeclared error within this app."""
+        """Hide the message and the traceback of an undeclared error from the calling app."""
         try:
             yield
         except Exception as error:  # noqa: BLE001 - logged, and sent to the caller
             failure = self._inner.failure(error)
             if failure.code == RemoteError.code:
                 failure = Failure(failure.code, f"an internal error of {self._app}; its log has the details")
-            elif message := withheld(error):
-                failure.message, failure.hint = message, ""
+            else:
+                message = withheld(error)
+                if message:
+                    failure.message = message
+                    failure.hint = ""
             raise failure from None
 
     def _admit(self, request: Request) -> bool:
-        """Return whether another app calls. If so, check the call, and replace its target and principal."""
-        if (parts := _TARGET.fullmatch(request.target)) is None:
+        """Return whether a request is for an export. If so, authorize it and rewrite it as a local call."""
+        parts = _TARGET.fullmatch(request.target)
+        if parts is None:
             if self._is_member(request.identity):
                 return False
             raise PermissionDenied(
@@ -191,11 +210,12 @@ class _Guard:
                 f"{provider} exports {export.name} {' and '.join(export.versions)}, not {version}"
             )
         authorizer = self._runtime.app.authorizer
-        if reason := authorizer.admit(who, "call", method):
+        reason = authorizer.admit(who, "call", method)
+        if reason:
             raise authorizer.denial(self._runtime.audit, who, "call", method, reason)
-        if (dispatcher := self._runtime.bindings.get(CallDispatcher)) is not None and (
-            spec := dispatcher.method(method)
-        ):
+        dispatcher = self._runtime.bindings.get(CallDispatcher)
+        spec = None if dispatcher is None else dispatcher.method(method)
+        if spec is not None:
             try:
                 spec.arguments_json.screen.msgpack(request.body)
             except UNREADABLE as error:
@@ -213,12 +233,12 @@ class _Guard:
 
 
 def _not_here(message: str) -> Failure:
-    """Return a refusal after which the caller tries the other nodes: some may be upgraded already."""
+    """Return a `NotFound` that makes the caller try other nodes, which may already have been upgraded."""
     return Failure(NotFound.code, message, outcome=Outcome.NOT_APPLIED, refused=True)
 
 
 class _Route(Channels):
-    """The channels of one client to the nodes of another app, and its directory of them."""
+    """One client's connections to the nodes of another app, and its directory of those nodes."""
 
     def __init__(self, runtime: Runtime, service: str, provider: Provider) -> None:
         ports = runtime.ports
@@ -254,7 +274,7 @@ class _Route(Channels):
 
 
 class _Prefixed:
-    """A channel that puts `prefix` before each target."""
+    """A channel that prefixes each request's method name with the two apps and the export's version."""
 
     def __init__(self, inner: Channel, prefix: str) -> None:
         self._inner = inner

@@ -1,4 +1,4 @@
-"""Finds the methods of a class behind decorators, and the types that its generic bases have in it."""
+"""Inspects a service's class: unwraps decorated methods, and resolves type variables of generic bases."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ __all__ = ["method_of", "substituted", "typevars_of"]
 
 
 def method_of(cls: type[Any], name: str) -> Any:
-    """Return the function behind the public attribute `name`, or None if it is data, a property or a helper.
+    """Return the function that defines the method `name`, or None if it is not an instance method.
 
-    A decorator may have made another object of an `async def`, as caches do. It must name the function as
-    `functools.wraps` does. Raises `InvalidConfiguration` if it hides the function.
+    A decorator, such as a cache, may replace an `async def` with another object. That object must set
+    `__wrapped__`, as `functools.wraps` does. Otherwise this raises `InvalidConfiguration`.
     """
     value = inspect.getattr_static(cls, name)
     if isinstance(value, staticmethod | classmethod | property | type):
@@ -36,18 +36,18 @@ def method_of(cls: type[Any], name: str) -> Any:
     return None
 
 
-def _is_async(function: Any) -> bool:
+def _is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
 def typevars_of(cls: type[Any], name: str) -> dict[Any, Any]:
-    """Return what `cls` sets for the type variables of the class that defines `name`, one of its bases."""
+    """Map the type variables of the base class that defines the method `name` to their types in `cls`."""
     owner = next(base for base in cls.__mro__ if name in vars(base))
     return _bound(cls, owner, {}) or {}
 
 
 def _bound(cls: Any, owner: type[Any], known: dict[Any, Any]) -> dict[Any, Any] | None:
-    """Return the types of `owner` as a base of `cls`, whose own type variables are `known`."""
+    """Resolve the type variables of the base class `owner`, given the `known` type variables of `cls`."""
     if cls is owner:
         return known
     for base in vars(cls).get("__orig_bases__", cls.__bases__):

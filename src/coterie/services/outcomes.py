@@ -38,22 +38,22 @@ __all__ = [
 _log = logging.getLogger("coterie.services")
 
 _MAX_CAUSES = 10
-_SERVER_TROUBLE = frozenset({429, 500, 502, 503, 504})
+_RETRYABLE_STATUSES = frozenset({429, 500, 502, 503, 504})
 _STATUS_ERRORS = {
     ("aiohttp", "ClientResponseError"): "status",
     ("httpx", "HTTPStatusError"): "response.status_code",
     ("requests", "HTTPError"): "response.status_code",
     ("urllib.error", "HTTPError"): "code",
 }
-"""The errors that HTTP clients raise for a response, and where each has the status."""
+"""Maps each HTTP library's error for a bad response to the attribute that holds the status code."""
 _NO_ROUTE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH})
 
 OUTAGE_LOGGER = "coterie.outages"
-"""The `logger` of the error groups that `count_outage` makes."""
+"""The logger name under which `coterie logs errors` lists the timeouts and outages of methods."""
 
 
 class Redirect(Unavailable):
-    """The call belongs elsewhere, and the client resends it. Traces and metrics show no error for that."""
+    """Tells the client to resend the call to another node. Traces and metrics do not count an error."""
 
     default_outcome = Outcome.NOT_APPLIED
 
@@ -94,26 +94,25 @@ def too_late(method: MethodSpec, outcome: Outcome) -> DeadlineExceeded:
 
 
 def is_network_error(error: BaseException | None) -> bool:
-    """Return whether an error of a library goes back to a failed connection, or to a server in trouble."""
+    """Return whether a library's error stems from a network failure, or a retryable HTTP status."""
     for _ in range(_MAX_CAUSES):
         if error is None or isinstance(error, CoterieError):
             return False
         if isinstance(error, ConnectionError | TimeoutError | socket.gaierror):
             return True
-        if _status_of(error) in _SERVER_TROUBLE:
+        if _status_of(error) in _RETRYABLE_STATUSES:
             return True
         if isinstance(error, OSError) and error.errno in _NO_ROUTE:
             return True
-        error = (
-            error.exceptions[0]
-            if isinstance(error, BaseExceptionGroup)
-            else error.__cause__ or error.__context__
-        )
+        if isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        else:
+            error = error.__cause__ or error.__context__
     return False
 
 
 def _status_of(error: BaseException) -> int:
-    """Return the HTTP status in one of the `_STATUS_ERRORS`, or else 0."""
+    """Return the status code that an HTTP library's error carries, or 0 for any other error."""
     for (module, name), attribute in _STATUS_ERRORS.items():
         # A library that is not loaded has raised no error.
         if isinstance(error, getattr(sys.modules.get(module), name, ())):
@@ -123,7 +122,7 @@ def _status_of(error: BaseException) -> int:
 
 
 def unreachable(name: str, error: BaseException) -> CoterieError:
-    """Return the outage that a network error stands for. Its text may name servers, so it is left out."""
+    """Convert a network error to `Unavailable`. The original message is omitted, as it may name hosts."""
     message = f"{name} cannot reach a server that it needs ({type(error).__name__})"
     return mark_confidential(Unavailable(message, outcome=Outcome.UNKNOWN), is_secret=False)
 
@@ -141,11 +140,13 @@ def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, cal
 
 
 def count_outage(error: BaseException, target: str, call: Call) -> None:
-    """Have `coterie logs errors` list a missed deadline or an outage, at the line where the method waited.
+    """Record a timeout or an outage for `coterie logs errors`, with the line where the method waited.
 
-    Nothing is written to the log: they come in floods, and any caller can set a short deadline.
+    Nothing is written to the log, because any caller could flood the log by setting short deadlines.
     """
-    if (groups := call.bindings.get(ErrorGroups)) is not None:
-        message, raised = f"{target} failed: {describe_error(error)}", (type(error), error, None)
+    groups = call.bindings.get(ErrorGroups)
+    if groups is not None:
+        message = f"{target} failed: {describe_error(error)}"
+        raised = (type(error), error, None)
         record = logging.LogRecord(OUTAGE_LOGGER, logging.WARNING, "", 0, message, None, raised, target)
         groups.add(record, trace_ids().trace_id, request_id())

@@ -1,17 +1,17 @@
-"""The decorators that say how a service method may be called, and the rule that selects its policy."""
+"""Decorators that set a service method's idempotency, caching, policy, concurrency limit and priority."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from coterie._core.ranges import DAY_S, Range
+from coterie._core.ranges import DAY_S, Range, check_choice
 from coterie.errors import InvalidConfiguration
 
-from .resilience import Policy
-from .spec import MethodSpec, ServiceSpec
+from .resilience import Policy, Priority, QueueConfig
+from .spec import MethodSpec, ServiceSpec, admission_of
 
-__all__ = ["cacheable", "idempotent", "policy", "policy_of"]
+__all__ = ["cacheable", "idempotent", "limit", "policy", "policy_of", "priority"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -35,7 +35,13 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
     """
 
     def mark(function: F) -> F:
-        function.__coterie_idempotent__ = "by nature" if by_nature else "repeatable" if repeatable else "kept"  # type: ignore[attr-defined]
+        if by_nature:
+            kind = "by nature"
+        elif repeatable:
+            kind = "repeatable"
+        else:
+            kind = "kept"
+        function.__coterie_idempotent__ = kind  # type: ignore[attr-defined]
         return function
 
     return mark if function is None else mark(function)
@@ -77,3 +83,29 @@ def policy(policy: Policy) -> Callable[[F], F]:
 def policy_of(spec: ServiceSpec, method: MethodSpec, *, client: Policy | None, app: Policy | None) -> Policy:
     """Return the most specific policy for calls to `method`. Policies are never merged."""
     return client or method.policy or spec.policy or app or _DEFAULT
+
+
+def limit(at_once: int, *, queue: QueueConfig | None = None) -> Callable[[F], F]:
+    """Limit how many calls to a service method one node handles concurrently.
+
+    Excess calls wait briefly in a bounded queue, which `queue` configures. Calls that do not fit or wait too
+    long are rejected with `Overloaded`. The service's own limit, if it has one, also applies.
+    """
+    admission = admission_of("a method", at_once, queue)
+
+    def decorate(function: F) -> F:
+        function.__coterie_admission__ = admission  # type: ignore[attr-defined]
+        return function
+
+    return decorate
+
+
+def priority(level: Priority) -> Callable[[F], F]:
+    """Set the priority, from 0 (highest) to 3, of a method's calls while they queue for a limit."""
+    check_choice("a priority", level, (0, 1, 2, 3))
+
+    def decorate(function: F) -> F:
+        function.__coterie_priority__ = level  # type: ignore[attr-defined]
+        return function
+
+    return decorate

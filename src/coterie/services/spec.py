@@ -74,7 +74,7 @@ _SCALARS = (
 
 
 class Admission(msgspec.Struct, frozen=True, kw_only=True):
-    """How many calls to a service, or to one method, a node answers at the same time."""
+    """The concurrency limit of a service or a method on each node, with its queue for excess calls."""
 
     limit: int
     queue: QueueConfig = msgspec.field(default_factory=QueueConfig)
@@ -107,51 +107,50 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     streaming: bool
     doc: str
     arguments_json: Codec[Any]
-    """For a Struct with one field for each parameter, in their order."""
+    """The codec of a Struct that holds the method's arguments, with one field for each parameter."""
     result: Codec[Any]
 
     target: str
     """The name by which the method is called: `Service.method`."""
     encode_arguments: Callable[[tuple[Any, ...]], bytes] = _encode
-    may_lose: Callable[[], Any] | None = None
-    """See `loss_check`: for the types of the arguments."""
+    may_lose: Callable[[], object] | None = None
+    """Returns whether the arguments must be checked for data that encoding would silently drop."""
     targets: dict[Any, str] = msgspec.field(default_factory=dict)
-    """What a call sends as its target, by the number of arguments by position and the names of the others."""
+    """Caches wire names such as `Shop.buy(order)`, by the count of positional arguments and the keywords."""
     idempotent: bool = False
     """Whether the method can be called again without harm (`@idempotent`)."""
     priority: Priority = 1
-    """Which calls pass a limit first: those with 0 before those with 3 (`@priority`)."""
+    """The priority of calls that queue for a concurrency limit, from 0 (highest) to 3."""
     keeps_replies: bool = False
-    """Whether it is idempotent because its first reply is kept."""
+    """Whether the method's replies are stored by idempotency key, to deduplicate calls."""
     repeatable: bool = False
-    """Whether it is safe to run again from the top, and so needs no journal."""
+    """Whether an interrupted call may run again from the top, so that the method needs no journal."""
     is_reentrant: bool = False
-    """Whether it is a method of an actor that can only read."""
+    """Whether this is a read-only (`@reentrant`) method of an actor."""
     policy: Policy | None = None
     """The policy of the method itself (`@policy`), if it has one."""
     admission: Admission | None = None
-    """The limit of the method itself (`@limit`), if it has one."""
+    """The method's own concurrency limit (`@limit`), if it has one."""
     max_age_s: int = 0
-    """How long HTTP caches may keep its results (`@cacheable`); 0 if it does not answer GET."""
+    """How long HTTP caches may keep the method's results. 0 unless the method is `@cacheable`."""
 
     def __repr__(self) -> str:
         return f"MethodSpec({self.target})"
 
     @property
-    def is_by_nature(self) -> bool:
-        """Whether it only reads, or sets a value."""
+    def is_naturally_idempotent(self) -> bool:
+        """Whether the method is safe to repeat without a stored reply."""
         return self.idempotent and not self.keeps_replies
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
-        """Return the target and the body of a call, given its arguments as to a function.
+        """Encode a call's arguments, and return the request's target and body.
 
-        The target names the arguments, such as `Shop.buy(order,count)`, and the body has their values. So a
-        node of another version finds each of them by its name, or refuses the call if it does not know one.
-        For what is not given it uses its own default. If arguments hold objects, a digest of the names of
-        their fields follows: a node searches the body for fields that it does not know only if that digest
-        differs from its own.
+        The target names the arguments, as in `Shop.buy(order,count)`, and the body holds their values. A node
+        of another version thus matches arguments by name, rejects unknown ones, and uses its own defaults for
+        omitted ones. If the arguments contain objects, the target ends with a digest of their field names.
+        The receiver searches the body for unknown fields only if its own digest differs.
 
-        Raises `InvalidArgument` when the arguments do not fit, or when one cannot be sent.
+        Raises `InvalidArgument` if the arguments do not match the signature, or cannot be encoded.
         """
         given: Any = len(args)
         if kwargs:
@@ -170,24 +169,27 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             raise self._unsendable(target, args) or InvalidArgument(f"{self.target}: {error}") from error
 
     def _target(self, args: tuple[Any, ...], given: Any) -> str:
-        """Return the target of a call, and remember it; raise `InvalidArgument` if it does not fit."""
+        """Build and cache a call's wire name. Raises `InvalidArgument` unless it matches the signature."""
         count, *names = given if isinstance(given, tuple) else (given,)
         try:
             self.arguments_json.type(*args[:count], **dict(zip(names, args[count:], strict=True)))
         except TypeError as error:
             raise InvalidArgument(f"{self.target}: {str(error)[:1].lower()}{str(error)[1:]}") from None
         names = [*(parameter.name for parameter in self.parameters[:count]), *names]
-        self.targets[given] = target = (
-            f"{self.target}({','.join(names)}){self._fields(names)}" if names else self.target
-        )
+        target = self.target
+        if names:
+            target += f"({','.join(names)}){self._fields(names)}"
+        self.targets[given] = target
         return target
 
     def _fields(self, given: Iterable[str]) -> str:
-        """Return the digest of the names of all fields in the arguments `given`, if they have any."""
+        """Return `#` and a digest of the field names in the `given` parameters' types, or "" if none."""
         types = {field.name: field.type for field in fields_of(self.arguments_json.info)}
         inside = parts([types[name] for name in given], in_models=True)
         names = [part.encode_name for part in inside if isinstance(part, msgspec.inspect.Field)]
-        return f"#{hashlib.blake2b(' '.join(names).encode(), digest_size=3).hexdigest()}" if names else ""
+        if names:
+            return f"#{hashlib.blake2b(' '.join(names).encode(), digest_size=3).hexdigest()}"
+        return ""
 
     def _refuse_losses(self, target: str, args: tuple[Any, ...]) -> None:
         types = {field.name: field.type for field in fields_of(self.arguments_json.info)}
@@ -207,15 +209,16 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         return None
 
     def decoder(self, target: str) -> Callable[[Buffer], tuple[Any, ...]]:
-        """Return the function that reads the bodies of calls with this target.
+        """Return a function that decodes the body of a request for `target` into positional arguments.
 
-        It returns all arguments by position, and may raise any of `UNREADABLE`. Raises `NotFound` if the
-        method has no such parameters, or needs others. It may lack those that `stored_call` has marked.
+        That function may raise any of `UNREADABLE`. Raises `NotFound` if `target` omits a required parameter
+        or names an unknown one. Unknown parameters that `stored_call` has marked with `=` are ignored.
         """
         given = names_in(target)
         parameters = {parameter.name: parameter for parameter in self.parameters}
         written = target.partition("(")[2].partition(")")[0].split(",")
-        if not all(kept := [not name.endswith("=") or name[:-1] in parameters for name in written]):
+        kept = [not name.endswith("=") or name[:-1] in parameters for name in written]
+        if not all(kept):
             read_kept = self.decoder(with_names(target, compress(given, kept)))
             return lambda body: read_kept(_encode([*compress(_split(body), kept)]))
         missing = [p.name for p in self.parameters if p.required and p.name not in given]
@@ -245,16 +248,17 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     def _strict(
         self, read: Callable[[Buffer], tuple[Any, ...]], find: Find | None
     ) -> Callable[[Buffer], tuple[Any, ...]]:
-        """Return `read`, but raise `NotFound` if `find` finds a field that this version does not know.
+        """Wrap the decoder `read`, so that it raises `NotFound` for fields unknown to this version.
 
-        The method might store the argument, without that field.
+        Otherwise the method might store the argument, and silently lose those fields.
         """
         if find is None:
             return read
 
         def read_known(body: Buffer) -> tuple[Any, ...]:
             arguments = read(body)
-            if found := find(msgspec.msgpack.decode(body)):
+            found = find(msgspec.msgpack.decode(body))
+            if found:
                 raise NotFound(
                     f"an argument of {self.target} has a field {found[1]!r}, which is not known here"
                 )
@@ -269,11 +273,11 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     @property
     def is_harmless(self) -> bool:
-        """Whether it does not matter if a call was made or not, so that something else may answer for it."""
-        return self.is_by_nature or self.is_reentrant
+        """Whether a fallback may replace a call even if the call may already have run."""
+        return self.is_naturally_idempotent or self.is_reentrant
 
     def digest(self, arguments: tuple[Any, ...]) -> bytes:
-        """Return a digest that is the same for equal arguments, also in a version with more parameters."""
+        """Hash a call's arguments. Defaults are left out, so a new optional parameter changes no hash."""
         return canonical_digest(self.given(arguments), _DIGEST_BYTES)
 
     def decode_result(self, body: Buffer) -> Any:
@@ -289,7 +293,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         return RemoteError(f"{self.target} did not return {type_name(self.returns)}: {problem}")
 
     def decode_named(self, data: Buffer | str) -> Any:
-        """Return the arguments that a JSON object holds by name, as the Struct of `arguments_json`.
+        """Decode a JSON object of named arguments into a Struct with one field for each parameter.
 
         Raises `InvalidArgument` that names the parameter and says what was expected.
         """
@@ -315,13 +319,13 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
 
 def names_in(target: str) -> tuple[str, ...]:
-    """Return the names of the arguments in the target of a call."""
+    """Return the argument names in a request target such as `Shop.buy(order,count)`."""
     names = target.partition("(")[2].partition(")")[0]
     return tuple(names.replace("=", "").split(",")) if names else ()
 
 
 def with_names(target: str, names: Iterable[str]) -> str:
-    """Return the target of a call with other names of arguments."""
+    """Replace the argument names in a request target such as `Shop.buy(order,count)`."""
     return f"{target.partition('(')[0]}({','.join(names)}){target.partition(')')[2]}"
 
 
@@ -335,7 +339,7 @@ class ServiceSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     policy: Policy | None = None
     """The policy of the service itself, if it has one."""
     admission: Admission | None = None
-    """The limit of the service itself, if it has one."""
+    """The service's own concurrency limit, if it has one."""
 
     def __repr__(self) -> str:
         return f"<service {self.name!r}>"
@@ -380,7 +384,7 @@ def describe(
 
 
 def admission_of(who: str, limit: int | None, queue: QueueConfig | None) -> Admission | None:
-    """Return the limit that `who` declares, or None; a queue without a limit is refused."""
+    """Validate and combine the `limit` and `queue` options. `who` names their owner in error messages."""
     if limit is not None:
         return Admission(limit=limit, queue=queue or QueueConfig())
     if queue is not None:
@@ -391,7 +395,7 @@ def admission_of(who: str, limit: int | None, queue: QueueConfig | None) -> Admi
 
 
 def describe_method(service: str, name: str, function: Any, typevars: dict[Any, Any]) -> MethodSpec:
-    """Return the description of one method; raise as `describe` does."""
+    """Build a method's `MethodSpec`. Raises `InvalidConfiguration` if it cannot be called remotely."""
     where = f"{service}.{name}"
     streaming = inspect.isasyncgenfunction(function)
     may_be_plain = is_plain(function) and not inspect.isgeneratorfunction(function)
@@ -530,7 +534,7 @@ def _result_type(where: str, returns: Any, *, streaming: bool) -> Any:
 
 
 def _check_parameter(parameter: ParameterSpec) -> None:
-    """Raise `InvalidConfiguration` when no value, or not the default, of a parameter can be sent."""
+    """Raise `InvalidConfiguration` if a parameter's type or default value cannot be encoded."""
     codec = codec_for(parameter.type)
     if not parameter.required:
         codec.check_default(parameter.name, parameter.default)

@@ -48,7 +48,8 @@ class _LinkedLog:
 
     def __init__(self, log: Log, is_cut: Callable[[], bool]) -> None:
         self.guarantees = log.guarantees
-        self._log, self._is_cut = log, is_cut
+        self._log = log
+        self._is_cut = is_cut
 
     def __getattr__(self, name: str) -> Any:
         return partial(self._call, getattr(self._log, name))
@@ -61,7 +62,8 @@ class _LinkedLog:
 
 async def _arguments_of_runs(task: Workflow[..., Any]) -> list[dict[str, object]]:
     # Read all run records, because a search by status could miss a run whose status changes meanwhile.
-    runs, found = task.runs(), []
+    runs = task.runs()
+    found = []
     entries = await read_all(runs.store, f"{runs.keys.records}{task.base}/")
     records = [decode_run(each.value) for each in entries if each.key.endswith("/")]
     for run in sorted(records, key=attrgetter("request.created")):
@@ -122,7 +124,7 @@ class Cluster:
         self._engine: Engine | None = None
         self._resources: AsyncExitStack = AsyncExitStack()
         self._call: Call = Call("cluster", Bindings())
-        """The call context inside the `async with` block. `_lead` keeps it pointed at a running node."""
+        """The call context inside the `async with` block. `_use_first_node` points it at a live node."""
 
     async def __aenter__(self) -> Self:
         self.app.presence.tested.append(self._call)
@@ -158,7 +160,8 @@ class Cluster:
         `timeout_s`, raises `DeadlineExceeded` with a list of the remaining work. Note that a failing task is
         retried for about a minute, unless its `retry` says otherwise.
         """
-        until, quiet = self._clock.monotonic() + timeout_s, 0
+        until = self._clock.monotonic() + timeout_s
+        quiet = 0
         while quiet < 2:  # Require two idle checks, because work may move between blocks during a check.
             with self.on(self.nodes[0]):
                 left = await self._unfinished(Block)
@@ -187,7 +190,10 @@ class Cluster:
     async def _unfinished(self, kind: type[Block]) -> list[str]:
         """Return the unfinished work of the blocks of type `kind`, as the first node sees it."""
         blocks = [block for block in self.nodes[0].runtime.blocks if isinstance(block, kind)]
-        return [work for block in blocks for work in await block.unfinished()]
+        work: list[str] = []
+        for block in blocks:
+            work.extend(await block.unfinished())
+        return work
 
     @property
     def _works_offline(self) -> bool:
@@ -214,7 +220,8 @@ class Cluster:
     async def add(self, *, zone: str = "", weight: float | None = None, queues: str = "") -> Node:
         """Start one more node and return it. The parameters are the node settings of the same names."""
         self._started += 1
-        name, data = f"{self.app.name}-{self._started}", NodeConfig().data
+        name = f"{self.app.name}-{self._started}"
+        data = NodeConfig().data
         if self._works_offline:  # Each node has a disk of its own.
             data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
         http = "127.0.0.1:0" if self._edge_maps else "off"
@@ -264,7 +271,7 @@ class Cluster:
     async def stop(self, index: int) -> Node:
         """Stop a node as SIGTERM would: it drains and leaves the cluster."""
         node = self.nodes.pop(index)
-        self._lead()
+        self._use_first_node()
         await node.drain()
         await node.close()
         self.network.kill(node.name)
@@ -273,7 +280,8 @@ class Cluster:
     async def _start(self, config: NodeConfig) -> Node:
         if self._engine is None or self._engine.store is None:
             raise InvalidConfiguration("a cluster runs within `async with`, on an engine that keeps state")
-        name, store = config.name, await serve_moved(self._engine.store, self.app.name)
+        name = config.name
+        store = await serve_moved(self._engine.store, self.app.name)
         log = await serve_moved_log(self._engine.log, store, self.app.name)
         if log is not None and self._works_offline:
             log = cast("Log", _LinkedLog(log, partial(self.network.is_cut, name, "log")))
@@ -298,7 +306,7 @@ class Cluster:
         finally:
             CURRENT.reset(token)
         self.nodes.append(node)
-        self._lead()
+        self._use_first_node()
         return node
 
     def _store_of(self, name: str, store: Store) -> Store:
@@ -311,7 +319,7 @@ class Cluster:
         self.network.kill(node.name)
         await node.crash()
         self._report_crash(node)
-        self._lead()
+        self._use_first_node()
         return node
 
     def _report_crash(self, node: Node) -> None:
@@ -319,10 +327,11 @@ class Cluster:
         if self.nodes:
             self.nodes[0].runtime.block(MembershipBlock).liveness.report_crash(node.id)
 
-    def _lead(self) -> None:
+    def _use_first_node(self) -> None:
         """Point the app's handles at the first node. A dead node must not respond, even in this process."""
         if self.nodes:
             first = self.nodes[0]
             bindings = first.call.bindings.copy()
             bindings[Node, self.app] = first  # This keeps `app.asgi()` from starting a node of its own.
-            self._call.node, self._call.bindings = first.name, bindings
+            self._call.node = first.name
+            self._call.bindings = bindings

@@ -55,7 +55,7 @@ class Promise(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OutsideSystem(msgspec.Struct, frozen=True, kw_only=True):
-    """A stand-in for an external system that the application calls over HTTP. `make` returns its ASGI app."""
+    """A fake of an external system that the application calls over HTTP. `make` returns its ASGI app."""
 
     make: Callable[[], ASGIApp]
     ports: tuple[int, ...]
@@ -71,9 +71,9 @@ class SimulationDeclarations:
         self.goals: list[Promise] = []
         """The conditions declared with `eventually`."""
         self.stand_ins: dict[str, OutsideSystem] = {}
-        """The stand-ins declared with `outside`, by host name."""
+        """The fake HTTP servers declared with `Simulation.outside`, by host name."""
         self.webhook_sender: Callable[[partial[object]], None] | None = None
-        """The function behind `send_webhook`. The simulator sets it on the hosts that run stand-ins."""
+        """The function behind `send_webhook`. The simulator sets it on the hosts that run fake servers."""
         self.occasions: list[Promise] = []
         """The conditions declared with `sometimes`."""
         self.expected_errors: list[type[Exception]] = []
@@ -124,9 +124,9 @@ class Simulation:
     def workload(self, function: W | None = None, *, clients: int = 1, pause_s: float = 1.0) -> Any:
         """Declare a client of the app for `coterie sim`. This has no effect outside the simulator.
 
-        In each universe, the function, `async` or not, runs on `clients` hosts of its own. Each host calls it
-        repeatedly, with pauses of about `pause_s` seconds, for as long as faults are injected. The function
-        may take the client's number as an argument.
+        In each universe (one seeded simulation), the function, `async` or not, runs on `clients` hosts of its
+        own. Each host calls it repeatedly, with pauses of about `pause_s` seconds, for as long as faults are
+        injected. The function may take the client's number as an argument.
 
         A Coterie error, an error caused by a fault, or an error that the app declares only ends the current
         call. Any other exception, such as a failed `assert`, fails the universe.
@@ -165,7 +165,7 @@ class Simulation:
         return declare if function is None else declare(function)
 
     def sometimes(self, function: F) -> F:
-        """Declare a condition that must be true in at least one universe, to show that a case was exercised.
+        """Declare a condition that must be true for at least one seed, to show that a case was exercised.
 
         Write the function as for `always`. It is checked every few seconds and at the end.
         """
@@ -187,7 +187,7 @@ class Simulation:
         return cls
 
     def outside(self, host: str) -> Callable[[A], A]:
-        """Declare a stand-in for the HTTP server `host`, given as `name` or `name:port`, for `coterie sim`.
+        """Declare a stand-in (a fake) for the HTTP server `host`, as `name` or `name:port`, in `coterie sim`.
 
         Decorate an ASGI app, or a function without arguments that returns one. In each universe, the stand-in
         serves the application's `http` and `https` requests to that name, on a host that is never killed. The
@@ -216,11 +216,11 @@ class Simulation:
         return declare
 
     def send_webhook(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Send a webhook from a stand-in, by calling `function`, `async` or not, in the background.
+        """Send a webhook from a fake server, by calling `function`, `async` or not, in the background.
 
         As with a real provider, the call may happen before the stand-in's response arrives, or late, or
         twice. It is retried as long as it raises an error that is also tolerated in a workload. Raises
-        `NotRunning` outside a stand-in.
+        `NotRunning` unless the caller is a server declared with `outside`.
         """
         if self._declared.webhook_sender is None:
             raise NotRunning(
@@ -249,7 +249,7 @@ def _workload(function: Any, *, clients: int, pause_s: float) -> Workload:
 
 
 def _promise(kind: str, function: Any, *, within_s: float = 0.0) -> Promise:
-    """Return `function` as a promise; raise `InvalidConfiguration` if it cannot be one."""
+    """Wrap the condition `function` in a `Promise`. Raises `InvalidConfiguration` if it needs arguments."""
     name = _name(function)
     if not callable(function) or _required_arguments(function):
         raise InvalidConfiguration(f"{name!r} of Simulation.{kind} must be a function without arguments")
@@ -257,7 +257,7 @@ def _promise(kind: str, function: Any, *, within_s: float = 0.0) -> Promise:
     return Promise(name=name, function=function, within_s=within_s)
 
 
-def _name(function: Any) -> str:
+def _name(function: object) -> str:
     return getattr(function, "__name__", repr(function))
 
 

@@ -30,7 +30,8 @@ def settings_for(app: App, **values: object) -> tuple[Settings, ...]:
 
     Raises `InvalidConfiguration` for a setting that no extension of `app` has.
     """
-    owners, given = _owners(app), dict[type[Settings], dict[str, object]]()
+    owners = _owners(app)
+    given: dict[type[Settings], dict[str, object]] = {}
     for name, value in values.items():
         if value is None or value == "":
             continue

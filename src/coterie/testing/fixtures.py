@@ -47,7 +47,8 @@ def cluster_fixture(app: App, *, nodes: int = 1, anyio: bool = False, **options:
             async with new:
                 yield new
         else:  # This event loop does not run during a plain test, so the cluster needs its own.
-            stack, context = ExitStack(), Context()
+            stack = ExitStack()
+            context = Context()
             yield await run_in_own_thread(context.run, stack.enter_context, new.sync)
             await run_in_own_thread(context.run, stack.close)
 

@@ -32,13 +32,13 @@ svg .fault { fill: var(--fault); fill-opacity: .3; } svg .fault-name { font-weig
 svg .label.witness { fill: var(--accent); font-weight: 600; }
 """.strip()
 )
-"""The template of these pages. An operation is a `span`, and one that shows a violation a `witness`, too."""
+"""The simulator's page template. Operations have the CSS class `span`, plus `witness` in a violation."""
 
 
 def headline(
     title: str, verdict: str, *, bad: bool, message: str = "", facts: Iterable[str], command: str = ""
 ) -> Markup:
-    """Return the head of a page: what came out, and the command that does the same again."""
+    """Return a page's header, with the verdict and the command that reproduces it."""
     return element(
         "header",
         element("p", title, class_="soft"),
@@ -51,7 +51,7 @@ def headline(
 
 
 def fault_list(faults: Iterable[tuple[str, float, float | None, str]]) -> Markup:
-    """Return the section about the faults: the name of each, when it began and ended, and what it was."""
+    """Return the HTML section that lists `faults`, each given as (name, start, end, description)."""
     listed = []
     for name, start_s, end_s, what in faults:
         lasted = f", for {end_s - start_s:.3f} s" if end_s is not None and end_s > start_s else ""

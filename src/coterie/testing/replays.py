@@ -223,11 +223,11 @@ async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:
     `AssertionError`, which names each run that could not continue with this code, the step at which it
     diverged, and what was recorded there.
     """
-    problems = [
-        f"{run.run}: {problem}"
-        for file in files
-        for run in read_runs(app, file)
-        if (problem := await replay_run(app, run))
-    ]
+    problems = []
+    for file in files:
+        for run in read_runs(app, file):
+            problem = await replay_run(app, run)
+            if problem:
+                problems.append(f"{run.run}: {problem}")
     if problems:
         raise AssertionError("these runs could not continue with this code:\n" + "\n".join(problems))

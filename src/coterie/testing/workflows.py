@@ -68,11 +68,12 @@ async def run_workflow(
     if crash_at not in {"every step", ""}:
         raise ValueError(f'crash_at must be "every step" or empty, not {crash_at!r}')
     plain = _Trial(app, workflow, args, 0, before=False)
-    expected = await plain.play(prepare, check, signals)
-    for number in range(1, plain.writes + 1 if crash_at else 1):
+    expected = await plain.execute(prepare, check, signals)
+    crash_points = plain.writes if crash_at else 0
+    for number in range(1, crash_points + 1):
         for before in (True, False):
             trial = _Trial(app, workflow, args, number, before=before)
-            found = await trial.play(prepare, check, signals)
+            found = await trial.execute(prepare, check, signals)
             if found.ended != expected.ended or (compare_maps and found.maps != expected.maps):
                 when = f"{'before' if before else 'after'} write {number} of {plain.writes}"
                 raise AssertionError(
@@ -123,9 +124,8 @@ class _CrashingStore:
         return getattr(self._inner, name)
 
     async def commit(self, commit: Commit) -> int:
-        if not any(
-            key.startswith(self._prefixes) for key in (*(put.key for put in commit.puts), *commit.deletes)
-        ):
+        keys = [put.key for put in commit.puts] + list(commit.deletes)
+        if not any(key.startswith(self._prefixes) for key in keys):
             return await self._inner.commit(commit)
         self.writes += 1
         last = self.writes == self._last
@@ -169,7 +169,7 @@ class _Trial(Cluster):
         """How many writes the first node has made for its workflows."""
         return 0 if self._crashing_store is None else self._crashing_store.writes
 
-    async def play(
+    async def execute(
         self,
         prepare: Callable[[], Awaitable[object]] | None,
         check: Callable[[], Awaitable[object]] | None,
@@ -190,7 +190,8 @@ class _Trial(Cluster):
                 running = asyncio.create_task(self._run())
             try:
                 await asyncio.wait({running, jumping}, return_when=asyncio.FIRST_COMPLETED)
-                self.result = await (jumping if jumping.done() else running)
+                finished = jumping if jumping.done() else running
+                self.result = await finished
                 ended = f"the result {self.result!r}"
             except Exception as error:  # noqa: BLE001 - it is what came of the run
                 self.error = error
@@ -219,7 +220,8 @@ class _Trial(Cluster):
 
     async def _fast_forward(self, signals: Sequence[tuple[Signal[Any], Any]]) -> NoReturn:
         """Send the run its signals, and advance the clock whenever a run is waiting for a later time."""
-        path, unsent = self._workflow.handle(_ID).path, list(signals)
+        path = self._workflow.handle(_ID).path
+        unsent = list(signals)
         while True:
             await asyncio.sleep(0.002)
             if not self.nodes:
@@ -264,7 +266,8 @@ class _Trial(Cluster):
         assert self._engine is not None  # noqa: S101 - the cluster runs
         assert self._engine.store is not None  # noqa: S101 - it has started
         prefix = f"{self.app.name}/map/"
-        entries, hook = await read_all(self._engine.store, prefix), self.app.payload_hook
+        entries = await read_all(self._engine.store, prefix)
+        hook = self.app.payload_hook
         return {
             each.key[len(prefix) :]: msgspec.msgpack.decode(hook.decode(without_deadline(each.value)))
             for each in entries

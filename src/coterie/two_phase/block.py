@@ -71,14 +71,16 @@ class TwoPhaseBlock(Extension):
     async def open(self) -> None:
         runtime = self.runtime
         for name, given in runtime.app.state(Urls).items():
-            if url := given or os.environ.get(variable_of(name)):
+            url = given or os.environ.get(variable_of(name))
+            if url:
                 self.participants[name] = self._participant(name, url)
             elif runtime.serves:  # A client-only process may never use the database, so it needs no URL.
                 raise InvalidConfiguration(
                     f"the database {name!r} has no URL",
                     hint=f"set {variable_of(name)}, or give the URL to Database(app, name, url)",
                 )
-        runtime.bindings[PendingCommits] = runtime.bindings[Coordinator] = self.coordinator
+        runtime.bindings[PendingCommits] = self.coordinator
+        runtime.bindings[Coordinator] = self.coordinator
 
     def _participant(self, name: str, url: str) -> Participant:
         engine = find_engine(url)

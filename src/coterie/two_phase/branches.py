@@ -1,4 +1,4 @@
-"""`Branches`: what one attempt of a transaction does in other databases."""
+"""The SQL transactions (branches) that one attempt of a Coterie transaction opens in other databases."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ class Branches:
     """The `Resource` that a transaction enlists when it first uses another database."""
 
     def __init__(self) -> None:
-        if (coordinator := current().bindings.get(Coordinator)) is None:
+        coordinator = current().bindings.get(Coordinator)
+        if coordinator is None:
             raise InvalidArgument("the database is not declared by the app that runs here")
         self._coordinator: Coordinator = coordinator
         self._begun: dict[str, Branch] = {}
-        """By the names of the databases."""
+        """The open SQL transactions, by database name."""
 
     async def connection(self, database: str, draft: Draft) -> SqlConnection:
         """Return the connection to a database. The first call begins a transaction there."""
@@ -34,15 +35,15 @@ class Branches:
         return self._begun[database].connection
 
     async def commit(self, name: str, draft: Draft, step: Step, result: bytes | None) -> None:
-        """Commit together with `draft`, whose commit decides what becomes of the other databases."""
+        """Commit the SQL transactions atomically with the transaction's writes to the Store."""
         await self._coordinator.commit(name, self._begun, draft, step, result)
 
     def meaning(self, error: Exception) -> Exception:
-        """Return the error of Coterie that an error of a database stands for, or else `error` itself."""
+        """Translate a database driver's error into a Coterie error, or return `error` if there is none."""
         meanings = (branch.meaning(error) for branch in self._begun.values())
         return next((each for each in meanings if each is not error), error)
 
     async def close(self) -> None:
-        """Roll back what has not committed."""
+        """Roll back the SQL transactions that are still open, and release their connections."""
         for branch in self._begun.values():
             await branch.close()

@@ -26,17 +26,17 @@ def _run(program: CliProgram, body: Callable[[Coordinator], Awaitable[T]]) -> T:
 
 @command("data in-doubt list")
 def list_transactions(program: CliProgram) -> None:
-    """List the transactions in doubt, and what keeps them. Times are UTC.
+    """List the transactions in doubt, and the state of each. Times are UTC.
 
-    It also asks the databases for transactions of this app that nobody here knows.
+    Also lists this app's prepared transactions in other databases of which the engine has no record.
 
     Examples:
         coterie data in-doubt shop:app
         coterie data in-doubt shop:app --json
     """
 
-    async def read(here: Coordinator) -> tuple[dict[str, GlobalTransaction], list[tuple[str, str]]]:
-        return await here.records(), await here.unknown()
+    async def read(coordinator: Coordinator) -> tuple[dict[str, GlobalTransaction], list[tuple[str, str]]]:
+        return await coordinator.records(), await coordinator.orphans()
 
     records, unknown = _run(program, read)
     if program.json:
@@ -71,5 +71,5 @@ def forget(program: CliProgram, id: str) -> None:  # noqa: A002 - the log line n
     Examples:
         coterie data in-doubt forget shop:app 01MABFWRTYXP62SPAEH31JZ3SV
     """
-    _run(program, lambda here: here.forget(id))
+    _run(program, lambda coordinator: coordinator.forget(id))
     program.report(f"{id} is forgotten.", forgotten=id)

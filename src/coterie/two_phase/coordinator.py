@@ -3,17 +3,17 @@
 Two-phase commit with a last agent (Gray and Reuter, "Transaction Processing", 1993). The Store keeps a record
 of each such transaction:
 
-1. It is written before any database prepares, and names the transaction in each of them.
+1. The record is written before any database prepares, and names the transaction in each of them.
 2. The databases prepare.
 3. The app's own commit, which is the decision, changes the record to `commit`. If the record has changed
    meanwhile, that commit is refused as a whole.
 4. The databases commit, and the record is deleted.
 
-Whoever finds a record whose node is gone brings the transaction to its end: it commits what was decided. What
-was not decided it first changes to `commit=False`, so that nobody can decide it any more, and then rolls it
-back. As long as a database may still prepare or hold something, there is a record.
+If the coordinating node dies, any other node finishes the transaction. If the record says `commit`, that node
+commits the databases. If the record is undecided, the node first sets `commit=False`, which fences the old
+coordinator, and then rolls back. The record exists as long as a database may still prepare or hold locks.
 
-None of this is needed if only one database has written, and that is the Store's own: see `Host`.
+The protocol is skipped if the only database with writes also holds the Store: see `HostingStore`.
 """
 
 from __future__ import annotations
@@ -55,27 +55,30 @@ __all__ = ["Coordinator", "GlobalTransaction", "prefix_of", "variable_of"]
 _log = logging.getLogger("coterie.state")
 
 _POLL_S = 5.0
-"""How often a node looks for transactions that nobody works on."""
-_CALLER_S = 60.0
-"""For how long a program that is no node may take from its first record to the decision."""
+"""How often a node scans for transactions that their coordinator has abandoned."""
+_CLIENT_TIMEOUT_S = 60.0
+"""Nodes treat a transaction as abandoned after this long, if its coordinator is a client and not a node."""
 
 
 class GlobalTransaction(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A transaction over several databases, as the Store keeps it until all of them have ended it."""
+    """The stored record of a two-phase commit.
+
+    It exists until all databases have committed or rolled back.
+    """
 
     name: str
-    """The name of its function."""
+    """The name of the transactional function."""
     began: float
-    """In seconds since 1970."""
+    """The time at which the two-phase commit began, in seconds since 1970."""
     owner: str
-    """The member that works on it; empty if that is no node."""
+    """The member id of the coordinating node, or an empty string if a client coordinates."""
     node: str
     branches: dict[str, str]
-    """What each database calls its part, by the names of the databases."""
+    """Each database's own id for its part of the transaction, by database name."""
     commit: bool | None = None
-    """What was decided."""
+    """The decision: True to commit, False to roll back, and None while undecided."""
     error: str = ""
-    """Why it cannot end by itself."""
+    """Describes a heuristic outcome, in which a database did not follow the decision. Usually empty."""
 
 
 def variable_of(database: str) -> str:
@@ -84,12 +87,12 @@ def variable_of(database: str) -> str:
 
 
 def prefix_of(app: str) -> str:
-    """Return what the keys of the records begin with."""
+    """Return the key prefix of an app's two-phase commit records."""
     return f"{app}/two-phase/"
 
 
 class Coordinator:
-    """Commits the transactions of one node over several databases, and ends those that others have left."""
+    """Runs the two-phase commits of one process, and finishes the abandoned commits of other processes."""
 
     def __init__(self, runtime: Runtime, participants: Mapping[str, Participant]) -> None:
         self._runtime = runtime
@@ -100,13 +103,13 @@ class Coordinator:
             GlobalTransaction,
             "a transaction over several databases",
         )
-        self._names = f"coterie/{runtime.app.name}/"
+        self._name_prefix = f"coterie/{runtime.app.name}/"
         self._participants = participants
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=_POLL_S)
         self._active: set[str] = set()
         self._woken = asyncio.Event()
         self.in_doubt: int = 0
-        """How many transactions had not ended everywhere when this node last looked."""
+        """The number of unfinished two-phase commits that this node's last scan found."""
         self._closed = False
 
     async def begin(self, database: str) -> Branch:
@@ -137,14 +140,15 @@ class Coordinator:
         """
         numbers = {database: await branch.number() for database, branch in branches.items()}
         numbers = {database: number for database, number in numbers.items() if number}
-        if not numbers:  # What was only read needs no agreement.
+        if not numbers:  # Databases that were only read need not prepare.
             await draft.commit(step, result)
             return
         first, *others = (branches[database] for database in numbers)
         if not others and await mark_not_applied(is_host(self._store, first)):
             await draft.commit_within(step, result, first)
             return
-        runtime, id_ = self._runtime, self._runtime.ports.entropy.identifier()
+        runtime = self._runtime
+        id_ = self._runtime.ports.entropy.identifier()
         record = GlobalTransaction(
             name=name,
             began=runtime.ports.clock.time(),
@@ -199,7 +203,7 @@ class Coordinator:
             if committed is False and isinstance(error, CoterieError):
                 error.outcome = Outcome.NOT_APPLIED
             raise
-        except BaseException:  # The caller does not wait any longer.
+        except BaseException:  # The caller was cancelled.
             self._end_later(id_)
             raise
 
@@ -225,9 +229,13 @@ class Coordinator:
             self._background.run(f"the end of the transaction {id_}", end)
 
     async def conclude(self, pending: str) -> bool | None:
-        """End the transaction with the id `pending` in all databases. See `PendingCommits`."""
+        """Commit or roll back the transaction `pending` in all databases. An undecided one is rolled back.
+
+        Returns whether it committed, or None if it has no record. Implements `PendingCommits`.
+        """
         while True:
-            if (row := await self._records.get(pending)) is None:
+            row = await self._records.get(pending)
+            if row is None:
                 return None
             record = row.value
             if record.commit is not None:
@@ -244,8 +252,8 @@ class Coordinator:
             if set(ended.values()) == {record.commit}:
                 await self._store.commit(self._records.delete(pending))
                 return record.commit
-            record = msgspec.structs.replace(record, error=_complaint(record, ended))
-            with suppress(Conflict):  # Somebody else has found the same.
+            record = msgspec.structs.replace(record, error=_describe_mismatch(record, ended))
+            with suppress(Conflict):  # Another node has recorded the same outcome.
                 await self._store.commit(self._records.put(pending, record, expect=row.version))
             _log.error("the transaction %s of %s: %s", pending, record.name, record.error)
         raise HeuristicOutcome(
@@ -254,35 +262,37 @@ class Coordinator:
         )
 
     def _name(self, id_: str, database: str) -> str:
-        # Several of the databases may be on one server, which has all names in one place.
-        return f"{self._names}{id_}/{database}"
+        # Several of the databases may be on one server, where the names must be unique.
+        return f"{self._name_prefix}{id_}/{database}"
 
-    # What people can see and do.
+    # Queries and actions for operators.
 
     async def records(self) -> dict[str, GlobalTransaction]:
         """Return the transactions that have not ended everywhere, by their ids."""
         return await self._records.all()
 
-    async def unknown(self) -> list[tuple[str, str]]:
-        """Return what is prepared in other databases without a record, by database and name.
+    async def orphans(self) -> list[tuple[str, str]]:
+        """Return the database and the name of each prepared transaction that has no record in the Store.
 
-        Either the Store has lost the record, or another cluster has an app of the same name and works there.
-        So nobody but a person can end these.
+        Either the Store has lost the record, or another cluster with an app of the same name uses the
+        database. Only an operator can therefore end these transactions.
         """
-        before, known = await self._prepared(), await self.records()
-        after = await self._prepared()  # What has ended meanwhile had a record before.
+        before = await self._prepared()
+        known = await self.records()
+        after = await self._prepared()  # Read again, to exclude transactions that have just ended.
         return [each for each in after if each in before and each[1].split("/")[2] not in known]
 
     async def _prepared(self) -> list[tuple[str, str]]:
-        return [
-            (database, name)
-            for database, participant in self._participants.items()
-            for name in await participant.prepared(self._names)
-        ]
+        prepared = []
+        for database, participant in self._participants.items():
+            names = await participant.prepared(self._name_prefix)
+            prepared += [(database, name) for name in names]
+        return prepared
 
     async def forget(self, global_id: str) -> None:
         """Delete the record of a transaction that somebody has repaired by hand."""
-        if (row := await self._records.get(global_id)) is None:
+        row = await self._records.get(global_id)
+        if row is None:
             raise NotFound(f"there is no transaction {global_id} in doubt")
         if not row.value.error:
             raise Conflict(
@@ -290,15 +300,15 @@ class Coordinator:
             )
         await self._store.commit(self._records.delete(global_id))
 
-    # What a node does by itself.
+    # Recovery of abandoned transactions.
 
     def run(self) -> None:
-        """Begin to look for transactions that nobody works on."""
+        """Start the background task that finishes abandoned transactions."""
         self._runtime.block(MembershipBlock).followers.append(lambda _event: self._woken.set())
         self._background.run("transactions in doubt", self._recover)
 
     async def close(self) -> None:
-        """Stop without telling any database. Other nodes end what is left. Idempotent."""
+        """Stop the background tasks. Other nodes finish the remaining transactions. Idempotent."""
         self._closed = True
         await self._background.stop()
 
@@ -307,15 +317,15 @@ class Coordinator:
             self._woken.clear()
             entries = await read_all(self._store, self._records.prefix)
             self.in_doubt = len(entries)
-            await asyncio.gather(*(self._take(entry) for entry in entries))
+            await asyncio.gather(*(self._end_if_abandoned(entry) for entry in entries))
             await wait_at_most(self._woken, _POLL_S)
 
-    async def _take(self, entry: Entry) -> None:
-        """End a transaction if nobody works on it."""
+    async def _end_if_abandoned(self, entry: Entry) -> None:
+        """Commit or roll back the transaction in `entry`, if its coordinator has abandoned it."""
         id_ = entry.key[len(self._records.prefix) :]
         try:
             record = self._records.row(entry).value
-            if record.error or id_ in self._active or not await self._is_left(record):
+            if record.error or id_ in self._active or not await self._is_abandoned(record):
                 return
             committed = await self.conclude(id_)
         except CoterieError as error:
@@ -324,18 +334,18 @@ class Coordinator:
             done = "committed" if committed else "rolled back"
             _log.info("the transaction %s, which %s has left, is %s", id_, record.node, done)
 
-    async def _is_left(self, record: GlobalTransaction) -> bool:
+    async def _is_abandoned(self, record: GlobalTransaction) -> bool:
         if record.owner == self._runtime.id:
             return True
         if record.owner:
             return not await self._runtime.block(MembershipBlock).is_member(record.owner)
-        return self._runtime.ports.clock.time() > record.began + _CALLER_S
+        return self._runtime.ports.clock.time() > record.began + _CLIENT_TIMEOUT_S
 
 
 _ENDS = {True: "has committed it", False: "has rolled it back", None: "does not know any more how it ended"}
 
 
-def _complaint(record: GlobalTransaction, ended: Mapping[str, bool | None]) -> str:
+def _describe_mismatch(record: GlobalTransaction, ended: Mapping[str, bool | None]) -> str:
     decided = "commit" if record.commit else "roll back"
     others = [f"{name!r} {_ENDS[each]}" for name, each in ended.items() if each != record.commit]
     return f"somebody has ended it by hand: all databases were to {decided}, and {' and '.join(others)}"

@@ -16,7 +16,7 @@ from coterie._ops.admin.nodes import nodes
 from coterie._ops.http import operators as admin
 from coterie.errors import Conflict, LeaseLost, Unavailable
 from coterie.services import quorum, service
-from coterie.services.admin import breakers
+from coterie.services.ops.admin import breakers
 from coterie.testing import Cluster
 
 

@@ -13,7 +13,7 @@ from coterie import App, sleep, step
 from coterie._core.codec import canonical, codec_for
 from coterie.actors import Actor, actor
 from coterie.events import Topic
-from coterie.events.formats import Json
+from coterie.events.formats.base import Json
 from coterie.services import client
 from coterie.testing import Cluster
 

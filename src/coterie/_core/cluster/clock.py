@@ -21,7 +21,7 @@ _TIME = NodeRequest[None, float]("time")
 _VOTERS = 5
 _MAX_STEP_S = 1.0
 """Clocks that differ by more than this many seconds are considered to disagree."""
-_ASK_S = 0.5
+_REQUEST_TIMEOUT_S = 0.5
 _RESYNC_S = 60.0
 _RETRY_S = 5.0
 
@@ -64,7 +64,9 @@ class ClusterClock:
 
     def time(self) -> float:
         """Estimate `now` without querying other nodes. Accurate enough for a timestamp or a backoff."""
-        return self._local.time() if self._sync_task is None else self._local.boottime() + self._earlier
+        if self._sync_task is None:
+            return self._local.time()
+        return self._local.boottime() + self._earlier
 
     def invalidate(self) -> None:
         """Resynchronize at the next use, if a change of the members has changed whose clocks count."""
@@ -112,7 +114,7 @@ class ClusterClock:
         began = self._local.boottime()
         try:
             # An earlier reading is better than a slow one. Without any, wait as long as a commit would.
-            async with asyncio.timeout(_ASK_S if self.agreed else None):
+            async with asyncio.timeout(_REQUEST_TIMEOUT_S if self.agreed else None):
                 time = await engine.server_time()
         except (CoterieError, TimeoutError):
             self._valid_until = began + _RETRY_S
@@ -133,7 +135,8 @@ class ClusterClock:
             self._valid_until = min(self._valid_until, began + _RETRY_S)
             if not self.agreed:
                 offsets.append(self._own)
-                self._earlier, self._later = median_low(offsets), median_high(offsets)
+                self._earlier = median_low(offsets)
+                self._later = median_high(offsets)
 
     def _agree(self, earlier: float, later: float, *, votes: int) -> None:
         moved = earlier < self._earlier - _MAX_STEP_S or later > self._later + _MAX_STEP_S
@@ -142,18 +145,22 @@ class ClusterClock:
         # Break the tie between two medians in favour of the time that several nodes agreed on earlier.
         if self._votes > 1:
             earlier, later = (_clamp(each, earlier, later) for each in (self._earlier, self._later))
-        self._earlier, self._later, self._votes, self.agreed = earlier, later, max(votes, self._votes), True
+        self._earlier = earlier
+        self._later = later
+        self._votes = max(votes, self._votes)
+        self.agreed = True
 
     async def _offset(self, member: Member) -> float | None:
         """Return the offset of a node's clock from `boottime`, or None if it does not respond in time."""
-        runtime, began = self._runtime, self._local.boottime()
+        runtime = self._runtime
+        began = self._local.boottime()
         if member.id == runtime.id:
             return self._own
         with suppress(CoterieError, TimeoutError):
-            async with asyncio.timeout(_ASK_S):  # A slow delivery would make the reading useless.
-                time = await _TIME.ask_member(runtime, member, None, timeout_s=_ASK_S)
+            async with asyncio.timeout(_REQUEST_TIMEOUT_S):  # A slow delivery would make the reading useless.
+                time = await _TIME.ask_member(runtime, member, None, timeout_s=_REQUEST_TIMEOUT_S)
             ended = self._local.boottime()
-            if ended - began <= 2 * _ASK_S:  # Otherwise this process was paused.
+            if ended - began <= 2 * _REQUEST_TIMEOUT_S:  # Otherwise this process was paused.
                 return _clamp(self._own, time - ended, time - began)
         return None
 

@@ -54,8 +54,10 @@ class MaintenanceJob:
         """
         if not self._spared_by and self._id in self._membership.membership.view.members:
             owners, alike = self._survey()
-            if alike and self._id not in (ids := {each.id for each in owners}):
-                self._spared_by = {self._id, *ids}
+            if alike:
+                ids = {each.id for each in owners}
+                if self._id not in ids:
+                    self._spared_by = {self._id, *ids}
         return not self._spared_by
 
     @property
@@ -76,10 +78,12 @@ class MaintenanceJob:
     def _survey(self) -> tuple[list[Member], int]:
         """Return the owners, and the number of nodes of the same kind as this node."""
         if self._surveyed is None:
-            owners, nodes = list[Member](), Counter[Hashable]()
+            owners = list[Member]()
+            nodes = Counter[Hashable]()
             for member in sorted(self._membership.members, key=lambda each: each.id):
                 if member.state is MemberState.SERVING:
-                    nodes[kind := self._kind(member)] += 1
+                    kind = self._kind(member)
+                    nodes[kind] += 1
                     if nodes[kind] <= _OWNERS:
                         owners.append(member)
             me = self._membership.membership.view.members.get(self._id)

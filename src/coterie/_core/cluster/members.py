@@ -129,7 +129,8 @@ class MemberView(msgspec.Struct):
             events += [self._remove(id_) for id_ in sorted(self.members) if id_ not in present]
         for change in batch.changes:
             id_ = change.key[len(self.prefix) :]
-            before, member = self.members.get(id_), _read(change)
+            before = self.members.get(id_)
+            member = _read(change)
             if member is None:
                 if before is not None:
                     events.append(self._remove(id_))

@@ -95,7 +95,8 @@ class NodeLease:
 
     async def guard(self, key: str, wait: Awaitable[T]) -> T:
         """Await `wait` on behalf of the entry `key`. Raises `LeaseLost` as soon as the lease is lost."""
-        scope, loop = asyncio.timeout(None), asyncio.get_running_loop()
+        scope = asyncio.timeout(None)
+        loop = asyncio.get_running_loop()
         try:
             async with scope:
                 self.attach(key, lambda _reason: scope.reschedule(loop.time()))
@@ -127,7 +128,8 @@ class NodeLease:
         """Stop using the lease, and notify the holders of all entries under it."""
         if self.ended:
             return
-        self.ended, self.usable = True, False
+        self.ended = True
+        self.usable = False
         self._timer.cancel()
         self._wake.set()
         members, self._members = self._members, {}
@@ -173,7 +175,8 @@ class NodeLease:
     async def _detect_deleted_entries(self) -> None:
         """Notify the holders of entries that have been deleted by force."""
         names = {member.check: name for name, member in self._members.items() if member.check is not None}
-        checks, size = tuple(names), items_per_commit(self._store)
+        checks = tuple(names)
+        size = items_per_commit(self._store)
         for first in range(0, len(checks), size):
             try:
                 await self._store.commit(Commit(checks=checks[first : first + size]))

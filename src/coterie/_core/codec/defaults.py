@@ -57,7 +57,9 @@ def with_explicit_defaults(value: Any, may_be_plain: bool = True) -> Any:
             if may_be_plain and msgspec.msgpack.decode(msgspec.msgpack.encode(value)) == value:
                 return value
         return dict(zip(_write_each(value, False), _write_each(value.values(), False), strict=True))
-    return _write_each(value, may_be_plain) if isinstance(value, list | tuple | set | frozenset) else value
+    if isinstance(value, list | tuple | set | frozenset):
+        return _write_each(value, may_be_plain)
+    return value
 
 
 def _write_each(values: Any, may_be_plain: bool) -> tuple[Any, ...]:

@@ -97,7 +97,8 @@ def decodable(tp: Any) -> Any:
 
 def _decodable(tp: Any) -> Any:
     plain = unaliased(tp)
-    origin, given = get_origin(plain), get_args(plain)
+    origin = get_origin(plain)
+    given = get_args(plain)
     if origin in {Union, UnionType}:
         members = [each for each in _members(plain) if each is not NoneType]
         objects = [each for each in members if is_model(each) or dataclasses.is_dataclass(_class_of(each))]
@@ -109,7 +110,10 @@ def _decodable(tp: Any) -> Any:
                 rest = Union[others] if others else None  # noqa: UP007 - the members are in a tuple
                 return Choice("Choice", (), {"__value__": plain, "objects": names, "others": rest})
         origin = Union
-    if origin is None or (inner := tuple(map(_decodable, given))) == given:
+    if origin is None:
+        return tp
+    inner = tuple(map(_decodable, given))
+    if inner == given:
         return tp
     return tp if dataclasses.is_dataclass(origin) else origin[inner]
 
@@ -129,7 +133,8 @@ def _class_of(tp: Any) -> Any:
 
 def _with_choices(info: inspect.Type) -> inspect.Type:
     """Replace the description of each `Choice` in `info` by a `ChoiceType` that lists its members."""
-    if isinstance(choice := getattr(info, "cls", None), Choice):
+    choice = getattr(info, "cls", None)
+    if isinstance(choice, Choice):
         members = [type_info(each) for each in choice.objects.values()]
         if choice.others is not None:
             others = type_info(choice.others)
@@ -137,7 +142,8 @@ def _with_choices(info: inspect.Type) -> inspect.Type:
         return ChoiceType(tuple(members))
     for part in list(parts(info)):
         for name in set(part.__struct_fields__) - _NO_TYPES:
-            if isinstance(held := getattr(part, name), tuple) and any(map(_is_choice, held)):
+            held = getattr(part, name)
+            if isinstance(held, tuple) and any(map(_is_choice, held)):
                 setattr(part, name, tuple(map(_with_choices, held)))
             elif _is_choice(held):
                 setattr(part, name, _with_choices(held))
@@ -150,7 +156,9 @@ def _is_choice(info: object) -> bool:
 
 def portable_type(tp: Any) -> Any:
     """Return the standard type that represents `tp`, or None if `tp` is not `Portable`."""
-    return tp.__portable_type__() if isinstance(tp, type) and issubclass(tp, Portable) else None
+    if isinstance(tp, type) and issubclass(tp, Portable):
+        return tp.__portable_type__()
+    return None
 
 
 def is_model(cls: object) -> bool:
@@ -165,7 +173,8 @@ def parts(info: Any, *, in_models: bool = False) -> Iterator[Any]:
 
     The fields of pydantic models are included only if `in_models` is true.
     """
-    pending, seen = [info], set[int]()
+    pending = [info]
+    seen = set[int]()
     while pending:
         part = pending.pop()
         if isinstance(part, tuple | list):
@@ -173,8 +182,10 @@ def parts(info: Any, *, in_models: bool = False) -> Iterator[Any]:
         elif isinstance(part, _DESCRIPTIONS) and id(part) not in seen:
             seen.add(id(part))
             yield part
-            if in_models and is_model(model := getattr(part, "cls", None)):
-                pending.append(_model_fields(model))
+            if in_models:
+                model = getattr(part, "cls", None)
+                if is_model(model):
+                    pending.append(_model_fields(model))
             pending += [getattr(part, name) for name in part.__struct_fields__[::-1] if name not in _NO_TYPES]
 
 
@@ -222,7 +233,8 @@ def _model_fields(cls: Any) -> tuple[inspect.Field, ...]:
 
 def names_in_data(cls: Any, name: str) -> tuple[list[Any], str]:
     """Return the names or `AliasPath`s that a pydantic model reads a field from, and the name it writes."""
-    field, config = cls.model_fields[name], cls.model_config
+    field = cls.model_fields[name]
+    config = cls.model_config
     alias = field.validation_alias or field.alias or name
     by_name = config.get("populate_by_name") or config.get("validate_by_name")
     read = [*getattr(alias, "choices", [alias]), *([name] if by_name else [])]
@@ -235,9 +247,11 @@ def type_info(tp: Any) -> inspect.Type:
     A union of a fixed-length tuple and a constrained type is rejected here, because msgspec 0.22 and 0.23
     crash the process on such a union.
     """
-    pending, seen = [tp], dict[int, object]()
+    pending = [tp]
+    seen = dict[int, object]()
     while pending:
-        if id(part := pending.pop()) in seen:
+        part = pending.pop()
+        if id(part) in seen:
             continue
         seen[id(part)] = part
         choices = list(_choices(part))
@@ -247,7 +261,8 @@ def type_info(tp: Any) -> inspect.Type:
             raise TypeError("a union cannot have both a tuple of fixed length and limits; use a NamedTuple")
         for each in choices:
             pending += get_args(each)
-            if isinstance(cls := get_origin(each) or each, type):
+            cls = get_origin(each) or each
+            if isinstance(cls, type):
                 pending += _field_types(cls)
     try:
         return _with_choices(inspect.type_info(tp))
@@ -276,7 +291,9 @@ def _field_types(cls: type) -> tuple[Any, ...]:
 
 def hashed_types(tp: Any) -> list[Any]:
     """Return the types of the members of all sets, and of the keys of all mappings, anywhere in `tp`."""
-    pending, seen, found = [tp], dict[int, object](), []
+    pending = [tp]
+    seen = dict[int, object]()
+    found = []
     while pending:
         for each in _choices(pending.pop()):
             if id(each) in seen:

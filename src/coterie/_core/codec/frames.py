@@ -43,7 +43,8 @@ class FrameSplitter:
                 return
             data, self._partial = self._partial, bytearray()
             self._missing = 0
-        position, length = 0, len(data)
+        position = 0
+        length = len(data)
         while length - position >= 4:
             (size,) = _unpack(data, position)
             if size > self.max_bytes:

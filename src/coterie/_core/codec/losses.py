@@ -64,7 +64,11 @@ def find_loss(value: Any, info: Any) -> str | None:
         inside = [(value.get(field.name), field.type) for field in info.fields]
     elif isinstance(info, inspect.DictType) and isinstance(value, dict):
         inside = [*zip(value, repeat(info.key_type)), *zip(value.values(), repeat(info.value_type))]
-    return next((found for part, tp in inside if (found := find_loss(part, tp)) is not None), None)
+    for part, tp in inside:
+        found = find_loss(part, tp)
+        if found is not None:
+            return found
+    return None
 
 
 def _find_shallow_loss(value: Any, info: Any) -> str | None:
@@ -89,7 +93,11 @@ def _find_in_union(value: Any, info: inspect.UnionType) -> str | None:
     for tp in info.types:
         if _origin(getattr(tp, "cls", None)) is type(value):
             return find_loss(value, tp)
-    return next((found for tp in info.types if (found := find_loss(value, tp)) is not None), None)
+    for tp in info.types:
+        found = find_loss(value, tp)
+        if found is not None:
+            return found
+    return None
 
 
 def _origin(cls: Any) -> Any:

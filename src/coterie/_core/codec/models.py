@@ -30,11 +30,12 @@ _decode_unset = msgspec.json.Decoder(dict[str, list[str]]).decode
 def dump_model(model: BaseModel, encode: Callable[[object], bytes]) -> object:
     """Return the data to encode for a model. Raise `TypeError` if a reader would build a different model."""
     sent = list(_walk(model))
-    unset = {
-        path: names
-        for path, part in sent
-        if _is_instance(part) and (names := sorted(type(part).model_fields.keys() - part.model_fields_set))
-    }
+    unset = {}
+    for path, part in sent:
+        if _is_instance(part):
+            names = sorted(type(part).model_fields.keys() - part.model_fields_set)
+            if names:
+                unset[path] = names
     changed = None
     # A model may reject its own defaults as input, as with `name: str = None`. In that case, try again
     # without the unset fields.

@@ -74,11 +74,10 @@ class Screen:
             with suppress(TypeError, ValueError, msgspec.ValidationError):
                 # Pydantic accepts more UUID formats than msgspec does.
                 is_uuid = tp is UUID and isinstance(each, str)
-                value = (
-                    UUID(str(each))
-                    if is_uuid
-                    else msgspec.convert(each, tp, strict=False, dec_hook=self._hook)
-                )
+                if is_uuid:
+                    value = UUID(str(each))
+                else:
+                    value = msgspec.convert(each, tp, strict=False, dec_hook=self._hook)
                 by_hash[hash(value)].append(each)
         crowded = (each for each in by_hash.values() if len(each) > _MAX_SAME_HASH)
         return any(len({*map(repr, each)}) > _MAX_SAME_HASH for each in crowded)
@@ -107,9 +106,11 @@ def _untyped_msgpack(data: bytes) -> object:
 
 def _containers(value: object, max_depth: int) -> list[_Container]:
     """Return all lists and dicts in `value`, the outermost first."""
-    level, found = [value], list[_Container]()
+    level = [value]
+    found = list[_Container]()
     for _ in range(max_depth + 1):
-        if not (inner := [each for each in level if isinstance(each, list | dict)]):
+        inner = [each for each in level if isinstance(each, list | dict)]
+        if not inner:
             return found
         found += inner
         level = [part for each in inner for part in (each.values() if isinstance(each, dict) else each)]

@@ -106,8 +106,11 @@ def _in_dict(find_in_value: Find | None) -> Find | None:
 
     def find(data: Any) -> tuple[str, str] | None:
         values = data.values() if isinstance(data, dict) else ()
-        found = next((found for value in values if (found := find_in_value(value))), None)
-        return None if found is None else (f"[...]{found[0]}", found[1])
+        for value in values:
+            found = find_in_value(value)
+            if found:
+                return f"[...]{found[0]}", found[1]
+        return None
 
     return find
 
@@ -119,8 +122,10 @@ def _in_tuple(inside: list[tuple[int, Find]], most: int | None) -> Find | None:
         if most is not None and len(data) > most:
             return "", field_place(most)
         for at, find_in_item in inside:
-            if at < len(data) and (found := find_in_item(data[at])):
-                return f"[{at}]{found[0]}", found[1]
+            if at < len(data):
+                found = find_in_item(data[at])
+                if found:
+                    return f"[{at}]{found[0]}", found[1]
         return None
 
     return find if inside or most is not None else None
@@ -133,8 +138,10 @@ def _in_object(inside: list[tuple[str, Find]], known: Set[str] | None) -> Find |
         if known is not None and not data.keys() <= known:
             return "", str(next(name for name in data if name not in known))
         for name, find_in_field in inside:
-            if name in data and (found := find_in_field(data[name])):
-                return f".{name}{found[0]}", found[1]
+            if name in data:
+                found = find_in_field(data[name])
+                if found:
+                    return f".{name}{found[0]}", found[1]
         return None
 
     return find if inside or known is not None else None

@@ -220,9 +220,11 @@ class Codec(Generic[T]):
             value: T = self._from_json(data)
             if self._unknown_field is ...:
                 self._unknown_field = field_finder(self.info)
-            if strict and self._unknown_field and (found := self._unknown_field(msgspec.json.decode(data))):
-                where = f" - at `${found[0]}`" if found[0] else ""
-                raise msgspec.ValidationError(f"Object contains unknown field `{found[1]}`{where}")
+            if strict and self._unknown_field:
+                found = self._unknown_field(msgspec.json.decode(data))
+                if found:
+                    where = f" - at `${found[0]}`" if found[0] else ""
+                    raise msgspec.ValidationError(f"Object contains unknown field `{found[1]}`{where}")
         except UNREADABLE as error:
             raise InvalidArgument(f"not a valid {type_name(self.type)}: {error}") from error
         return value
@@ -304,7 +306,8 @@ def _tagger(info: msgspec.inspect.Type, dump: Callable[[object], object]) -> Cal
 
 def _lossless_encoder(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
     """Return an encoder for a type that rejects values which would lose data in a round trip."""
-    encode, may_lose = encoder_for(info), loss_check(info)
+    encode = encoder_for(info)
+    may_lose = loss_check(info)
     if may_lose is None:
         return encode
 

@@ -107,7 +107,9 @@ class UnknownFields:
         merged = []
         for item, at in zip(new, former, strict=True):
             # The elements of a set may be in another order.
-            whole = None if at is None else next((o for o in (old[at], *old) if _covers(o, known[at])), None)
+            whole = None
+            if at is not None:
+                whole = next((each for each in (old[at], *old) if _covers(each, known[at])), None)
             merged.append(item if at is None or whole is None else self._merge(whole, known[at], item))
         return merged
 
@@ -239,7 +241,7 @@ def _without_defaults(value: Any) -> Any:
     return value
 
 
-def _note_defaults(value: Any, names: dict[str, bool]) -> None:
+def _record_defaults(value: Any, names: dict[str, bool]) -> None:
     """Record in `names`, for each field name in `value`, whether the field has always had its default."""
     inside: Iterable[Any] = ()
     found: list[tuple[str, bool]] = []
@@ -266,7 +268,7 @@ def _note_defaults(value: Any, names: dict[str, bool]) -> None:
     for name, default in found:
         names[name] = names.get(name, True) and default
     for held in inside:
-        _note_defaults(held, names)
+        _record_defaults(held, names)
 
 
 @lru_cache(maxsize=1024)
@@ -301,5 +303,5 @@ def fields_with_defaults(value: Any) -> list[str]:
     A version of the application that lacks such a field may safely ignore it.
     """
     names: dict[str, bool] = {}
-    _note_defaults(value, names)
+    _record_defaults(value, names)
     return sorted(name for name, default in names.items() if default and "," not in name)

@@ -88,11 +88,13 @@ class Background:
         await cancel_and_wait(tuple(self._tasks))
 
     async def _run(self, name: str, work: Work) -> None:
-        task, time = asyncio.current_task(), asyncio.get_running_loop().time
+        task = asyncio.current_task()
+        time = asyncio.get_running_loop().time
         assert task is not None  # noqa: S101 - a coroutine runs in a task
         failures = 0
         while True:
-            began, requests = time(), task.cancelling()
+            began = time()
+            requests = task.cancelling()
             try:
                 await work()
             except asyncio.CancelledError as error:

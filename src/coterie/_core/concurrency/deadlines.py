@@ -50,4 +50,5 @@ def remaining_s() -> float | None:
 
 def _now() -> float:
     """Return the time of the node's event loop. Also works on a thread."""
-    return (asyncio.get_running_loop() if has_loop() else current().bindings[ProgramThreads].loop).time()
+    loop = asyncio.get_running_loop() if has_loop() else current().bindings[ProgramThreads].loop
+    return loop.time()

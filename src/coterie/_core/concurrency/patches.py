@@ -52,7 +52,7 @@ def patch_thread_pool_submit() -> None:
             return submit(pool, fn, *args, **kwargs)
 
         job = with_current_execution(partial(fn, *args, **kwargs))
-        return call.bindings[ProgramThreads].noted(Context().run(submit, pool, job))
+        return call.bindings[ProgramThreads].track(Context().run(submit, pool, job))
 
     ThreadPoolExecutor.submit = submit_within  # type: ignore[method-assign, assignment]
 

@@ -114,18 +114,18 @@ class Threads(Executor):
         if job is None:
             return False
         future, function = job
-        tell: Callable[[], object] = future.done
+        complete_future: Callable[[], object] = future.done
         if future.set_running_or_notify_cancel():
             try:
-                tell = partial(future.set_result, function())
+                complete_future = partial(future.set_result, function())
             except BaseException as error:  # noqa: BLE001 - whoever awaits it gets it
-                tell = partial(future.set_exception, error)
+                complete_future = partial(future.set_exception, error)
         # Mark the thread as idle before publishing the result, so that the waiter finds a free thread.
         with self._lock:
             self.busy -= 1
             self._idle.append(jobs)
             self._dispatch()
-        tell()
+        complete_future()
         if self.is_closed:
             self.close()
         return True
@@ -146,9 +146,9 @@ class ProgramThreads(Threads):
         """Called when a blocked thread has lent its slot in the pool to other work. See `lending`."""
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        return self.noted(super().submit(with_current_execution(partial(fn, *args, **kwargs))))
+        return self.track(super().submit(with_current_execution(partial(fn, *args, **kwargs))))
 
-    def noted(self, future: Future[T]) -> Future[T]:
+    def track(self, future: Future[T]) -> Future[T]:
         """Register `future` with the current attempt, if any, so that the attempt lasts until it is done."""
         if (started := ATTEMPT_THREADS.get()) is not None:
             started.add(self, future)
@@ -183,7 +183,8 @@ def with_current_execution(function: Callable[[], T]) -> Callable[[], T]:
 
     No other context variables are propagated, because they may hold connections.
     """
-    if (call := CURRENT.get(None)) is None or call.execution is None:
+    call = CURRENT.get(None)
+    if call is None or call.execution is None:
         return function
 
     def within() -> T:
@@ -221,16 +222,21 @@ class AttemptThreads:
 
     async def wait_for_threads(self, within_s: float) -> None:
         """Wait up to `within_s` for the functions to finish. Cancellation is deferred until afterwards."""
-        time, polls = asyncio.get_running_loop().time, 0
-        began, warned, cancelled = time(), False, None
+        time = asyncio.get_running_loop().time
+        polls = 0
+        began = time()
+        warned = False
+        cancelled = None
         while self.are_running and time() < began + within_s:
-            if not warned and (warned := time() > began + _OVERDUE_S):
+            if not warned and time() > began + _OVERDUE_S:
+                warned = True
                 _log.warning(
                     "an attempt has timed out, failed or was cancelled, but its thread is still running, and "
                     "nothing follows until that ends. A task with process=True can be killed"
                 )
             try:
-                await asyncio.sleep(backoff_s(polls := polls + 1, first_s=0.001, longest_s=0.1))
+                polls += 1
+                await asyncio.sleep(backoff_s(polls, first_s=0.001, longest_s=0.1))
             except asyncio.CancelledError as error:
                 cancelled = error
         if cancelled is not None:
@@ -251,7 +257,8 @@ def _own_threads() -> Threads:
 
 def end_idle_threads() -> None:
     """Stop Coterie's own threads if all are idle. Python warns about a fork while other threads exist."""
-    if (pool := _own_pools.get(os.getpid())) is not None and not pool.busy:
+    pool = _own_pools.get(os.getpid())
+    if pool is not None and not pool.busy:
         threads = [each for each in threading.enumerate() if each.name == "coterie"]
         _own_pools.pop(os.getpid(), pool).close()
         for thread in threads:
@@ -267,17 +274,19 @@ class _TrackedExecutor(Executor):
     """Wraps an application's executor, so that each function is tracked by the attempt that submits it."""
 
     def __init__(self, executor: Executor, pool: ProgramThreads) -> None:
-        self._executor, self._pool = executor, pool
+        self._executor = executor
+        self._pool = pool
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        return self._pool.noted(self._executor.submit(fn, *args, **kwargs))
+        return self._pool.track(self._executor.submit(fn, *args, **kwargs))
 
 
 def executor_for(given: Executor | None, function: Callable[..., object]) -> Executor | None:
     """Route `asyncio.to_thread` to the current node's pool, and DNS lookups to Coterie's own pool."""
     if given is None and "getaddrinfo" in getattr(function, "__name__", ""):
         return _own_threads()
-    pool = None if (here := CURRENT.get(None)) is None else here.bindings.get(ProgramThreads)
+    here = CURRENT.get(None)
+    pool = None if here is None else here.bindings.get(ProgramThreads)
     is_ours = isinstance(given, Threads) or str(getattr(function, "__module__", "")).startswith("coterie.")
     if pool is None or (given is not None and is_ours):
         return given

@@ -19,6 +19,8 @@ Read the modules in this order:
     journal     where the records are stored, and which node may write them
     remember    records a value from outside Coterie under a key
     supervisor  decides whether a failed attempt is retried
+
+See docs/decisions: 53 (executions) and 86 (keys and replays).
 """
 
 from .branches import install_task_factory
@@ -27,7 +29,7 @@ from .journal import RAW, Journal, Owner, PendingCommits, SelfRecording, StepRec
 from .outages import OUTAGES, is_cancelled, is_outage, is_panic, outage_backoff_s, retry_during_outage
 from .pages import EFFECT, TRIES, Tries, read_tries
 from .raised import deserialize_error, serialize_error
-from .records import Ask, RecordKind, classes_in, digest_of
+from .records import OperationId, RecordKind, classes_in, digest_of
 from .remember import Key, digest_of_key, remember
 from .replay import diverged
 from .steps import (
@@ -57,7 +59,6 @@ __all__ = [
     "SUSPECT",
     "TRIES",
     "Again",
-    "Ask",
     "Done",
     "Execution",
     "Failed",
@@ -66,6 +67,7 @@ __all__ = [
     "Journal",
     "Key",
     "NoEffects",
+    "OperationId",
     "Owner",
     "PendingCommits",
     "RecordKind",

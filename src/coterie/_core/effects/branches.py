@@ -73,7 +73,8 @@ class TaskBranches:
 
     def interrupt(self) -> None:
         """Raise `CancelledError` where the root branch waits, without marking its task as cancelling."""
-        if isinstance(task := self.root.task and self.root.task(), asyncio.Task) and task.cancel():
+        task = self.root.task and self.root.task()
+        if isinstance(task, asyncio.Task) and task.cancel():
             task.uncancel()
 
     def add(self, task: asyncio.Future[Any]) -> None:
@@ -85,7 +86,8 @@ class TaskBranches:
             task.add_done_callback(self._of_task.pop)
             return
         branch = self._of_task[task] = TaskBranch(f"{parent.name}.{parent.created}", parent)
-        self.running[branch.name], branch.task = branch, ref(task)
+        self.running[branch.name] = branch
+        branch.task = ref(task)
         parent.created += 1
         parent.children += 1
         task.add_done_callback(self._remove)
@@ -105,7 +107,8 @@ class TaskBranches:
 
     async def join(self, within_s: float) -> None:
         """Wait up to `within_s` for all tasks to finish."""
-        if tasks := [task for task in self._of_task if task is not None]:
+        tasks = [task for task in self._of_task if task is not None]
+        if tasks:
             await asyncio.wait(tasks, timeout=within_s)
 
     def responsible_for(self, name: str) -> TaskBranch | None:
@@ -120,7 +123,8 @@ class TaskBranches:
 
 def _creating_group() -> Any:
     """Return the `TaskGroup` that is creating a task, or None."""
-    frame, wanted = inspect.currentframe(), asyncio.TaskGroup.create_task.__code__
+    frame = inspect.currentframe()
+    wanted = asyncio.TaskGroup.create_task.__code__
     for _ in range(_FRAMES):
         if frame is None:
             break
@@ -169,8 +173,10 @@ class _TaskFactory:
             task.add_done_callback(lambda _: coroutine.close())  # The task may be cancelled before it starts.
             here.execution.forked(task)
         # This also applies inside `remember` or a transaction, where a task is not a branch.
-        if sys.version_info < (3, 13) and here is not None and (group := _creating_group()) is not None:
-            task.add_done_callback(partial(_uncancel_parent, group))
+        if sys.version_info < (3, 13) and here is not None:
+            group = _creating_group()
+            if group is not None:
+                task.add_done_callback(partial(_uncancel_parent, group))
         return task
 
 

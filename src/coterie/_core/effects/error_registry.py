@@ -34,7 +34,8 @@ _BUILT_IN: dict[str, type[CoterieError]] = {
     for cls in vars(_errors).values()
     if isinstance(cls, type) and issubclass(cls, CoterieError) and cls is not RemoteError
 }
-_MAX_TRACEBACK, _MAX_PART = 16_000, 2000
+_MAX_TRACEBACK = 16_000
+_MAX_PART = 2000
 _encode = msgspec.msgpack.Encoder(enc_hook=encode_hook).encode
 _decode_name = msgspec.msgpack.Decoder(str).decode
 _decode_built_in = msgspec.msgpack.Decoder(
@@ -81,8 +82,9 @@ class ErrorRegistry:
     def fields_as_json(self, error: BaseException) -> bytes | None:
         """Return the fields of a declared dataclass error as JSON, or None if that is not possible."""
         declared = self._lookup(type(error))
-        if declared is None or (codec := declared.fields) is None:
+        if declared is None or declared.fields is None:
             return None
+        codec = declared.fields
         try:
             values = {each.name: getattr(error, each.name) for each in msgspec.structs.fields(codec.type)}
             return codec.encode_json(codec.type(**values))
@@ -119,19 +121,29 @@ class ErrorRegistry:
             return error
         declared = self._lookup(type(error))
         if isinstance(error, CoterieError):
-            message, hint, outcome = _text(error.message), _text(error.hint or ""), error.outcome
+            message = _text(error.message)
+            hint = _text(error.hint or "")
+            outcome = error.outcome
         else:
-            message, hint, outcome = _text(str(error)), "", Outcome.UNKNOWN
-        detail, trace = b"", ""
+            message = _text(str(error))
+            hint = ""
+            outcome = Outcome.UNKNOWN
+        detail = b""
+        trace = ""
         if declared is not None:
-            code, detail = declared.name, _detail(declared, error)
+            code = declared.name
+            detail = _detail(declared, error)
         elif isinstance(error, RemoteError):  # An error from another node is passed on unchanged.
-            code, detail, trace = error.code, _encode(error.type_name), error.remote_traceback
+            code = error.code
+            detail = _encode(error.type_name)
+            trace = error.remote_traceback
         elif isinstance(error, CoterieError):
-            code, detail = error.code, _encode((error.retry_after_s, is_confidential(error)))
+            code = error.code
+            detail = _encode((error.retry_after_s, is_confidential(error)))
         else:
             name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
-            code, detail = RemoteError.code, _encode(name)
+            code = RemoteError.code
+            detail = _encode(name)
             # Redact here, because callers and journals may not know which secrets this node has.
             message = _text(redact(str(error)))
             trace = _traceback(error)

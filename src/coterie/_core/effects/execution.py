@@ -40,7 +40,7 @@ from .branches import TaskBranch, TaskBranches
 from .journal import Journal
 from .outages import is_cancelled, is_outage, is_panic
 from .pages import Pages, Send
-from .records import Ask, Record, RecordKind
+from .records import OperationId, Record, RecordKind
 from .replay import END, Replay
 
 __all__ = ["Execution", "Section", "never", "ownership_lost"]
@@ -182,7 +182,8 @@ class Execution:
         if self.pages.records and not self.repeatable:
             self._replay = Replay(self.pages.records, self.branches, self.pages.changed, self._showing_stall)
             self._replaying = asyncio.create_task(self._replay.run(self.stop), context=Context())
-        threads, outer = self.threads, ATTEMPT_THREADS.get()
+        threads = self.threads
+        outer = ATTEMPT_THREADS.get()
         ATTEMPT_THREADS.set(threads)
         try:
             result = await work()
@@ -232,7 +233,8 @@ class Execution:
             await self.branches.join(_LAST_BRANCHES_S)
         async with self._turn:  # A task that outlives the code may be in the middle of a commit.
             self._check()
-            self.is_over, self._stopped = True, error
+            self.is_over = True
+            self._stopped = error
         if self._replay is not None:
             self._replay.warn_of_changed_messages()
         if self.has_called:
@@ -278,14 +280,17 @@ class Execution:
 
     def cause_of(self, error: BaseException) -> BaseException:
         """Stop the attempt and return why it failed: `error`, or the earlier error that led to it."""
-        stopped, self.has_exited = self._stopped, True
+        stopped = self._stopped
+        self.has_exited = True
         self.stop(error)
         is_asked_to_end = isinstance(error, asyncio.CancelledError) and is_cancelled()
         cause = stopped if isinstance(stopped, CoterieError) and not is_asked_to_end else error
         while isinstance(cause, BaseExceptionGroup) and is_outage(cause):
             cause = cause.exceptions[0]
         # A lost lease is a problem of this node only, so the caller should retry.
-        return Unavailable(cause.message, outcome=cause.outcome) if isinstance(cause, LeaseLost) else cause
+        if isinstance(cause, LeaseLost):
+            return Unavailable(cause.message, outcome=cause.outcome)
+        return cause
 
     async def trim(self) -> None:
         """After a failure, drop the trailing calls that changed nothing, so that a retry sends them again.
@@ -330,9 +335,9 @@ class Execution:
         """Whether any records of earlier attempts remain to be replayed."""
         return self._replay is not None and bool(self._replay.unmatched)
 
-    def may_add(self, ask: Ask) -> bool:
+    def may_add(self, operation_id: OperationId) -> bool:
         """Return whether a replay is in progress and earlier attempts did not make this read."""
-        return self._replay is not None and self._replay.lacks(ask, self.branches.current())
+        return self._replay is not None and self._replay.lacks(operation_id, self.branches.current())
 
     def will_replay(self, name: str) -> bool:
         """Return whether a record with this name remains to be replayed to the current branch."""
@@ -340,19 +345,20 @@ class Execution:
         records = () if self._replay is None else self._replay.unmatched.values()
         return any((each.name, each.branch) == (name, branch) for each in records)
 
-    async def recall(self, ask: Ask) -> Record | None:
-        """Return the record that matches `ask`, or None once the operation is certain to be new."""
+    async def recall(self, operation_id: OperationId) -> Record | None:
+        """Return the record that matches `operation_id`, or None once the operation is certain to be new."""
         if self._stopped is None and self._replay is not None:
-            record = await self._replay.take(ask, self.branches.current())
+            record = await self._replay.take(operation_id, self.branches.current())
             if record is not None:
                 self._count_record(record)
-                current().acted |= record.kind is not RecordKind.READ
+                if record.kind is not RecordKind.READ:
+                    current().acted = True
                 return record
         if self._stopped is not None and not self.has_exited:
             await asyncio.sleep(_REFUSAL_S)
         self._check()
-        if self._broken_sections and ask is not END:
-            self._check_sections(ask)
+        if self._broken_sections and operation_id is not END:
+            self._check_sections(operation_id)
         return None
 
     async def record_read(self, record: Record) -> None:
@@ -412,7 +418,8 @@ class Execution:
 
     async def explain(self, refusal: Conflict, conditions: Commit) -> None:
         """If a commit failed because of `conditions`, stop the attempt and raise `Unavailable`."""
-        if (lost := await ownership_lost(self.pages.journal.store, conditions, refusal)) is not None:
+        lost = await ownership_lost(self.pages.journal.store, conditions, refusal)
+        if lost is not None:
             self.stop(lost)
             if not isinstance(refusal, Fenced):  # A fence set by user code keeps its own error.
                 raise lost from refusal
@@ -423,9 +430,9 @@ class Execution:
             intent.kind = RecordKind.INTENT
             self.pages.records.append(reply)
 
-    def abandon(self, ask: Ask) -> None:
+    def abandon(self, operation_id: OperationId) -> None:
         """Stop the attempt, because the code has cancelled an effect whose outcome is still unknown."""
-        self.stop(_abandoned(ask.name))
+        self.stop(_abandoned(operation_id.name))
 
     def enter(self, lock: str, *, intact: bool) -> Section:
         """Enter the critical section of `lock`. Unless it is `intact`, the section may only be replayed."""
@@ -444,7 +451,8 @@ class Execution:
 
     def _count_record(self, record: Record) -> None:
         self._bytes += _size_of(record)
-        self.effects += record.kind in {RecordKind.EFFECT, RecordKind.INTENT}
+        if record.kind in {RecordKind.EFFECT, RecordKind.INTENT}:
+            self.effects += 1
 
     def _check(self) -> None:
         if (why := self._stopped) is None:
@@ -468,7 +476,7 @@ class Execution:
                 hint="if it is safe to run again from the top, declare it with repeatable=True",
             )
 
-    def _check_sections(self, ask: Ask) -> None:
+    def _check_sections(self, operation_id: OperationId) -> None:
         branch = f"{self.branches.current().name}."
         for section in self._broken_sections:
             holder = section.branch
@@ -477,7 +485,7 @@ class Execution:
             if branch.startswith(f"{holder.name}."):
                 error = Diverged(
                     f"the code was interrupted while it held {section.lock}, and another has held it since. "
-                    f"{ask.name!r} could undo the other's work",
+                    f"{operation_id.name!r} could undo the other's work",
                     hint="look at the data, and restart or end the work. A transaction is never half done",
                 )
                 self.stop(error)

@@ -122,7 +122,8 @@ class Journal:
                 own = (entry for entry in entries if "/" not in entry.key[len(self.prefix) :])
                 records = {entry.key: (await self.open(entry.value), entry.version) for entry in own}
                 self.keys.update(entry.key for entry in entries)
-                self._records, self._added = self._added | records, {}
+                self._records = self._added | records
+                self._added = {}
             return self._records
 
     def add(self, key: str, record: StepRecord) -> None:

@@ -47,12 +47,12 @@ def outage_backoff_s(outages: int) -> float:
     return backoff_s(outages, first_s=0.025, longest_s=5.0)
 
 
-async def retry_during_outage(ask: Callable[[], Awaitable[T]], random: Callable[[], float]) -> T:
-    """Return the result of `ask()`, retrying with backoff for as long as the engine is unavailable."""
+async def retry_during_outage(request: Callable[[], Awaitable[T]], random: Callable[[], float]) -> T:
+    """Return the result of `request()`, retrying with backoff for as long as the engine is unavailable."""
     outages = 0
     while True:
         try:
-            return await ask()
+            return await request()
         except asyncio.CancelledError:  # Some client libraries raise this when their connection is closed.
             if is_cancelled():
                 raise

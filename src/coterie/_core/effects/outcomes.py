@@ -67,7 +67,8 @@ def withheld(error: BaseException) -> str:
 
 def came_through_a_handle(error: BaseException) -> bool:
     """Return whether `error` came from Coterie code that the method called, not from the method itself."""
-    trace, in_method = error.__traceback__, False
+    trace = error.__traceback__
+    in_method = False
     while trace is not None:
         ours = trace.tb_frame.f_globals.get("__name__", "").startswith(MODULE_PREFIX)
         if in_method and ours:

@@ -124,18 +124,21 @@ class Pages:
     async def load(self) -> None:
         """Read the records that earlier attempts have stored."""
         entries = {entry.key: entry for entry in await self.survey()}
-        self.records, self._stored, self._number = [], 0, 0
+        self.records = []
+        self._stored = 0
+        self._number = 0
         for key, entry in entries.items():
             name = key[len(self.prefix) :]
             if name == TRIES:
-                self.tries, self._tries_version = read_tries(entry.value), entry.version
+                self.tries = read_tries(entry.value)
+                self._tries_version = entry.version
             elif name.isdigit():
                 page = await self.journal.open(entry.value)
                 last = page.result[1:]
                 parts = [await self.journal.open(entries[f"{key}.{part}"].value) for part in range(last[0])]
                 records = _read_page(b"".join([*(part.result[1:] for part in parts), last[1:]]))
                 self.records += records
-                self._note_stored(int(name), entry.version, first_version=int(page.detail or 0))
+                self._mark_stored(int(name), entry.version, first_version=int(page.detail or 0))
                 self._lease = entry.lease  # All pages share a lease, or a replay might find only some.
 
     async def is_older(self, version: int) -> bool:
@@ -152,13 +155,14 @@ class Pages:
         for entry in entries:
             self._track_key(entry.key)
             if "/" in entry.key[len(self.prefix) :] and read_record(entry.value).name == EFFECT:
-                self.changed.add(self._head(entry.key))
+                self.changed.add(self._page_or_call(entry.key))
         return entries
 
     async def append(self, added: Sequence[Record], commit: Commit, send: Send) -> int:
         """Send `commit` together with a new page, which holds all unstored records followed by `added`."""
         records = [*self.records[self._stored :], *added]
-        key, body = self._key(self._number + 1), _encode(records)
+        key = self._key(self._number + 1)
+        body = _encode(records)
         conditions = self.next_conditions()
         size = piece_bytes(self.journal.store)
         *parts, last = (body[at : at + size] for at in range(0, len(body), size))
@@ -169,26 +173,28 @@ class Pages:
         put = await self._put(key, StepRecord(name, RAW + bytes([len(parts)]) + last))
         version = await send(joined(commit, Commit((put,)), conditions))
         self.records += added
-        self._note_stored(self._number + 1, version)
+        self._mark_stored(self._number + 1, version)
         return version
 
     async def trim(self) -> None:
         """After a failed attempt, delete the records after the last effect, and store the rest."""
         await self.survey()
         kept = up_to_last_effect(self.records, self.changed)
-        dropped, self.records = self.records[kept:], self.records[:kept]
+        dropped = self.records[kept:]
+        self.records = self.records[:kept]
         pages = [self._key(page) for page in sorted({each.page for each in dropped} - {0}, reverse=True)]
         if pages:
             self._stored = sum(0 < each.page < dropped[0].page for each in self.records)
-        store, checks = self.journal.store, self.conditions().checks
+        store = self.journal.store
+        checks = self.conditions().checks
         await erase(store, pages[:-1], checks)  # Last page first, so that a crash leaves no gap.
         if self._stored < kept:
             await self.append((), Commit((), tuple(pages[-1:])), store.commit)
         heads = {
-            *map(self._head, pages),
+            *map(self._page_or_call, pages),
             *(r.answer.decode() for r in dropped if r.kind is RecordKind.INTENT),
         }
-        unwanted = sorted(key for key in self.keys if self._head(key) in heads)
+        unwanted = sorted(key for key in self.keys if self._page_or_call(key) in heads)
         await erase(store, unwanted, checks)
         self.keys.difference_update(unwanted)
         self.journal.keys.difference_update(unwanted)
@@ -198,7 +204,8 @@ class Pages:
 
         Raises `Conflict` if the owner has changed.
         """
-        store, key = self.journal.store, self.prefix + TRIES
+        store = self.journal.store
+        key = self.prefix + TRIES
         # Re-read the version, because an earlier write may have succeeded although its response was lost.
         self._tries_version = version_of(await store.get(key))
         self._track_key(key)
@@ -209,16 +216,17 @@ class Pages:
     def _key(self, page: int) -> str:
         return f"{self.prefix}{page:09}"
 
-    def _head(self, key: str) -> str:
+    def _page_or_call(self, key: str) -> str:
         """Return the page number or the call key that an entry belongs to."""
         return key[len(self.prefix) :].partition("/")[0].partition(".")[0]
 
-    def _note_stored(self, page: int, version: int, *, first_version: int = 0) -> None:
+    def _mark_stored(self, page: int, version: int, *, first_version: int = 0) -> None:
         self._versions[page] = version
         for record in self.records[self._stored :]:
             record.page = page
             record.version = first_version or version
-        self._number, self._stored = page, len(self.records)
+        self._number = page
+        self._stored = len(self.records)
 
     async def _put(self, key: str, record: StepRecord) -> Put:
         self.keys.add(key)

@@ -15,7 +15,7 @@ __all__ = [
     "REMEMBER",
     "REPLY_TO",
     "WRITES_OF",
-    "Ask",
+    "OperationId",
     "Record",
     "RecordKind",
     "classes_in",
@@ -66,11 +66,11 @@ class Record(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     version: int = 0
     """The number and the version of the record's page, once it is stored."""
     is_optional: bool = False
-    """See `Ask.is_optional`."""
+    """See `OperationId.is_optional`."""
 
 
-class Ask(msgspec.Struct, eq=False, gc=False):
-    """An operation that the code requests. It is identified by name and arguments, not by its position."""
+class OperationId(msgspec.Struct, eq=False, gc=False):
+    """Identifies an operation that the code requests by its name and arguments, not by its position."""
 
     name: str
     """The action and its target, such as `put stock/tea`."""
@@ -116,10 +116,12 @@ def up_to_last_effect(records: Sequence[Record], changed: Collection[str]) -> in
         if record.kind is RecordKind.EFFECT:
             return count
         if record.kind is RecordKind.INTENT:
-            if (key := record.answer.decode()) in changed or key not in replied:
+            key = record.answer.decode()
+            if key in changed or key not in replied:
                 return count
         elif record.name.startswith(REPLY_TO):
-            replied.add(key := record.name.removeprefix(REPLY_TO))
+            key = record.name.removeprefix(REPLY_TO)
+            replied.add(key)
             if record.kind is RecordKind.REPLY and key in changed:
                 return count
     return 0

@@ -18,7 +18,7 @@ from ..errors import InvalidArgument
 from ..ports.store import Commit
 from .execution import Execution
 from .raised import deserialize_error, serialize_error
-from .records import REMEMBER, Ask, RecordKind, digest_of
+from .records import REMEMBER, OperationId, RecordKind, digest_of
 from .steps import OUTLIVED, RecordedStep, current_scope, keep_reads, recording, within_scope
 
 __all__ = ["Key", "digest_of_key", "remember"]
@@ -40,7 +40,8 @@ def digest_of_key(key: object, of: str) -> bytes:
     """
     parts = key if isinstance(key, tuple) and key else (key,)
     is_fit = all(isinstance(each, str | int | UUID) and not isinstance(each, bool) for each in parts)
-    if not is_fit or key == "" or not (digest := digest_of(key)):
+    digest = digest_of(key) if is_fit and key != "" else b""
+    if not digest:
         raise InvalidArgument(
             f"{of} needs a key, and got {key!r:.60}: {_NAME_THE_ITEM}",
             hint="a key is a non-empty string, an integer, a UUID, or a tuple of those",
@@ -92,16 +93,16 @@ async def remember(key: Key, function: Callable[[], Any] | None = None, /) -> An
         )
     execution.remembered.add(digest)
     try:
-        return await _recorded(Ask(REMEMBER, digest, is_optional=True), function, execution)
+        return await _recorded(OperationId(REMEMBER, digest, is_optional=True), function, execution)
     except BaseException:
         execution.remembered.discard(digest)  # The key has no value yet, so the code may try again.
         raise
 
 
-async def _recorded(ask: Ask, function: Callable[[], Any], execution: Execution) -> Any:
+async def _recorded(operation_id: OperationId, function: Callable[[], Any], execution: Execution) -> Any:
     returns = type_of(function, "return")
     _codec(returns, "")  # Reject a type that cannot be stored now, before the function has had an effect.
-    async with RecordedStep(execution, ask) as step:
+    async with RecordedStep(execution, operation_id) as step:
         if step.record is not None and step.record.kind is RecordKind.EFFECT:
             return _decoded(returns, step.answer)
     if step.record is not None:
@@ -133,7 +134,8 @@ def _encoded(function: Callable[[], Any], returns: Any, value: object) -> bytes:
     type_name = type(value).__name__
     codec = _codec(returns, type_name)
     with suppress(*UNENCODABLE, InvalidArgument):
-        copy = codec.decode(encoded := codec.encode(value))
+        encoded = codec.encode(value)
+        copy = codec.decode(encoded)
         if codec.type is not Any or (type(copy) is type(value) and copy == value):
             return msgspec.msgpack.encode((type_name, encoded))
     raise InvalidArgument(

@@ -29,13 +29,13 @@ from typing import NamedTuple
 from ..concurrency.background import wait_at_most
 from ..errors import Diverged
 from .branches import TaskBranch, TaskBranches
-from .records import FINAL_READS, REMEMBER, REPLY_TO, WRITES_OF, Ask, Record, RecordKind
+from .records import FINAL_READS, REMEMBER, REPLY_TO, WRITES_OF, OperationId, Record, RecordKind
 
 __all__ = ["END", "Replay", "diverged"]
 
 _log = logging.getLogger("coterie.executions")
 
-END = Ask("end")
+END = OperationId("end")
 """The pseudo-operation that the code asks for when it returns."""
 
 _STALL_S = 3.0
@@ -67,7 +67,7 @@ _TURNS = 4
 
 class _Waiter(NamedTuple):
     branch: TaskBranch
-    ask: Ask
+    operation_id: OperationId
     answer: asyncio.Future[Record | None]
 
 
@@ -129,22 +129,22 @@ class Replay:
         branches.on_change = self._changed.set
         self._waiters: dict[asyncio.Future[Record | None], _Waiter] = {}
 
-    def lacks(self, ask: Ask, branch: TaskBranch) -> bool:
-        """Return whether the branch's remaining records have an effect before any record named like `ask`."""
+    def lacks(self, operation_id: OperationId, branch: TaskBranch) -> bool:
+        """Return whether the branch has an effect to replay before any record named like the operation."""
         for record in self.unmatched.values():
             own = self._branches.responsible_for(record.branch)
             if own is None or f"{branch.name}.".startswith(f"{own.name}."):
-                if record.name == ask.name:
+                if record.name == operation_id.name:
                     return False
                 if record.kind is not RecordKind.READ:
                     return True
         return False
 
-    async def take(self, ask: Ask, branch: TaskBranch) -> Record | None:
-        """Wait for the turn of the record that matches `ask` and return it, or None for a new operation."""
-        record = await self._take(ask, branch)
-        if record is None and ask.is_optional:
-            self._added.add(ask.name)
+    async def take(self, operation_id: OperationId, branch: TaskBranch) -> Record | None:
+        """Wait for the turn of the operation's record and return it, or None for a new operation."""
+        record = await self._take(operation_id, branch)
+        if record is None and operation_id.is_optional:
+            self._added.add(operation_id.name)
         return record
 
     def warn_of_changed_messages(self) -> None:
@@ -157,13 +157,13 @@ class Replay:
                 name,
             )
 
-    async def _take(self, ask: Ask, branch: TaskBranch) -> Record | None:
-        if found := self._set_aside.get((ask.name, ask.digest)):
+    async def _take(self, operation_id: OperationId, branch: TaskBranch) -> Record | None:
+        if found := self._set_aside.get((operation_id.name, operation_id.digest)):
             return found.popleft()
         if self.is_over:
             return None
         answer: asyncio.Future[Record | None] = asyncio.get_running_loop().create_future()
-        self._waiters[answer] = self._latest[branch.name] = _Waiter(branch, ask, answer)
+        self._waiters[answer] = self._latest[branch.name] = _Waiter(branch, operation_id, answer)
         self._changed.set()
         try:
             return await answer
@@ -192,7 +192,8 @@ class Replay:
 
     async def _advance(self, position: int, record: Record) -> bool:
         """Deliver a record, skip the next record, or let a new message go ahead. Return False if stuck."""
-        patient, stalls_at = not self._has_timed_out, math.inf
+        patient = not self._has_timed_out
+        stalls_at = math.inf
         while True:
             await self._let_code_run()
             if self.is_over:
@@ -211,7 +212,8 @@ class Replay:
                 return self._deliver(taker or takers[0], position)
             now = asyncio.get_running_loop().time()
             is_stalled = not self._is_ordered or now >= stalls_at
-            if is_stalled and (early := self._out_of_turn(waiters)) is not None:
+            early = self._out_of_turn(waiters) if is_stalled else None
+            if early is not None:
                 self._is_ordered = False
                 return self._deliver(*early)
             active = [each for each in self._branches.running.values() if each not in waiting]
@@ -222,7 +224,7 @@ class Replay:
                 await self._match_by_identity_after_stall()
                 return True
             elif may_come or (patient and busy):
-                if not is_stalled and any(self._positions_of(each.ask) for each in waiters):
+                if not is_stalled and any(self._positions_of(each.operation_id) for each in waiters):
                     # A branch that waits on Coterie, such as for a dead node's lock, is not stalled.
                     is_working = any(each.in_step for each in active)
                     stalls_at = min(stalls_at, now + (_PATIENCE_S if is_working else _STALL_S))
@@ -247,16 +249,17 @@ class Replay:
             record = self._remove(position)
             self._set_aside[record.name, record.digest].append(record)
         for waiter in self._waiters.values():
-            found = self._set_aside.get((waiter.ask.name, waiter.ask.digest))
+            found = self._set_aside.get((waiter.operation_id.name, waiter.operation_id.digest))
             if found and not waiter.answer.done():
                 waiter.answer.set_result(found.popleft())
 
     def _fits(self, waiter: _Waiter, position: int) -> bool:
         is_newer = position > self._reached.get(waiter.branch.name, -1)
-        return is_newer and waiter.ask.matches(self.unmatched[position])
+        return is_newer and waiter.operation_id.matches(self.unmatched[position])
 
     def _deliver(self, waiter: _Waiter, position: int) -> bool:
-        self._reached[waiter.branch.name], self._has_timed_out = position, False
+        self._reached[waiter.branch.name] = position
+        self._has_timed_out = False
         waiter.answer.set_result(self._remove(position))
         return True
 
@@ -265,14 +268,15 @@ class Replay:
         self._positions[record.name, record.digest].remove(position)
         return record
 
-    def _positions_of(self, ask: Ask) -> deque[int]:
-        return self._positions[ask.name, ask.digest]
+    def _positions_of(self, operation_id: OperationId) -> deque[int]:
+        return self._positions[operation_id.name, operation_id.digest]
 
     def _out_of_turn(self, waiters: list[_Waiter]) -> tuple[_Waiter, int] | None:
         """Return the first of `waiters` that matches a later record, and the position of that record."""
-        for waiter in (each for each in waiters if not each.ask.keeps_turn):
-            name, first = waiter.branch.name, None
-            for position in self._positions_of(waiter.ask):
+        for waiter in (each for each in waiters if not each.operation_id.keeps_turn):
+            name = waiter.branch.name
+            first = None
+            for position in self._positions_of(waiter.operation_id):
                 if self._fits(waiter, position):
                     if self.unmatched[position].branch == name:
                         return waiter, position
@@ -299,7 +303,8 @@ class Replay:
             async with self._showing_stall(reason):
                 await wait_at_most(self._changed, _PATIENCE_S - _WARNING_S)
             if not self._changed.is_set():
-                self._is_ordered, self._has_timed_out = False, True
+                self._is_ordered = False
+                self._has_timed_out = True
 
     def _may_deviate(self, *, patient: bool) -> bool:
         """Return whether an optional operation may be omitted or added now.
@@ -316,7 +321,7 @@ class Replay:
         The record is either skipped, or a new optional operation goes ahead of it.
         """
         record = self.unmatched[position]
-        senders = [each for each in waiters if each.ask.is_optional and self._is_ordered]
+        senders = [each for each in waiters if each.operation_id.is_optional and self._is_ordered]
         if record.is_optional:
             senders = []
         elif any(each.branch is own for each in senders) and not self._is_anyone_due(position, waiters):
@@ -330,7 +335,7 @@ class Replay:
         if record.is_optional:
             self._set_aside[record.name, record.digest].append(self._remove(position))
         for sender in senders:
-            found = self._positions_of(sender.ask)
+            found = self._positions_of(sender.operation_id)
             sender.answer.set_result(self._remove(found[0]) if found else None)
         return True
 
@@ -338,7 +343,7 @@ class Replay:
         """Return whether skipping reads and messages from `position` on would give a waiter its turn."""
         index = bisect(self._writes, position)
         limit = self._writes[index] if index < len(self._writes) else math.inf
-        return any(found[0] <= limit for each in waiters if (found := self._positions_of(each.ask)))
+        return any(found[0] <= limit for each in waiters if (found := self._positions_of(each.operation_id)))
 
     def _skip_read(self, position: int) -> bool:
         """Skip the record of a read, which the code may have served from a cache.
@@ -346,7 +351,10 @@ class Replay:
         Return whether it was one.
         """
         record = self.unmatched[position]
-        if record.kind is RecordKind.INTENT and (reply := self._read_replies.get(record.answer.decode())):
+        reply = None
+        if record.kind is RecordKind.INTENT:
+            reply = self._read_replies.get(record.answer.decode())
+        if reply:
             self._remove(reply)
         elif record.kind is not RecordKind.READ or record.name.startswith(REPLY_TO):
             return False
@@ -358,9 +366,11 @@ class Replay:
             await asyncio.sleep(0)
 
     def _divergence(self, record: Record) -> Diverged:
-        asks = [each.ask for each in self._waiters.values()]
-        own = [each.ask for each in self._waiters.values() if each.branch.name == record.branch]
-        ask = next((each for each in asks if each.name == record.name), (own or asks or [END])[0])
+        operation_ids = [each.operation_id for each in self._waiters.values()]
+        own = [each.operation_id for each in self._waiters.values() if each.branch.name == record.branch]
+        operation_id = next(
+            (each for each in operation_ids if each.name == record.name), (own or operation_ids or [END])[0]
+        )
         if self._has_timed_out:
             return Diverged(
                 f"a retry has waited {_PATIENCE_S:g} s for one of its tasks to repeat {record.name!r}",
@@ -373,11 +383,15 @@ class Replay:
                 hint="effects made after catching a transient error are final. Let the error leave the "
                 "code first; to clean up after a step, give it an `undo`",
             )
-        if ask is END:
+        if operation_id is END:
             return diverged(f"the code ends without {record.name!r}, which an earlier attempt has done")
-        if ask.name in {record.name, record.name.removeprefix(WRITES_OF)}:
-            return diverged(f"the code repeats {ask.name!r} of an earlier attempt, but with other values")
-        return diverged(f"the code asks for {ask.name!r}, where an earlier attempt has done {record.name!r}")
+        if operation_id.name in {record.name, record.name.removeprefix(WRITES_OF)}:
+            return diverged(
+                f"the code repeats {operation_id.name!r} of an earlier attempt, but with other values"
+            )
+        return diverged(
+            f"the code asks for {operation_id.name!r}, where an earlier attempt has done {record.name!r}"
+        )
 
 
 def diverged(what: str) -> Diverged:

@@ -39,7 +39,7 @@ from .execution import Execution, ownership_lost
 from .journal import Journal, StepRecord
 from .outages import is_outage
 from .pages import Send
-from .records import FINAL_READS, REPLY_TO, Ask, Record, RecordKind, digest_of
+from .records import FINAL_READS, REPLY_TO, OperationId, Record, RecordKind, digest_of
 
 __all__ = [
     "OUTLIVED",
@@ -124,13 +124,13 @@ def check_attempt() -> None:
 
 
 def begin_step(name: str, *arguments: object) -> Step:
-    """Return the step for an operation, to be entered with `async with`. See `Ask` for the parameters."""
+    """Return the step for an operation, for use in `async with`. See `OperationId` for the parameters."""
     found = current_scope()
     if not isinstance(found, Execution):
         return found if isinstance(found, Step) else PLAIN
     if found.repeatable:
         return _FencedStep(found)
-    return RecordedStep(found, Ask(name, digest_of(arguments) if arguments else b""))
+    return RecordedStep(found, OperationId(name, digest_of(arguments) if arguments else b""))
 
 
 def begin_messages(name: str, identities: Iterable[object]) -> Step:
@@ -144,7 +144,7 @@ def begin_messages(name: str, identities: Iterable[object]) -> Step:
         return begin_step(name)
     # Messages that cannot be encoded have no digest, so only their position in the journal identifies them.
     digests = map(digest_of, identities)
-    return _Messages(execution, [Ask(name, digest, is_optional=bool(digest)) for digest in digests])
+    return _Messages(execution, [OperationId(name, digest, is_optional=bool(digest)) for digest in digests])
 
 
 def recording() -> Execution | None:
@@ -162,16 +162,18 @@ class RecordedStep(Step):
 
     keeps_answers = True
 
-    def __init__(self, execution: Execution, ask: Ask, answers: tuple[type[CoterieError], ...] = ()) -> None:
+    def __init__(
+        self, execution: Execution, operation_id: OperationId, answers: tuple[type[CoterieError], ...] = ()
+    ) -> None:
         self.execution: Execution = execution
-        self.ask: Ask = ask
+        self.operation_id: OperationId = operation_id
         self._answers = answers
         self._branch = execution.branches.current()
         self._in_handler = sys.exception() is not None
         self._open = True
 
     async def __aenter__(self) -> Self:
-        self.record = await self.execution.recall(self.ask)
+        self.record = await self.execution.recall(self.operation_id)
         if self.record is not None and self.record.failed:
             code, message, hint, outcome, retry_after_s = _read_error(self.answer)
             # A recorded timeout is final, so it must not count as an outage: retrying would not change it.
@@ -179,7 +181,8 @@ class RecordedStep(Step):
             error = kind(message, hint=hint, outcome=outcome)
             error.retry_after_s = retry_after_s
             raise error
-        self._open, self._branch.in_step = self.record is None, True
+        self._open = self.record is None
+        self._branch.in_step = True
         return self
 
     async def __aexit__(
@@ -205,13 +208,17 @@ class RecordedStep(Step):
 
     def reopen(self) -> None:
         """Run the operation live after all, because its record was of a read that the code no longer uses."""
-        self.record, self._open = None, True
+        self.record = None
+        self._open = True
 
-    def new_record(self, kind: RecordKind, answer: bytes = b"", ask: Ask | None = None) -> Record:
-        """Return a record of this step, or of an additional part of the step that `ask` identifies."""
-        ask = ask or self.ask
-        record = Record(kind, ask.name, ask.digest, answer, self._branch.name)
-        record.in_handler, record.is_optional = self._in_handler, ask.is_optional
+    def new_record(
+        self, kind: RecordKind, answer: bytes = b"", operation_id: OperationId | None = None
+    ) -> Record:
+        """Return a record of this step, or of the additional part of it that `operation_id` identifies."""
+        operation_id = operation_id or self.operation_id
+        record = Record(kind, operation_id.name, operation_id.digest, answer, self._branch.name)
+        record.in_handler = self._in_handler
+        record.is_optional = operation_id.is_optional
         return record
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
@@ -235,19 +242,22 @@ class RecordedStep(Step):
 class _Messages(RecordedStep):
     """A step that has a record for each of its messages."""
 
-    def __init__(self, execution: Execution, asks: Sequence[Ask]) -> None:
-        super().__init__(execution, asks[0])
-        self._asks = asks
+    def __init__(self, execution: Execution, operation_ids: Sequence[OperationId]) -> None:
+        super().__init__(execution, operation_ids[0])
+        self._operation_ids = operation_ids
         self._unsent: list[int] = []
 
     async def __aenter__(self) -> Self:
-        for index, ask in enumerate(self._asks):
-            self.ask, self._branch.in_step = ask, False
+        for index, operation_id in enumerate(self._operation_ids):
+            self.operation_id = operation_id
+            self._branch.in_step = False
             await super().__aenter__()
             if self.record is None:
                 self._unsent.append(index)
         if self._unsent:
-            self.ask = self._asks[self._unsent[0]]  # Any error is recorded as the result of this message.
+            self.operation_id = self._operation_ids[
+                self._unsent[0]
+            ]  # Any error is recorded as the result of this message.
             self.reopen()
         return self
 
@@ -255,7 +265,10 @@ class _Messages(RecordedStep):
         return [messages[index] for index in self._unsent]
 
     def commit(self, commit: Commit, send: Send, answer: bytes = b"", pending: str = "") -> Awaitable[int]:
-        records = (self.new_record(RecordKind.EFFECT, answer, ask) for ask in self.unsent(self._asks))
+        records = (
+            self.new_record(RecordKind.EFFECT, answer, operation_id)
+            for operation_id in self.unsent(self._operation_ids)
+        )
         return self.commit_as(tuple(records), commit, send)
 
 
@@ -305,7 +318,8 @@ class FinalStep(Step):
         try:
             return await send(commit)
         except Conflict as error:
-            if (lost := await ownership_lost(self._journal.store, conditions, error)) is not None:
+            lost = await ownership_lost(self._journal.store, conditions, error)
+            if lost is not None:
                 raise lost from error
             raise
 
@@ -394,16 +408,17 @@ async def recorded(
     """
     if (execution := recording()) is None:
         return await read()
-    ask = Ask(name, digest_of(arguments) if arguments else b"")
-    if version_of is not None and execution.may_add(ask):
+    operation_id = OperationId(name, digest_of(arguments) if arguments else b"")
+    if version_of is not None and execution.may_add(operation_id):
         try:
-            if await execution.pages.is_older(version_of(found := await read())):
+            found = await read()
+            if await execution.pages.is_older(version_of(found)):
                 return found
         except CoterieError as error:  # Unless this is an outage, fall back to an ordinary recorded read.
             if is_outage(error):
                 execution.stop(error)
                 raise
-    async with RecordedStep(execution, ask, answers) as step:
+    async with RecordedStep(execution, operation_id, answers) as step:
         if step.record is not None:
             answer: T = msgspec.msgpack.decode(step.answer, type=tp)
             return answer
@@ -419,7 +434,7 @@ async def keep_reads(execution: Execution) -> None:
     Call this before a write that is safe to repeat and so is not recorded.
     """
     if not execution.is_replaying and not execution.pages.is_final:
-        async with RecordedStep(execution, Ask(FINAL_READS)) as step:
+        async with RecordedStep(execution, OperationId(FINAL_READS)) as step:
             await step.commit(Commit(), execution.pages.journal.store.commit)
 
 
@@ -431,8 +446,8 @@ class Intent(RecordedStep):
     the callee's pages show whether it had an effect.
     """
 
-    def __init__(self, execution: Execution, ask: Ask, *, is_effect: bool) -> None:
-        super().__init__(execution, ask)
+    def __init__(self, execution: Execution, operation_id: OperationId, *, is_effect: bool) -> None:
+        super().__init__(execution, operation_id)
         self.resent: bool = False
         """Whether an earlier attempt may already have sent the call."""
         self.is_effect: bool = is_effect
@@ -449,14 +464,15 @@ class Intent(RecordedStep):
         return self.execution.pages.caller(self._intent, resent=self.resent)
 
     async def __aenter__(self) -> Self:
-        async with RecordedStep(self.execution, self.ask) as step:
+        async with RecordedStep(self.execution, self.operation_id) as step:
             self.execution.has_called = True
             if step.record is not None:
-                self._intent, self.resent = step.record, True
+                self._intent = step.record
+                self.resent = True
             else:
                 self._intent.answer = self.new_key().encode()
                 await step.commit_as((self._intent,), Commit(), self._store)
-        self.ask: Ask = Ask(REPLY_TO + self.key)
+        self.operation_id: OperationId = OperationId(REPLY_TO + self.key)
         return await super().__aenter__()
 
     async def __aexit__(
@@ -464,7 +480,7 @@ class Intent(RecordedStep):
     ) -> None:
         is_unanswered = self._open and exc is not None
         if is_unanswered and not isinstance(exc, Exception):
-            self.execution.abandon(Ask(self._intent.name))
+            self.execution.abandon(OperationId(self._intent.name))
         await super().__aexit__(exc_type, exc, tb)
         if is_unanswered and isinstance(exc, CoterieError) and is_outage(exc) and self.had_no_effect(exc):
             await self.execution.withdraw(self._intent, self.new_record(RecordKind.READ))

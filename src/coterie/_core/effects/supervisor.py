@@ -206,9 +206,11 @@ class Supervisor:
             return Failed(Tries(stored.failures + 1), error)
         if is_outage(error) and not is_late:
             outages = 1 + max(stored.outages, 0 if after is None else after.tries.outages)
-            tries, pause_s = Tries(stored.failures, outages=outages), outage_backoff_s(outages)
+            tries = Tries(stored.failures, outages=outages)
+            pause_s = outage_backoff_s(outages)
         else:
-            tries, pause_s = Tries(stored.failures + 1), policy.pause_s(stored.failures + 1)
+            tries = Tries(stored.failures + 1)
+            pause_s = policy.pause_s(stored.failures + 1)
         if not tries.outages and (isinstance(error, Diverged) or tries.failures >= policy.attempts):
             await self._end_attempt(execution, Tries())
             return Failed(tries, error)

@@ -65,12 +65,10 @@ def find_engine(url: str) -> EngineDescriptor:
             return engine
         schemes += engine.schemes
     near = most_similar(scheme, schemes)
-    raise InvalidConfiguration(
-        f"no engine is called {scheme!r}"
-        if re.fullmatch(r"[\w+.-]*", scheme)
-        else "the engine must be a URL",
-        hint=f"did you mean {near!r}?" if near else f"there are: {', '.join(schemes)}",
-    )
+    hint = f"did you mean {near!r}?" if near else f"there are: {', '.join(schemes)}"
+    if re.fullmatch(r"[\w+.-]*", scheme):
+        raise InvalidConfiguration(f"no engine is called {scheme!r}", hint=hint)
+    raise InvalidConfiguration("the engine must be a URL", hint=hint)
 
 
 def find_storage(url: str) -> EngineDescriptor:

@@ -103,9 +103,13 @@ class Authorizer:
         /,
     ) -> None:
         """Raise `PermissionDenied` if `check` denies the action. `call` defaults to the current call."""
-        if not self.is_restrictive or (call := call or CURRENT.get(None)) is None or call.principal is None:
+        if not self.is_restrictive:
             return
-        if reason := self.check(call.principal, action, target, key, arguments):
+        call = call or CURRENT.get(None)
+        if call is None or call.principal is None:
+            return
+        reason = self.check(call.principal, action, target, key, arguments)
+        if reason:
             raise self.denial(call.bindings.get(AuditLogger), call.principal, action, target, reason)
 
     def denial(

@@ -41,4 +41,6 @@ def describe_with(function: object, describe: Callable[[Any], RemoteMethod]) -> 
 def remote_method(method: object) -> RemoteMethod | None:
     """Return the target of `method`, or None unless it is a bound method marked by `describe_with`."""
     describe: Callable[[object], RemoteMethod] | None = getattr(method, _DESCRIBE, None)
-    return describe(method.__self__) if describe is not None and inspect.ismethod(method) else None
+    if describe is not None and inspect.ismethod(method):
+        return describe(method.__self__)
+    return None

@@ -82,7 +82,8 @@ class Coordination:
             )
         request = spec
         if wait_s == 0:  # Do not wait for other holders, but give the Store time to answer.
-            request, wait_s = replace(spec, waits=False), DEFAULT_WAIT_S
+            request = replace(spec, waits=False)
+            wait_s = DEFAULT_WAIT_S
 
         async def take(mark: bytes | None = b"") -> Lease:
             with self.operations.begin("acquire", spec.path, spec) as operation:
@@ -96,7 +97,8 @@ class Coordination:
         async def take_marked(mark: bytes, again: bool) -> Lease:
             if not spec.reads:
                 return await take(None if mark and again else mark)
-            await self.queues.bookmark(spec, lease := await take(None if again else b""), mark, again=again)
+            lease = await take(None if again else b"")
+            await self.queues.bookmark(spec, lease, mark, again=again)
             return lease
 
         taken: list[Lease] = []

@@ -46,7 +46,8 @@ class CoordinationDeclarations(Declarations):
         return self._named("election", Election(name, wait_s=wait_s))
 
     def _named(self, kind: str, lock: L) -> L:
-        if len(named := self.state(NamedLocks)) < _MAX_LOCKS:
+        named = self.state(NamedLocks)
+        if len(named) < _MAX_LOCKS:
             named[f"{kind} {lock.name!r}"] = lock
         return self.presence.adopt(lock)
 

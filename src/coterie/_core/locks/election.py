@@ -68,9 +68,12 @@ class Election(Lockable):
                 leader = _first(queue.values())
                 if first or leader != last:
                     yield leader
-                last, first = leader, False
+                last = leader
+                first = False
 
 
 def _first(queue: Iterable[Queued]) -> Leader | None:
     first = min(queue, key=lambda each: each.version, default=None)
-    return None if first is None else Leader(first.request.node, first.version, first.request.since)
+    if first is None:
+        return None
+    return Leader(first.request.node, first.version, first.request.since)

@@ -96,8 +96,8 @@ def deadlocks(queues: Sequence[LockQueueState]) -> list[LockCycle]:
 
 
 def _will_be_granted(queued: Queued, queue: LockQueueState, stuck: set[str]) -> bool:
-    in_the_way = [other for other in queue.ahead(queued) if other.request.owner in stuck]
-    return len(in_the_way) < queued.request.places
+    blockers = [other for other in queue.ahead(queued) if other.request.owner in stuck]
+    return len(blockers) < queued.request.places
 
 
 def _cycles(stuck: set[str], waits: Mapping[str, list[tuple[Queued, LockQueueState]]]) -> list[LockCycle]:

@@ -54,7 +54,12 @@ class Lease:
         self._on_lost: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
-        state = "over" if self.over else f"lost: {self.reason}" if self.lost else "held"
+        if self.over:
+            state = "over"
+        elif self.lost:
+            state = f"lost: {self.reason}"
+        else:
+            state = "held"
         return f"Lease({self.name!r}, token={self.token}, {state})"
 
     @property

@@ -93,7 +93,8 @@ def decide(queue: Iterable[Queued], id_: str) -> Granted | Waiting | Removed:
     index = next((n for n, each in enumerate(ordered) if each.id == id_), None)
     if index is None:
         return Removed()
-    request, before = ordered[index].request, ordered[:index]
+    request = ordered[index].request
+    before = ordered[:index]
     behind = len(ordered) - index - 1
     if request.places > 1:
         return Granted(behind) if index < request.places else Waiting(None)

@@ -113,7 +113,8 @@ class _Requesters:
         """
         earlier = self._outage
         async with self._entering:
-            if (outage := self._outage) is not None and outage is not earlier:
+            outage = self._outage
+            if outage is not None and outage is not earlier:
                 raise Unavailable(outage.message, hint=outage.hint, outcome=Outcome.NOT_APPLIED)
             try:
                 yield
@@ -201,7 +202,9 @@ class LockQueues:
         """
         if lease.over:
             return
-        node_lease, key, lost = lease.node_lease, lease.key, bool(lease.reason)
+        node_lease = lease.node_lease
+        key = lease.key
+        lost = bool(lease.reason)
         assert isinstance(node_lease, NodeLease)  # noqa: S101 - every lock has one
         lease.end()
         node_lease.detach(key)
@@ -286,11 +289,13 @@ class LockQueues:
             except (Conflict, LeaseLost):
                 return None
         try:
-            granted = (
-                Granted(0) if free else await node_lease.guard(key, self._wait_granted(spec, id_, node_lease))
-            )
+            if free:
+                granted = Granted(0)
+            else:
+                granted = await node_lease.guard(key, self._wait_granted(spec, id_, node_lease))
             if spec.mixed and spec.fenced:  # A writer invalidates the marks of interrupted readers.
-                marks = await read_all(self.store, prefix := self._bookmarks(spec))
+                prefix = self._bookmarks(spec)
+                marks = await read_all(self.store, prefix)
                 own = f"{prefix}{_execution_id().hex()}-"
                 await erase(self.store, [each.key for each in marks if not each.key.startswith(own)])
         except BaseException as error:
@@ -412,7 +417,8 @@ class LockQueues:
 
 def _execution_id() -> bytes:
     """Return an id shared by all attempts of the current execution, or empty bytes outside an execution."""
-    return digest_of(scope.pages.prefix) if isinstance(scope := current_scope(), Execution) else b""
+    scope = current_scope()
+    return digest_of(scope.pages.prefix) if isinstance(scope, Execution) else b""
 
 
 def _not_free(spec: QueueSpec) -> DeadlineExceeded:
@@ -432,7 +438,8 @@ async def held(queues: LockQueues, spec: QueueSpec, lease: Lease) -> AsyncIterat
     task = asyncio.current_task()
     assert task is not None  # noqa: S101 - an asynchronous context runs in a task
     before = task.cancelling()
-    cancelled, section = False, lease.section
+    cancelled = False
+    section = lease.section
 
     def cancel() -> None:
         nonlocal cancelled

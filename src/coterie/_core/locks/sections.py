@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from ..effects import Ask, Execution, RecordedStep, Section, ownership_lost, recording
+from ..effects import Execution, OperationId, RecordedStep, Section, ownership_lost, recording
 from ..errors import Conflict, DeadlineExceeded, LeaseLost, Unavailable
 from ..ports.store import Commit
 from ..storage.commits import joined
@@ -33,9 +33,9 @@ async def begin_section(
     several slots, which protects no data.
     """
     # An unfinished section holds the lock until the replay ends, so earlier sections must replay first.
-    ask = Ask(f"take {lock}", keeps_turn=not execution.will_replay(f"release {lock}"))
+    operation_id = OperationId(f"take {lock}", keeps_turn=not execution.will_replay(f"release {lock}"))
     # A timeout is recorded as a result, because user code may act on the lock not being free.
-    async with RecordedStep(execution, ask, (DeadlineExceeded,)) as step:
+    async with RecordedStep(execution, operation_id, (DeadlineExceeded,)) as step:
         if step.record is None:
             lease = await acquire(mark, False)
         else:
@@ -56,11 +56,13 @@ async def send_request(commit: Commit, send: Callable[[Commit], Awaitable[int]])
     """
     if (execution := recording()) is None:
         return await send(commit)
-    conditions, journal = execution.pages.conditions(), execution.pages.journal
+    conditions = execution.pages.conditions()
+    journal = execution.pages.journal
     try:
         return await send(joined(commit, conditions))
     except Conflict as refusal:
-        if (lost := await ownership_lost(journal.store, conditions)) is not None:
+        lost = await ownership_lost(journal.store, conditions)
+        if lost is not None:
             raise lost from refusal
         raise
     except Unavailable:  # The commit may still arrive, so its conditions must be invalidated.
@@ -86,7 +88,7 @@ async def end_section(lease: Lease, *, well: bool) -> None:
     (execution, section), lease.section = lease.section, None
     execution.leave(section)
     if well and not execution.is_over:
-        async with RecordedStep(execution, Ask(f"release {section.lock}")) as step:
+        async with RecordedStep(execution, OperationId(f"release {section.lock}")) as step:
             if step.record is None and execution.effects > section.effects:
                 await step.commit(Commit(), execution.pages.journal.store.commit)
             elif step.record is None:

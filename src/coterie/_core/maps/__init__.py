@@ -4,12 +4,14 @@ A `StrongMap` is linearizable: a read returns the newest acknowledged write, or 
 cannot be sure of that. Every entry has a version, so `put(expect=version)` is a compare-and-set. A
 transaction reads and writes several entries, and commits only if nothing that it read has changed.
 
-The handles in `maps.py` and `transactions.py` are stateless declarations, so one handle works on any node.
-Each use of a map looks up the running node's `MapBinding`, which the `MapCatalog` created. All writes are
-collected in a `Draft`. Transactions that contend for the same key wait in `HotKeyQueues` and share a commit,
-instead of conflicting over and over.
+The handles in `strong_map.py` and `transactions.py` are stateless declarations, so one handle works on any
+node. Each use of a map looks up the running node's `MapBinding`, which the `MapCatalog` created. All writes
+are collected in a `Draft`. Transactions that contend for the same key wait in `HotKeyQueues` and share a
+commit, instead of conflicting over and over.
 
-Start with `maps.py`, then read `binding.py` and `draft.py`.
+Start with `strong_map.py`, then read `binding.py` and `draft.py`.
+
+See docs/decisions: 14 (two-phase commit), 49 (expiry) and 73 (hot keys).
 """
 
 from .binding import MapBinding

@@ -50,7 +50,7 @@ class MapBinding(Generic[V]):
     operations: Operations = field(default_factory=Operations)
     expiry: Expiry | None = None
     """None if the Store is only a view of another Store, which deletes the expired entries."""
-    lines: HotKeyQueues | None = None
+    wait_queues: HotKeyQueues | None = None
 
     # Finding keys
 
@@ -217,7 +217,8 @@ class MapBinding(Generic[V]):
         async def change(draft: Draft) -> None:
             nonlocal value
             entry = await self.read(draft, stored)
-            self.draft_put(draft, stored, value := fn(entry), KEEP if ttl_s is None else ttl_s)
+            value = fn(entry)
+            self.draft_put(draft, stored, value, KEEP if ttl_s is None else ttl_s)
             draft.ask(value, ttl_s)
 
         await self.transact(begin_step(self.named("update", stored)), fence, change, by_writes=True)
@@ -227,7 +228,8 @@ class MapBinding(Generic[V]):
         self, items: Mapping[str, V], *, atomic: bool, fence: Fencing | None, ttl_s: Ttl
     ) -> None:
         """Implement `StrongMap.put_many`."""
-        located, written = {key: self.locate(key, "write") for key in items}, 0
+        located = {key: self.locate(key, "write") for key in items}
+        written = 0
 
         async def commit(keys: Sequence[str]) -> None:
             nonlocal written
@@ -267,7 +269,9 @@ class MapBinding(Generic[V]):
             if step.record is not None and (not by_writes or await rehearse(step, self.store, change)):
                 return step.record.version
             # Only user code queues for hot keys. Other writes return a version or expect one.
-            with Contender(self.store, self.entropy, self.lines if by_writes else None, step) as contender:
+            with Contender(
+                self.store, self.entropy, self.wait_queues if by_writes else None, step
+            ) as contender:
                 return await self._commit(contender, fence, change, None if by_writes else b"")
 
     async def _commit(
@@ -330,7 +334,8 @@ class _Expectation(Generic[V]):
             if version_of(await binding.read(draft, self.stored)) != self.version:
                 raise self._conflict()
             return
-        draft.expected[self.stored], self._sent = self.version, True
+        draft.expected[self.stored] = self.version
+        self._sent = True
 
     def _conflict(self) -> Conflict:
         entry = f"{self.binding.values.name}[{self.key!r}]"

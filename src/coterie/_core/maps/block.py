@@ -47,7 +47,7 @@ class StateBlock(Block):
             store=self._catalog.observed,
             entropy=runtime.ports.entropy,
             operations=runtime.operations,
-            lines=self._catalog.lines,
+            wait_queues=self._catalog.wait_queues,
         )
 
     async def prepare(self) -> None:
@@ -57,7 +57,8 @@ class StateBlock(Block):
     async def _check_consistency(self) -> None:
         prefix = declarations_prefix(self.runtime.app.name)
         for entry in await read_all(self.runtime.ports.store, prefix):
-            if (name := entry.key.removeprefix(prefix)) in self.runtime.app.declared(StrongMap):
+            name = entry.key.removeprefix(prefix)
+            if name in self.runtime.app.declared(StrongMap):
                 raise wrong_map_kind_error(name, "strong", "that of another kind of map")
 
     async def run(self) -> None:
@@ -67,7 +68,8 @@ class StateBlock(Block):
             self._catalog.start_probing(self._expiries)
 
     def collect(self) -> Iterable[Family]:
-        if expiries := [each for each in self._expiries if each.expired]:
+        expiries = [each for each in self._expiries if each.expired]
+        if expiries:
             yield counters(
                 "coterie_map_entries_expired_total",
                 "Entries that the node has deleted because their time to live ended.",

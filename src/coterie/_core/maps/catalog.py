@@ -37,7 +37,7 @@ class MapCatalog:
         """The Store for the application's own reads and writes, which observers can see."""
         if operations.observed("read") or operations.observed("commit"):
             self.observed = ObservedStore(runtime.ports.store, maps_prefix(runtime.app.name), operations)
-        self.lines: HotKeyQueues = HotKeyQueues(runtime, self.observed)
+        self.wait_queues: HotKeyQueues = HotKeyQueues(runtime, self.observed)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
         self._closed = False
 
@@ -47,7 +47,7 @@ class MapCatalog:
         expiry = Expiry(runtime, mapping.name, self._spawn)
         root = entries_prefix(runtime.app.name, mapping.name)
         runtime.bindings[MapBinding, mapping] = MapBinding(
-            mapping, self.observed, root, runtime.ports.entropy, runtime.operations, expiry, self.lines
+            mapping, self.observed, root, runtime.ports.entropy, runtime.operations, expiry, self.wait_queues
         )
         return expiry
 
@@ -75,6 +75,6 @@ class MapCatalog:
 
     async def close(self) -> None:
         """Stop all tasks."""
-        await self.lines.close()
+        await self.wait_queues.close()
         self._closed = True
         await self._background.stop()

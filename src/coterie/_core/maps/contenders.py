@@ -26,19 +26,19 @@ from .batches import read_many
 from .draft import Draft
 from .fencing import mark_not_applied
 from .groups import MemberDraft
-from .hot_keys import HotKeyQueues, QueuedAttempt, TransactionAttempts, changed
+from .hot_keys import HotKeyQueues, QueuedAttempt, RetryState, changed
 
 __all__ = ["Contender"]
 
 
 class Contender:
-    """Creates a draft for each attempt at `step`. If `lines` is None, attempts never queue for hot keys."""
+    """Creates a draft for each attempt at `step`. If `queues` is None, attempts never queue for hot keys."""
 
-    def __init__(self, store: Store, entropy: Entropy, lines: HotKeyQueues | None, step: Step) -> None:
+    def __init__(self, store: Store, entropy: Entropy, queues: HotKeyQueues | None, step: Step) -> None:
         self.step: Step = step
         self._store = store
         # Code in a `NoEffects` scope must not queue: it may be part of the transaction that has the turn.
-        self._lines = None if isinstance(step, NoEffects) else lines
+        self._queues = None if isinstance(step, NoEffects) else queues
         self._backoff = Attempts(entropy)
         self._made = 0
         self._last: _Attempt | None = None
@@ -48,7 +48,7 @@ class Contender:
 
     def __exit__(self, *_: object) -> None:
         if self._last is not None:
-            self._last.standing.is_over = True
+            self._last.retry_state.is_over = True
             self._last.leave()
 
     async def next_draft(self) -> Draft | None:
@@ -56,27 +56,29 @@ class Contender:
 
         Return None after too many attempts.
         """
-        lines, last, step = self._lines, self._last, self.step
+        queues = self._queues
+        last = self._last
+        step = self.step
         self._made += 1
         if self._made > Attempts.MAX:
             return None
-        if lines is None:
+        if queues is None:
             await anext(self._backoff)
             return Draft(self._store)
-        lines.count_attempt()
+        queues.count_attempt()
         if last is None:
             await anext(self._backoff)
             execution = step.execution if isinstance(step, RecordedStep) else None
-            self._last = _Attempt(lines, TransactionAttempts(lines.time(), execution))
+            self._last = _Attempt(queues, RetryState(queues.time(), execution))
             return self._last
         hot = await last.hot_keys()
         if last.is_slow_reader and not step.is_final:
-            self._last = _Attempt(lines, last.standing, waits=False)
+            self._last = _Attempt(queues, last.retry_state, waits=False)
             return self._last
         # The conflict may have been on a key range, or in another database.
-        if not hot or last.standing.alone:
+        if not hot or last.retry_state.alone:
             await anext(self._backoff)
-        self._last = _Attempt(lines, last.standing)
+        self._last = _Attempt(queues, last.retry_state)
         if hot:
             await self._last.wait_for_turn(hot)
         return self._last
@@ -85,13 +87,13 @@ class Contender:
 class _Attempt(MemberDraft):
     """The draft of one attempt. If `waits` is true, reading a hot key makes it join that key's next round."""
 
-    def __init__(self, lines: HotKeyQueues, standing: TransactionAttempts, *, waits: bool = True) -> None:
-        super().__init__(lines.store, {})
-        self.standing = standing
-        self._lines = lines
+    def __init__(self, queues: HotKeyQueues, retry_state: RetryState, *, waits: bool = True) -> None:
+        super().__init__(queues.store, {})
+        self.retry_state = retry_state
+        self._queues = queues
         self._waits = waits
         self._turn: QueuedAttempt | None = None
-        self._began = lines.time()
+        self._began = queues.time()
         self._has_run = False
         """Whether the user's code has finished. A task that outlives that code must not join a round."""
         self._shared_turn: QueuedAttempt | None = None
@@ -101,13 +103,13 @@ class _Attempt(MemberDraft):
     def is_slow_reader(self) -> bool:
         """Whether the attempt was slow and only read one key. Outside the queue, it could not conflict."""
         writes = self.puts or self.deletes or self.outgoing
-        return self.standing.is_slow and len(self.reads) == 1 and not (writes or self.standing.alone)
+        return self.retry_state.is_slow and len(self.reads) == 1 and not (writes or self.retry_state.alone)
 
     async def wait_for_turn(self, keys: Collection[str]) -> None:
         """Join the wait queue for `keys`, unless already in a queue, and wait for this attempt's turn."""
-        turn = self._turn = self._turn or self._lines.join(self.standing, keys)
+        turn = self._turn = self._turn or self._queues.join(self.retry_state, keys)
         if not turn.began.is_set():
-            time = self._lines.time
+            time = self._queues.time
             ran_s = max(0.0, time() - self._began)
             try:
                 async with asyncio.timeout_at(current().deadline):
@@ -120,8 +122,9 @@ class _Attempt(MemberDraft):
                     outcome=Outcome.NOT_APPLIED,
                 ) from None
             self._began = time() - ran_s
-        if turn.round is not None and not (self.standing.alone or self._has_run):
-            self._shared_turn, self.entries = turn, turn.round.group.entries
+        if turn.round is not None and not (self.retry_state.alone or self._has_run):
+            self._shared_turn = turn
+            self.entries = turn.round.group.entries
 
     def leave(self) -> None:
         """End this attempt's turn, so that the next attempt in the wait queue can run."""
@@ -133,30 +136,31 @@ class _Attempt(MemberDraft):
         """End a failed attempt, and return the keys for which the next attempt must queue."""
         self._stop_clock()
         self.leave()
-        self.standing.keys = keys = list(self.reads)
+        self.retry_state.keys = keys = list(self.reads)
         lost_for: Collection[str] = ()
         if self._shared_turn is not None and self._shared_turn.round is not None:
             lost_for = self._shared_turn.round.hot
         else:
-            self.standing.lost += 1
-            if self.standing.lost > 1:  # Most conflicts do not recur, and are not worth a wait queue.
+            self.retry_state.lost += 1
+            if self.retry_state.lost > 1:  # Most conflicts do not recur, and are not worth a wait queue.
                 now = await read_many(self.store, keys, partial(Draft.fetch, self))
                 lost_for = changed(self.reads, dict(zip(keys, now, strict=True)))
-        return [key for key in keys if key in lost_for or self._lines.is_hot(key)]
+        return [key for key in keys if key in lost_for or self._queues.is_hot(key)]
 
     def _stop_clock(self) -> None:
         if not self._has_run:
-            self.standing.takes_s, self._has_run = self._lines.time() - self._began, True
+            self.retry_state.takes_s = self._queues.time() - self._began
+            self._has_run = True
 
     async def fetch(self, stored: str) -> Entry | None:
-        if self._turn is not None or (self._waits and self._lines.is_hot(stored) and not self._has_run):
+        if self._turn is not None or (self._waits and self._queues.is_hot(stored) and not self._has_run):
             await self.wait_for_turn((stored,))
-        return await (
-            super().fetch(stored) if self._shared_turn else mark_not_applied(self.store.get(stored))
-        )
+        if self._shared_turn:
+            return await super().fetch(stored)
+        return await mark_not_applied(self.store.get(stored))
 
     def require_own_commit(self) -> None:
-        self.standing.alone = True
+        self.retry_state.alone = True
         if self._shared_turn is not None:
             super().require_own_commit()
 

@@ -11,7 +11,7 @@ from typing import TypeAlias, TypeVar
 
 import msgspec
 
-from ..effects import Ask, RecordedStep, RecordKind, Step, digest_of
+from ..effects import OperationId, RecordedStep, RecordKind, Step, digest_of
 from ..effects.pages import Send
 from ..effects.records import WRITES_OF
 from ..errors import Conflict, InvalidArgument, LeaseLost
@@ -92,7 +92,8 @@ class Draft:
         if stored in self.puts or stored in self.deletes:
             return self.puts.get(stored)
         await self.read_all([stored])
-        return None if (entry := self.reads[stored]) is None else entry.value
+        entry = self.reads[stored]
+        return None if entry is None else entry.value
 
     async def retain(self, stored: str, value: bytes, retention: Retention) -> None:
         """Write a key that expires with a lease from `retention`."""
@@ -161,7 +162,8 @@ class Draft:
 
     def as_commit(self) -> Commit:
         """Return this draft's writes and checks as a `Commit`."""
-        leases, checks = self.leases, self.checks()
+        leases = self.leases
+        checks = self.checks()
         puts = [Put(key, value, leases[key][0] if key in leases else 0) for key, value in self.puts.items()]
         puts += [put for put, _ in self.outgoing]
         return Commit(tuple(puts), tuple(sorted(self.deletes)), checks, ranges=tuple(self.ranges))
@@ -180,7 +182,8 @@ class Draft:
         `result` is None, a replay runs the code again on this draft's recorded reads: see `rehearse`.
         `pending` becomes `StepRecord.pending`.
         """
-        commit, send = self.as_commit(), self._send
+        commit = self.as_commit()
+        send = self._send
         if not (commit.puts or commit.deletes or always or step.is_final):
             # A single linearizable read needs no check: it was correct at the time of the read.
             version = await mark_not_applied(send(commit)) if self.fences or len(self.reads) > 1 else 0
@@ -194,7 +197,7 @@ class Draft:
         """Let `step` add its record to `commit`, and pass the combined commit to `send`."""
         if result is None and isinstance(step, RecordedStep):
             reads = step.new_record(RecordKind.READ, self._encoded_reads())
-            writes = step.new_record(RecordKind.EFFECT, ask=_writes(step, self))
+            writes = step.new_record(RecordKind.EFFECT, operation_id=_writes(step, self))
             return step.commit_as((reads, writes), commit, send)
         return step.commit(commit, send, result or b"", pending)
 
@@ -284,5 +287,5 @@ async def rehearse(step: Step, store: Store, run: Callable[[Draft], Awaitable[T]
     return None
 
 
-def _writes(step: RecordedStep, draft: Draft) -> Ask:
-    return Ask(WRITES_OF + step.ask.name, digest_of(draft.asked))
+def _writes(step: RecordedStep, draft: Draft) -> OperationId:
+    return OperationId(WRITES_OF + step.operation_id.name, digest_of(draft.asked))

@@ -86,7 +86,8 @@ class Expiry:
         """Return the timer of an entry. A long key is shortened, and stored in full in the timer's value."""
         prefix = timer_key(self._timers.prefix, start_ms / 1000, str(width_ms))
         key = stored.removeprefix(self._entries)
-        if len(encoded := key.encode(errors="surrogatepass")) <= _MAX_KEY_BYTES:
+        encoded = key.encode(errors="surrogatepass")
+        if len(encoded) <= _MAX_KEY_BYTES:
             return Put(f"{prefix}|{key}", b"")
         short = encoded[:_MAX_KEY_BYTES].decode(errors="ignore") + hashlib.sha256(encoded).hexdigest()[:32]
         return Put(f"{prefix}|{short}", encoded)
@@ -97,7 +98,8 @@ class Expiry:
     def _window(self, timer: Entry) -> range:
         """Return the range of deadlines that a timer covers, in milliseconds."""
         start_s, subject = self._timers.read(timer.key)
-        return range(start := round(start_s * 1000), start + int(subject.partition("|")[0]))
+        start = round(start_s * 1000)
+        return range(start, start + int(subject.partition("|")[0]))
 
     async def remaining_s(self, entry: Entry | None) -> float:
         """Return an entry's remaining time to live, in seconds.
@@ -153,7 +155,8 @@ class Expiry:
         """Start the sweeper, or keep it running. It stops after a minute in which the map has no timers."""
         if not self._polls_left:
             self._spawn(f"expiring entries of the map {self.name!r}", self._sweep)
-        self._polls_left, self.in_use = _IDLE_POLLS, True
+        self._polls_left = _IDLE_POLLS
+        self.in_use = True
 
     async def probe(self) -> None:
         """Start sweeping if the map has timers."""
@@ -162,17 +165,22 @@ class Expiry:
 
     async def _sweep(self) -> None:
         ports = self._ports
-        pause_s, rests, next_at = _POLL_S, 0, math.inf
+        pause_s = _POLL_S
+        rests = 0
+        next_at = math.inf
         while self._polls_left:
             await asyncio.sleep(pause_s * (0.5 + ports.entropy.random() / 2))
             if rests and not self._is_writing and self._clock.time() < next_at:
                 rests -= 1
                 continue
-            was_writing, self._is_writing, began = self._is_writing, False, ports.clock.monotonic()
+            was_writing = self._is_writing
+            self._is_writing = False
+            began = ports.clock.monotonic()
             due = await self._timers.due(_PAGE)
             has_timers = bool(due.entries) or due.next_at < math.inf
             # Don't skip polls while a new timer's commit may be in flight, or a due timer may set another.
-            rests, next_at = _MAX_SKIPS if has_timers and not (was_writing or due.entries) else 0, due.next_at
+            rests = _MAX_SKIPS if has_timers and not (was_writing or due.entries) else 0
+            next_at = due.next_at
             # Some engines list every key to serve a scan, so poll less often when scans are slow.
             pause_s = _POLL_S * min(30, max(1, 10 * (ports.clock.monotonic() - began)))
             while self._clock.agreed and await self._fire_most(due.entries) and due.more:
@@ -193,10 +201,14 @@ class Expiry:
         return 2 * sum(fired) > len(fired)
 
     async def _fire(self, now_ms: float, timers: Sequence[Entry]) -> None:
-        expired, exact = dict[str, Entry](), list[Put]()
+        expired = dict[str, Entry]()
+        exact = list[Put]()
         keys = [self._entry_key(timer) for timer in timers]
         for timer, entry in zip(timers, await read_many(self._store, keys, self._store.get), strict=True):
-            if entry is not None and (deadline := deadline_of(entry)) and deadline in self._window(timer):
+            if entry is None:
+                continue
+            deadline = deadline_of(entry)
+            if deadline and deadline in self._window(timer):
                 if deadline <= now_ms:
                     expired[entry.key] = entry
                 else:

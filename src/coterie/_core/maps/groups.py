@@ -80,8 +80,11 @@ class TransactionGroup:
 
     def add(self, draft: MemberDraft) -> bool:
         """Add a transaction to the next commit. Return False if a value that it read has since changed."""
-        entries, all_ = self.entries, self.draft
-        reads, puts, deletes = all_.reads, all_.puts, all_.deletes
+        entries = self.entries
+        all_ = self.draft
+        reads = all_.reads
+        puts = all_.puts
+        deletes = all_.deletes
         if draft.reads and draft.entries is not entries:
             # The draft predates a failed commit. Adding it could keep bringing back the stale entry that
             # caused the failure.
@@ -91,7 +94,9 @@ class TransactionGroup:
                 if _uncommitted(seen):
                     return False
                 entries[key] = seen
-            elif (now := entries[key]) is not seen and (now and now.value) != (seen and seen.value):
+                continue
+            now = entries[key]
+            if now is not seen and (now and now.value) != (seen and seen.value):
                 return False
         for key in draft.reads:
             if key not in puts and key not in deletes:
@@ -117,7 +122,8 @@ class TransactionGroup:
 
         The group is empty afterwards, even if the commit fails.
         """
-        all_, entries = self.draft, self.entries
+        all_ = self.draft
+        entries = self.entries
         try:
             version = await all_.commit(step)
         except BaseException:
@@ -127,7 +133,8 @@ class TransactionGroup:
             self._without_cache = _COMMITS_WITHOUT_CACHE
             raise
         finally:
-            self.draft, self._bytes = Draft(all_.store), 0
+            self.draft = Draft(all_.store)
+            self._bytes = 0
         self._room = min(self._max_keys, 2 * self._room)
         self._without_cache = max(0, self._without_cache - 1)
         for key, value in all_.puts.items():

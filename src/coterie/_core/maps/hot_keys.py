@@ -38,7 +38,7 @@ from .batches import read_many
 from .groups import MemberDraft, TransactionGroup
 from .tickets import Tickets
 
-__all__ = ["HotKeyQueues", "QueuedAttempt", "TransactionAttempts", "changed"]
+__all__ = ["HotKeyQueues", "QueuedAttempt", "RetryState", "changed"]
 
 _AGAIN = "the transaction has to run again"
 _MAX_WAITING = 10_000
@@ -48,7 +48,7 @@ _TURN_S = 0.05
 """How long a wait queue waits for a transaction that is not yet known to need longer."""
 _LONGEST_TURN_S = 30.0
 _IDLE_S = 0.1
-_CALM_ROUNDS = 8
+_MAX_UNCONTENDED_ROUNDS = 8
 """Drop a wait queue after this many rounds without contention, or after `_IDLE_S` without any round."""
 _POLL_S, _POLL_ATTEMPTS = 0.1, 16
 """A process polls for tickets once this many seconds have passed and it has made this many attempts."""
@@ -57,7 +57,7 @@ _LOSSES = 3
 
 
 @dataclass(eq=False, slots=True)
-class TransactionAttempts:
+class RetryState:
     """The state that the wait queues track for a transaction across all its attempts."""
 
     since: float
@@ -95,7 +95,7 @@ class QueuedAttempt:
     Clocks are coarse, so start times can tie. If tied transactions alternated, each would replace the ticket
     of the previous one.
     """
-    standing: TransactionAttempts = field(compare=False)
+    retry_state: RetryState = field(compare=False)
     began: asyncio.Event = field(default_factory=asyncio.Event, compare=False)
     ended: asyncio.Event = field(default_factory=asyncio.Event, compare=False)
     """Set when the attempt has joined the commit, has left the queue, or has taken too long."""
@@ -128,7 +128,7 @@ class _Round(Step):
     def __init__(self, store: Store, entries: Mapping[str, Entry | None]) -> None:
         self.group: TransactionGroup = TransactionGroup(store)
         self.group.entries.update(entries)
-        self.members: list[TransactionAttempts] = []
+        self.members: list[RetryState] = []
         self.is_full: bool = False
         self.ended: asyncio.Event = asyncio.Event()
         self.result: int | CoterieError = Unavailable("the node is stopping")
@@ -137,11 +137,11 @@ class _Round(Step):
         self._parts: list[Commit] = []
         self._written: set[str] = set()
 
-    def admits(self, standing: TransactionAttempts) -> bool:
+    def admits(self, retry_state: RetryState) -> bool:
         """Return whether a transaction could join the current members of this round."""
-        execution = standing.execution
+        execution = retry_state.execution
         is_second = execution is not None and any(each.execution is execution for each in self.members)
-        return not (self.is_full or standing.alone or is_second)
+        return not (self.is_full or retry_state.alone or is_second)
 
     def add(self, turn: QueuedAttempt, draft: MemberDraft, part: Commit) -> bool:
         """Add a transaction and return True, unless the round is full or the draft's reads are stale."""
@@ -153,7 +153,7 @@ class _Round(Step):
         self.is_full = bool(self.members) and (clashes or not self.group.fits(draft, beside, size))
         if self.is_full or not self.group.add(draft):
             return False
-        self.members.append(turn.standing)
+        self.members.append(turn.retry_state)
         self._written.update(written, draft.puts, draft.deletes)
         if size_of(part):
             self._parts.append(part)
@@ -176,7 +176,8 @@ class HotKeyQueues:
         self._background = Background(self.entropy.random)
         self._by_key: dict[str, _WaitQueue] = {}
         self._numbers = itertools.count()
-        self._attempts, self._poll_at = 0, 0.0
+        self._attempts_since_poll = 0
+        self._poll_at = 0.0
         self._queued_share = 0.0
         """A moving average of the fraction of attempts that joined a wait queue."""
         self._closed = False
@@ -190,37 +191,39 @@ class HotKeyQueues:
 
         A process that wins every conflict has no other way to learn about tickets.
         """
-        self._attempts += 1
+        self._attempts_since_poll += 1
         self._queued_share *= 0.97
-        if self._attempts >= _POLL_ATTEMPTS and self.time() >= self._poll_at and not self._closed:
-            self._attempts, self._poll_at = 0, float("inf")
+        if self._attempts_since_poll >= _POLL_ATTEMPTS and self.time() >= self._poll_at and not self._closed:
+            self._attempts_since_poll = 0
+            self._poll_at = float("inf")
             self._context.run(self._background.run, "looking for tickets", self._poll_tickets)
 
     async def _poll_tickets(self) -> None:
-        await self.tickets.look()
+        await self.tickets.poll()
         self._poll_at = self.time() + _POLL_S
 
-    def join(self, standing: TransactionAttempts, keys: Collection[str]) -> QueuedAttempt:
+    def join(self, retry_state: RetryState, keys: Collection[str]) -> QueuedAttempt:
         """Return a slot in the wait queue for `keys`, which are hot from now on."""
-        if standing.is_slow and standing.lost > _LOSSES and standing.lost % _LOSSES == 0:
+        if retry_state.is_slow and retry_state.lost > _LOSSES and retry_state.lost % _LOSSES == 0:
             # Move the transaction to the back. It may never win, because a plain put does not queue.
-            standing.since = self.time()
-        turn = QueuedAttempt((standing.since, -standing.lost, next(self._numbers)), standing)
+            retry_state.since = self.time()
+        turn = QueuedAttempt((retry_state.since, -retry_state.lost, next(self._numbers)), retry_state)
         if self._closed:
             turn.began.set()
             return turn
         self._queued_share += 0.03
         known = [self._by_key[key] for key in keys if key in self._by_key]
-        line = min(known, key=lambda each: each.number) if known else _WaitQueue(self, turn.rank[-1])
+        queue = min(known, key=lambda each: each.number) if known else _WaitQueue(self, turn.rank[-1])
         for key in keys:
-            if len(line.keys) < _MAX_KEYS:
-                line.keys[key], self._by_key[key] = None, line
-        line.add(turn)
+            if len(queue.keys) < _MAX_KEYS:
+                queue.keys[key] = None
+                self._by_key[key] = queue
+        queue.add(turn)
         if not known:
-            self._context.run(self._background.run, "transactions on a hot key", line.run)
+            self._context.run(self._background.run, "transactions on a hot key", queue.run)
         return turn
 
-    def merge(self, line: _WaitQueue) -> None:
+    def merge(self, queue: _WaitQueue) -> None:
         """Move the keys of a crowded wait queue to an older one, if a few keys get nearly all attempts.
 
         With attempts spread more widely, the merged queue's large commits would lose to the many small
@@ -229,16 +232,16 @@ class HotKeyQueues:
         if len(self._by_key) > _MAX_KEYS or self._queued_share < 0.85:
             return
         for other in self._by_key.values():
-            if other.number < line.number and other.is_crowded:
-                other.keys |= line.keys
+            if other.number < queue.number and other.is_crowded:
+                other.keys |= queue.keys
                 other.is_merged = True
-                self._by_key |= dict.fromkeys(line.keys, other)
+                self._by_key |= dict.fromkeys(queue.keys, other)
                 return
 
-    def remove(self, line: _WaitQueue) -> None:
+    def remove(self, queue: _WaitQueue) -> None:
         """Unregister a wait queue that has stopped, so that its keys are no longer hot."""
-        for key in line.keys:
-            if self._by_key.get(key) is line:
+        for key in queue.keys:
+            if self._by_key.get(key) is queue:
                 del self._by_key[key]
 
     async def close(self) -> None:
@@ -251,12 +254,12 @@ class HotKeyQueues:
 class _WaitQueue:
     """The queue of the transactions that wait for the same hot keys."""
 
-    def __init__(self, lines: HotKeyQueues, number: int) -> None:
+    def __init__(self, queues: HotKeyQueues, number: int) -> None:
         self.number = number
         self.keys: dict[str, None] = {}
         self.is_merged: bool = False
         """Whether the queue has absorbed another, and so has keys that no transaction uses together."""
-        self._lines = lines
+        self._queues = queues
         self._waiting: list[QueuedAttempt] = []
         self._arrived = asyncio.Event()
         self._fresh: dict[str, Entry | None] = {}
@@ -266,17 +269,17 @@ class _WaitQueue:
         self._turn_s = _TURN_S
         self._is_quick = True
         """Whether the queue's transactions take little time compared with their commit."""
-        self._calm = 0
-        self._rivals = 0.0
+        self._uncontended_rounds = 0
+        self._contending_processes = 0.0
         """An estimate of how many other processes contend for the keys."""
-        self._name = lines.entropy.identifier()
-        self._ticket: tuple[TransactionAttempts, int] | None = None
+        self._name = queues.entropy.identifier()
+        self._ticket: tuple[RetryState, int] | None = None
         """The transaction for which the queue holds a ticket, and its conflict count when it was taken."""
 
     @property
     def is_crowded(self) -> bool:
         """Whether the queue's throughput is limited by conflicts with other processes."""
-        return self._is_quick and self._rivals > 0
+        return self._is_quick and self._contending_processes > 0
 
     def add(self, turn: QueuedAttempt) -> None:
         """Add an attempt to the queue, where it waits for its turn."""
@@ -294,77 +297,92 @@ class _WaitQueue:
                 await self._run_round()
                 await asyncio.sleep(0)  # Let the transactions that must retry rejoin the queue.
                 if self._ticket is not None and self._ticket[0].is_over:
-                    self._ticket, self._fresh = None, {}
-                    await self._lines.tickets.release(self._name)
-                if not self._waiting and self._calm < _CALM_ROUNDS:
+                    self._ticket = None
+                    self._fresh = {}
+                    await self._queues.tickets.release(self._name)
+                if not self._waiting and self._uncontended_rounds < _MAX_UNCONTENDED_ROUNDS:
                     self._arrived.clear()
                     self._fresh = {}
                     await wait_at_most(self._arrived, _IDLE_S)
         except (CoterieError, TimeoutError):
             pass  # Release all waiters. If the keys cannot be read, they find that out concurrently.
         finally:
-            self._lines.remove(self)
+            self._queues.remove(self)
             while self._waiting:
                 self._waiting.pop().began.set()
         if self._ticket is not None:
-            await self._lines.tickets.release(self._name)
+            await self._queues.tickets.release(self._name)
 
     def _holds_up_others(self) -> bool:
-        return self.is_merged and (not self._is_quick or self._waiting[0].standing.takes_s > self._turn_s)
+        return self.is_merged and (not self._is_quick or self._waiting[0].retry_state.takes_s > self._turn_s)
 
     async def _handle_tickets(self) -> None:
         """Take a ticket if the first transaction is starving, and wait for the tickets of other processes."""
-        tickets, first = self._lines.tickets, self._waiting[0].standing
+        tickets = self._queues.tickets
+        first = self._waiting[0].retry_state
         lost = first.lost - (self._ticket[1] if self._ticket and self._ticket[0] is first else 0)
-        is_old = self._lines.time() - first.since > _POLL_S
+        is_old = self._queues.time() - first.since > _POLL_S
         starves = lost >= _LOSSES if first.is_slow else (lost >= 2 * _LOSSES and is_old)
         if starves:
-            self._ticket, self._fresh, self._calm = (first, first.lost), {}, 0
+            self._ticket = (first, first.lost)
+            self._fresh = {}
+            self._uncontended_rounds = 0
             await tickets.take(self._name, {*first.keys, *self.keys}, 2 * self._turn_limit_s(first) + _POLL_S)
         if first.lost > 2 * _LOSSES:  # The winning process has not seen the ticket yet.
             self._fresh = {}
             await asyncio.sleep(backoff_s(first.lost - 2 * _LOSSES, first_s=0.001, longest_s=0.016))
         if await tickets.wait({*self.keys, *self._used}, self._name):
-            self._fresh, self._calm, self._rivals = {}, 0, max(self._rivals, 1)
+            self._fresh = {}
+            self._uncontended_rounds = 0
+            self._contending_processes = max(self._contending_processes, 1)
 
-    def _turn_limit_s(self, standing: TransactionAttempts) -> float:
-        return min(self._turn_s + 2 * standing.takes_s, _LONGEST_TURN_S)
+    def _turn_limit_s(self, retry_state: RetryState) -> float:
+        return min(self._turn_s + 2 * retry_state.takes_s, _LONGEST_TURN_S)
 
     async def _run_round(self) -> None:
         if not self._fresh:
             await self._read(self.keys)
-        current, self._fresh = _Round(self._lines.store, self._fresh), {}
-        time = self._lines.time
+        current = _Round(self._queues.store, self._fresh)
+        self._fresh = {}
+        time = self._queues.time
         try:
             began = time()
             await self._fill(current)
             filled = time()
-            self._calm = self._calm + 1 if len(current.members) < 2 and not self._waiting else 0
+            self._uncontended_rounds = (
+                self._uncontended_rounds + 1 if len(current.members) < 2 and not self._waiting else 0
+            )
             has_won = bool(current.members) and await self._commit(current)
         finally:
             current.ended.set()
         if current.members or filled - began >= _TURN_S:
             self._is_quick = filled - began < min(4 * (time() - filled), self._turn_s)
         if current.hot and self._is_quick:
-            self._lines.merge(self)
-        if has_won and self._rivals:
-            self._rivals = self._rivals * 0.8 if self._rivals > 0.2 else 0.0
+            self._queues.merge(self)
+        if has_won and self._contending_processes:
+            self._contending_processes = (
+                self._contending_processes * 0.8 if self._contending_processes > 0.2 else 0.0
+            )
             await asyncio.sleep(
-                min(2 * self._rivals * (time() - filled), self._turn_s) * self._lines.entropy.random()
+                min(2 * self._contending_processes * (time() - filled), self._turn_s)
+                * self._queues.entropy.random()
             )
 
     async def _read(self, keys: Collection[str]) -> None:
-        began, store, listed = self._lines.time(), self._lines.store, list(keys)
+        began = self._queues.time()
+        store = self._queues.store
+        listed = list(keys)
         self._fresh = dict(zip(listed, await read_many(store, listed, store.get), strict=True))
-        self._turn_s = _TURN_S + 4 * (self._lines.time() - began)
+        self._turn_s = _TURN_S + 4 * (self._queues.time() - began)
 
     async def _fill(self, current: _Round) -> None:
         """Give each waiting transaction its turn, while the round has room and time left."""
-        time = self._lines.time
+        time = self._queues.time
         until = time() + self._turn_s
         while self._waiting:
-            turn, standing = self._waiting[0], self._waiting[0].standing
-            if current.members and (time() + standing.takes_s > until or not current.admits(standing)):
+            turn = self._waiting[0]
+            retry_state = self._waiting[0].retry_state
+            if current.members and (time() + retry_state.takes_s > until or not current.admits(retry_state)):
                 return
             heapq.heappop(self._waiting)
             turn.began.set()
@@ -374,7 +392,7 @@ class _WaitQueue:
             try:
                 # Limit the turn, because the transaction may be waiting for one that is queued behind it. If
                 # no other transaction is waiting, it can take its time.
-                await wait_at_most(turn.ended, self._turn_limit_s(standing))
+                await wait_at_most(turn.ended, self._turn_limit_s(retry_state))
                 while not (turn.ended.is_set() or self._waiting or current.members):
                     await wait_at_most(turn.ended, self._turn_s)
             finally:
@@ -403,14 +421,16 @@ class _WaitQueue:
         """
         if error.code == Conflict.code:
             await self._read(reads)
-        if self._fresh and (hot := changed(reads, self._fresh)):
-            self._rivals, self._calm = min(self._rivals + 1, 16), 0
-            for standing in current.members:
-                standing.lost += 1
+        hot = changed(reads, self._fresh) if self._fresh else None
+        if hot:
+            self._contending_processes = min(self._contending_processes + 1, 16)
+            self._uncontended_rounds = 0
+            for retry_state in current.members:
+                retry_state.lost += 1
             current.hot = hot
         else:
-            for standing in current.members:
-                standing.alone = True
+            for retry_state in current.members:
+                retry_state.alone = True
 
 
 def changed(before: Mapping[str, Entry | None], now: Mapping[str, Entry | None]) -> list[str]:

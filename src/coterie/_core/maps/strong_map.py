@@ -97,7 +97,9 @@ class StrongMap(MapValues[V], Synchronous):
     async def get_item(self, key: str) -> Item[V] | None:
         """Return the value of `key` with its version and expiry time, or None when it is absent."""
         entry = await binding_of(self).get(key)
-        return None if entry is None else Item(key, self.decode(entry), entry.version, expires_at(entry))
+        if entry is None:
+            return None
+        return Item(key, self.decode(entry), entry.version, expires_at(entry))
 
     async def put(
         self,
@@ -193,8 +195,10 @@ class StrongMap(MapValues[V], Synchronous):
         deleted during the scan may or may not be yielded.
         """
         binding = binding_of(self)
-        start, skipped = binding.locate_prefix(prefix), len(binding.prefix)
-        left, after = limit, ""
+        start = binding.locate_prefix(prefix)
+        skipped = len(binding.prefix)
+        left = limit
+        after = ""
         observed = binding.operations.observed("scan")
         with binding.operations.begin("scan", self.name, (prefix, limit)) as operation:
             while left is None or left > 0:
@@ -215,7 +219,8 @@ class StrongMap(MapValues[V], Synchronous):
         never finishes: to stop, leave the loop or close the generator.
         """
         binding = binding_of(self)
-        start, skipped = binding.locate_prefix(prefix), len(binding.prefix)
+        start = binding.locate_prefix(prefix)
+        skipped = len(binding.prefix)
         known: dict[str, int] = {}
         first = True
         async with aclosing(binding.store.watch(start)) as batches:
@@ -257,5 +262,6 @@ def _is_new_state(change: Change, known: dict[str, int]) -> bool:
     """
     if change.value is None:
         return known.pop(change.key, None) is not None
-    before, known[change.key] = known.get(change.key), hash((change.version, change.value))
+    before = known.get(change.key)
+    known[change.key] = hash((change.version, change.value))
     return before != known[change.key]

@@ -48,7 +48,7 @@ class Tickets:
         self._known: dict[Check, _Ticket] = {}
         """The known tickets, in queue order."""
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Read the tickets from the Store."""
         try:
             entries = (await self._store.scan(self._prefix)).entries
@@ -63,31 +63,38 @@ class Tickets:
         value = msgspec.msgpack.encode((sorted(keys), seconds))
         with suppress(CoterieError):
             await self._retention.put({self._prefix + name: value}, Commit(relaxed=True))
-        await self.look()
+        await self.poll()
 
     async def release(self, name: str) -> None:
         """Delete the ticket `name`."""
         await self._delete(self._prefix + name)
-        await self.look()
+        await self.poll()
 
     async def wait(self, keys: Set[str], name: str = "") -> bool:
         """Wait for the tickets ahead of `name` that name any of `keys`. Return whether there were any.
 
         Tickets that are taken during the wait are ignored, so no process waits forever.
         """
-        own = next((place.version for place in self._known if place.key == self._prefix + name), math.inf)
-        ahead = [place for place, each in self._known.items() if place.version < own and each.keys & keys]
+        own = next(
+            (ticket_id.version for ticket_id in self._known if ticket_id.key == self._prefix + name), math.inf
+        )
+        ahead = [
+            ticket_id
+            for ticket_id, each in self._known.items()
+            if ticket_id.version < own and each.keys & keys
+        ]
         time = asyncio.get_running_loop().time
-        for place in ahead:
-            began, looks = time(), 0
-            while ticket := self._known.get(place):
+        for ticket_id in ahead:
+            began = time()
+            polls = 0
+            while ticket := self._known.get(ticket_id):
                 if time() - began > ticket.seconds:
-                    await self._delete(place.key, place)  # The ticket's owner may have died.
-                    await self.look()
+                    await self._delete(ticket_id.key, ticket_id)  # The ticket's owner may have died.
+                    await self.poll()
                     break
-                await asyncio.sleep(backoff_s(looks, first_s=0.001, longest_s=0.032))
-                await self.look()
-                looks += 1
+                await asyncio.sleep(backoff_s(polls, first_s=0.001, longest_s=0.032))
+                await self.poll()
+                polls += 1
         return bool(ahead)
 
     async def _delete(self, key: str, *checks: Check) -> None:

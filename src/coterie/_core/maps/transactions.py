@@ -31,9 +31,9 @@ from ..codec.annotations import signature_of
 from ..concurrency.synchronous import Synchronous, sync_types
 from ..effects import (
     PLAIN,
-    Ask,
     Key,
     NoEffects,
+    OperationId,
     RecordedStep,
     SelfRecording,
     Step,
@@ -84,7 +84,7 @@ class TransactionBinding(msgspec.Struct, frozen=True, kw_only=True):
     store: Store
     entropy: Entropy
     operations: Operations = msgspec.field(default_factory=Operations)
-    lines: HotKeyQueues | None = None
+    wait_queues: HotKeyQueues | None = None
 
 
 class _Ended(msgspec.Struct, omit_defaults=True):
@@ -167,7 +167,8 @@ class Transaction:
     async def get(self, mapping: StrongMap[V], key: str, default: D) -> V | D: ...
     async def get(self, mapping: StrongMap[Any], key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default`. The commit fails if the entry changes in the meantime."""
-        draft, binding = self.draft, self._binding(mapping)
+        draft = self.draft
+        binding = self._binding(mapping)
         stored = binding.locate(key)
         if stored in draft.puts:
             return mapping.codec.decode(mapping.payload_of(Entry(stored, draft.puts[stored], 0)))
@@ -181,7 +182,8 @@ class Transaction:
         them. It is therefore safe to take the first entry of a waiting list. Entries that this transaction
         has put have version 0, and no `expires_at` yet.
         """
-        draft, binding = self._own_draft(), self._binding(mapping)
+        draft = self._own_draft()
+        binding = self._binding(mapping)
         start = binding.locate_prefix(prefix)
         # Entries that this transaction deleted, and unreadable ones, do not count, so read extra entries.
         wanted = limit + len(draft.deletes)
@@ -220,12 +222,14 @@ class Transaction:
         application knows are preserved. `ttl_s` works as in `StrongMap.put`.
         """
         binding = self._binding(mapping)
-        binding.draft_put(self.draft, stored := binding.locate(key, "write"), value, ttl_s)
+        stored = binding.locate(key, "write")
+        binding.draft_put(self.draft, stored, value, ttl_s)
         self.draft.ask("put", stored, value, ttl_s)
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
         """Remove the entry of `key` on commit, if there is one."""
-        self.draft.delete(stored := self._binding(mapping).locate(key, "write"))
+        stored = self._binding(mapping).locate(key, "write")
+        self.draft.delete(stored)
         self.draft.ask("delete", stored)
 
     def add(self, message: Staged) -> None:
@@ -364,19 +368,23 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
 
         def is_replayable(result: R) -> bool:
             """Return whether a replay can trust the recorded result, and need not rehearse the function."""
-            if not (
-                isinstance(step, RecordedStep) and self._is_identified and (digest := digest_of(identity))
-            ):
+            if not (isinstance(step, RecordedStep) and self._is_identified):
                 return False
-            codec, is_unchanged = self._results(), Ask("", digest).digest == step.ask.digest
+            digest = digest_of(identity)
+            if not digest:
+                return False
+            codec = self._results()
+            is_unchanged = OperationId("", digest).digest == step.operation_id.digest
             return is_unchanged and (codec.type is not Any or codec.decode(self._encode(result)) == result)
 
         async with step:
-            if step.record is not None and (replayed := await self._replay(bound, step, run)):
-                return replayed[0]
+            if step.record is not None:
+                replayed = await self._replay(bound, step, run)
+                if replayed:
+                    return replayed[0]
             with (
                 bound.operations.begin("transaction", self.name, self) as operation,
-                Contender(bound.store, bound.entropy, bound.lines, step) as contender,
+                Contender(bound.store, bound.entropy, bound.wait_queues, step) as contender,
             ):
                 return await self._run(operation, contender, run, is_replayable)
 
@@ -397,8 +405,10 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
         self, bound: TransactionBinding, step: Step, run: Callable[[Transaction], Awaitable[R]]
     ) -> tuple[R] | None:
         """Return an earlier attempt's result in a 1-tuple, or raise its error. None means run it now."""
-        if isinstance(step, RecordedStep) and isinstance(ended := _read_record(step.answer), _Ended):
-            return (self._results().decode(ended.value),)
+        if isinstance(step, RecordedStep):
+            ended = _read_record(step.answer)
+            if isinstance(ended, _Ended):
+                return (self._results().decode(ended.value),)
         return await rehearse(step, bound.store, lambda draft: _run_body(step, Transaction(draft, step), run))
 
     def _results(self) -> Codec[Any]:
@@ -451,10 +461,12 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
             # Kapałka, "On the Correctness of Transactional Memory", 2008).
             if not await txn.draft.reads_are_consistent():
                 return None
-            if txn.resource is not None and (meaning := txn.resource.meaning(error)) is not error:
-                if isinstance(meaning, Conflict):
-                    return None
-                raise meaning from error
+            if txn.resource is not None:
+                meaning = txn.resource.meaning(error)
+                if meaning is not error:
+                    if isinstance(meaning, Conflict):
+                        return None
+                    raise meaning from error
             if not (returned or is_outage(error)):
                 await txn.draft.end_unchanged(step)
             raise

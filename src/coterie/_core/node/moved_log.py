@@ -68,7 +68,8 @@ class MovedLog:
         return await self._inner.append(topic, partition, records) + self.base(topic, partition)
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
-        start, base = await self._find(topic, partition, offset), self.base(topic, partition)
+        start = await self._find(topic, partition, offset)
+        base = self.base(topic, partition)
         segment = await self._inner.read(topic, partition, start, limit=limit)
         records = tuple(original(stored, base) for stored in segment.records)
         if segment.next_offset >= self._end(topic, partition)[0]:
@@ -79,7 +80,8 @@ class MovedLog:
         await self._inner.wait(topic, partition, await self._find(topic, partition, offset))
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
-        bounds, base = await self._inner.bounds(topic, partition), self.base(topic, partition)
+        bounds = await self._inner.bounds(topic, partition)
+        base = self.base(topic, partition)
         first = bounds.first + base
         if bounds.first < self._end(topic, partition)[0]:
             oldest = (await self._inner.read(topic, partition, bounds.first, limit=1)).records
@@ -97,7 +99,8 @@ class MovedLog:
         end, source_end = self._end(topic, partition)
         if offset >= source_end:
             return offset - source_end + end
-        low, high = 0, end
+        low = 0
+        high = end
         middle = max(0, offset - source_end + end)  # This first guess is correct unless the source had gaps.
         while low < high:
             found = (await self._inner.read(topic, partition, middle, limit=1)).records

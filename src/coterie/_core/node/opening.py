@@ -85,7 +85,9 @@ async def _open_ports(
         stack.push_async_callback(wire.close)
         build = partial(Ports, clock=clock, entropy=entropy, wire=wire, credentials=credentials)
     else:
-        clock, entropy, build = given.clock, given.entropy, partial(msgspec.structs.replace, given)
+        clock = given.clock
+        entropy = given.entropy
+        build = partial(msgspec.structs.replace, given)
 
     async def connect(stack: AsyncExitStack) -> OpenedEngines:
         if given is not None:

@@ -50,7 +50,8 @@ def all_options(extensions: Iterable[type[Extension]] = ()) -> dict[str, Option]
     """Return the node's own options, and then those of `extensions`, by name."""
     options = dict(OPTIONS)
     for kind in settings_of(extensions):
-        if taken := options.keys() & {each.name for each in dataclasses.fields(kind)}:
+        taken = options.keys() & {each.name for each in dataclasses.fields(kind)}
+        if taken:
             raise InvalidConfiguration(f"{kind.__name__} has the setting {min(taken)}, whose name is taken")
         options |= options_of(kind)
     return options
@@ -86,7 +87,8 @@ def resolve(
     `InvalidConfiguration`, naming the source, for unknown keys and invalid values. With `strict=False`,
     unknown tables are ignored, for a caller that does not know the app's extensions.
     """
-    path, options = (directory or Path()) / CONFIG_FILE, all_options(extensions)
+    path = (directory or Path()) / CONFIG_FILE
+    options = all_options(extensions)
     for name, value in command_line.items():
         if value is not None and name not in options:
             raise InvalidConfiguration(
@@ -114,15 +116,20 @@ def _find(
     path: Path,
 ) -> Setting:
     if command_line.get(option.name) is not None:
-        value, source = command_line[option.name], f"command line ({option.flag})"
+        value = command_line[option.name]
+        source = f"command line ({option.flag})"
     elif secret_file := _secret_file(option, environ, file, path):
-        value, source = _read_setting(option, secret_file), f"the file {secret_file}"
+        value = _read_setting(option, secret_file)
+        source = f"the file {secret_file}"
     elif option.environment in environ:
-        value, source = environ[option.environment], f"environment ({option.environment})"
+        value = environ[option.environment]
+        source = f"environment ({option.environment})"
     elif option.name in file:
-        value, source = file[option.name], str(path)
+        value = file[option.name]
+        source = str(path)
     else:
-        value, source = option.default, "default"
+        value = option.default
+        source = "default"
     return Setting(option, _parsed(option, value, source), source)
 
 
@@ -161,7 +168,8 @@ def _secret_file(
         raise InvalidConfiguration(f"{' and '.join(given)} are both set", hint="keep one")
     if option.file_key not in given:
         return None
-    if type(source := given[option.file_key]) is not str or not source:
+    source = given[option.file_key]
+    if type(source) is not str or not source:
         raise InvalidConfiguration(f"{option.file_key} must be text, and not empty")
     return (path.parent / source).absolute()
 

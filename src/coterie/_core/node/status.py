@@ -92,9 +92,10 @@ async def node_statuses(runtime: Runtime, *, timeout_s: float | None = None) -> 
     """Return the status that each node reports, or the reason why it reported none."""
     members = members_of(runtime)
     answers = await FACTS.ask_all(runtime, None, timeout_s=timeout_s, members=members)
-    return [
-        status_of(member, answers.answered[member])
-        if member in answers.answered
-        else NodeStatus(member=member, facts=None, error=answers.failed[member])
-        for member in members
-    ]
+    statuses = []
+    for member in members:
+        if member in answers.answered:
+            statuses.append(status_of(member, answers.answered[member]))
+        else:
+            statuses.append(NodeStatus(member=member, facts=None, error=answers.failed[member]))
+    return statuses

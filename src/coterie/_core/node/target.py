@@ -52,7 +52,8 @@ def load_app(target: str) -> App:
 def module_of(path: Path) -> tuple[str, str]:
     """Return the full name of the module in a file, and the folder from which it can be imported."""
     path = path.resolve()
-    names, folder = [path.stem], path.parent
+    names = [path.stem]
+    folder = path.parent
     while (folder / "__init__.py").is_file() and folder.name.isidentifier():
         names.insert(0, folder.name)
         folder = folder.parent
@@ -131,9 +132,8 @@ def _load_module(name: str) -> ModuleType:
     except ModuleNotFoundError as error:
         if error.name is None or not (name == error.name or name.startswith(f"{error.name}.")):
             raise  # The application was found, but a module that it imports was not.
-        hint = (
-            f"did you mean {name}.py?"
-            if Path(f"{name}.py").is_file()
-            else "is it on the path? run from its folder. Name the program first, or in coterie.toml"
-        )
+        if Path(f"{name}.py").is_file():
+            hint = f"did you mean {name}.py?"
+        else:
+            hint = "is it on the path? run from its folder. Name the program first, or in coterie.toml"
         raise InvalidConfiguration(f"there is no module {name!r}", hint=hint) from None

@@ -48,8 +48,10 @@ class Bindings:
     def get(self, key: Key[T]) -> T | None:
         """Return the entry. If there is none, raise the error registered by `refuse`, or return None."""
         found = self._entries.get(key)
-        if found is None and (error := self._refusals.get(key[1] if isinstance(key, tuple) else key)):
-            raise error()
+        if found is None:
+            error = self._refusals.get(key[1] if isinstance(key, tuple) else key)
+            if error:
+                raise error()
         return cast("T | None", found)
 
     def check_loop(self) -> None:

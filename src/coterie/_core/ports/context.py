@@ -308,7 +308,8 @@ async def acting(change: Awaitable[T]) -> T:
     try:
         result = await change
     except BaseException as error:
-        call.acted |= outcome_of(error) is not Outcome.NOT_APPLIED
+        if outcome_of(error) is not Outcome.NOT_APPLIED:
+            call.acted = True
         raise
     finally:
         call.changing -= 1

@@ -301,9 +301,13 @@ def validate_key(key: str, max_bytes: int) -> None:
 
 def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
     """Raise `InvalidArgument` or `TooLarge` unless `commit` is well formed and within the engine's limits."""
-    puts, deletes, checks = commit.puts, commit.deletes, commit.checks
-    fences, ranges = commit.fences, commit.ranges
-    max_key, max_value = guarantees.max_key_bytes, guarantees.max_value_bytes
+    puts = commit.puts
+    deletes = commit.deletes
+    checks = commit.checks
+    fences = commit.fences
+    ranges = commit.ranges
+    max_key = guarantees.max_key_bytes
+    max_value = guarantees.max_value_bytes
     keys = [put.key for put in puts]
     keys += deletes
     written = len(keys)

@@ -45,7 +45,8 @@ class _Worker(asyncio.Protocol):
     """The node's end of the socket to one worker."""
 
     def __init__(self, template: _Template, pid: int) -> None:
-        self.template, self.pid = template, pid
+        self.template = template
+        self.pid = pid
         self.transport: asyncio.Transport
         self._reply: asyncio.Future[JobReply | None] | None = None
         self._buffer = bytearray()
@@ -165,7 +166,8 @@ class Workers:
             async with self._slots:
                 reply = await self._call(job, request)
         finally:
-            self._calls, self._last_used = self._calls - 1, loop.time()
+            self._calls = self._calls - 1
+            self._last_used = loop.time()
             self._timer = self._timer or loop.call_later(_IDLE_S, self._end_if_idle, context=Context())
         if reply.failure is None:
             return reply.value
@@ -222,13 +224,15 @@ class Workers:
             await self._end()
             self._template = await run_in_own_thread(_Template, self._program)
             await run_in_own_thread(self._template.wait_ready)
-        template, (ours, theirs) = self._template, socket.socketpair()
+        template = self._template
+        (ours, theirs) = socket.socketpair()
         with theirs:
             pid = await run_in_own_thread(template.ask, 0, theirs.fileno())
         if pid is None:
             ours.close()
             raise RemoteError("the process that starts workers has died", outcome=Outcome.NOT_APPLIED)
-        worker, loop = _Worker(template, pid), asyncio.get_running_loop()
+        worker = _Worker(template, pid)
+        loop = asyncio.get_running_loop()
         worker.transport, _ = await loop.create_unix_connection(lambda: worker, sock=ours)
         self._idle.append(worker)
 
@@ -245,14 +249,16 @@ class Workers:
         return self._exclusively(reap())
 
     def _end_if_idle(self) -> None:
-        loop, self._timer = asyncio.get_running_loop(), None
+        loop = asyncio.get_running_loop()
+        self._timer = None
         if self._calls or loop.time() < self._last_used + _IDLE_S:
             self._timer = loop.call_later(_IDLE_S, self._end_if_idle)
         else:
             self._exclusively(self._end(if_idle=True))
 
     async def _end(self, *, if_idle: bool = False) -> None:
-        if (template := self._template) is not None and not (if_idle and self._calls):
+        template = self._template
+        if template is not None and not (if_idle and self._calls):
             self._template = None
             while self._idle:
                 self._idle.pop().transport.abort()

@@ -56,7 +56,8 @@ def main() -> None:
         'In a script, put what starts the program under `if __name__ == "__main__":`',
     )
     try:
-        _import(program := msgspec.json.decode(sys.argv.pop(), type=WorkerProgram))
+        program = msgspec.json.decode(sys.argv.pop(), type=WorkerProgram)
+        _import(program)
         add_context()
         configure(program.log_level, program.log_format, program.node, own_process=True)
     except BaseException:  # noqa: BLE001 - the node reports it
@@ -70,7 +71,8 @@ def main() -> None:
                 workers.remove(pid)
                 control.sendall(NUMBER.pack(_kill(pid)))
             else:
-                workers.add(pid := _fork(control, received[1][0]))
+                pid = _fork(control, received[1][0])
+                workers.add(pid)
                 control.sendall(NUMBER.pack(pid))
     finally:
         for pid in workers:
@@ -83,9 +85,9 @@ def _import(program: WorkerProgram) -> None:
     for name, file in program.modules.items():
         if name != "__main__" and (name in sys.modules or "." in name or importlib.util.find_spec(name)):
             importlib.import_module(name)
-        elif (
-            spec := importlib.util.spec_from_file_location(name.replace("__main__", _SCRIPT), file)
-        ) and spec.loader:
+            continue
+        spec = importlib.util.spec_from_file_location(name.replace("__main__", _SCRIPT), file)
+        if spec and spec.loader:
             spec.loader.exec_module(sys.modules.setdefault(spec.name, importlib.util.module_from_spec(spec)))
 
 
@@ -181,17 +183,26 @@ def _call_each(job: Job, request: JobRequest, first: int) -> bytes:
 
     Stops at an input that raises or exceeds the timeout. The node then repeats that input as a step.
     """
-    function, call, step, now = _managed(job), CURRENT.get(), request.step, SystemClock().monotonic
-    results, room, timeout_s = list[msgspec.Raw](), MAX_BYTES // 4, job.declared.timeout_s or math.inf
-    until = (ended := now()) + SLICE_S
+    function = _managed(job)
+    call = CURRENT.get()
+    step = request.step
+    now = SystemClock().monotonic
+    results = list[msgspec.Raw]()
+    room = MAX_BYTES // 4
+    timeout_s = job.declared.timeout_s or math.inf
+    ended = now()
+    until = ended + SLICE_S
     try:
         for at, value in enumerate(job.declared.inputs.decode(request.arguments), first):
             call.work = step and msgspec.structs.replace(step, step_key=f"{step.step_key}-{at}")
-            began, encoded, ended = ended, _encoded(job, function(value)), now()
+            began = ended
+            encoded = _encoded(job, function(value))
+            ended = now()
             if ended - began > timeout_s:
                 return ENCODER.encode((results, False))
             results.append(msgspec.Raw(encoded))
-            if (room := room - len(encoded)) < 0 or ended > until:
+            room = room - len(encoded)
+            if room < 0 or ended > until:
                 break
     except MemoryError:  # The worker must be replaced.
         raise

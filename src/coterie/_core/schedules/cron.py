@@ -118,7 +118,8 @@ class Cron(msgspec.Struct, frozen=True):
 
     def _next_on_the_clock(self, at: float) -> float:
         """Find the next tick by iterating over wall-clock times, including times that the clock skips."""
-        minutes, hours = sorted(self.sets[0]), sorted(self.sets[1])
+        minutes = sorted(self.sets[0])
+        hours = sorted(self.sets[1])
         day = self.at(at).replace(tzinfo=None, hour=0, minute=0, second=0, microsecond=0) - timedelta(days=1)
         for _ in range(_MAX_DAYS):
             if self._matches(day):
@@ -132,7 +133,8 @@ class Cron(msgspec.Struct, frozen=True):
 
     def _next_elapsed(self, at: float) -> float:
         """Find the next tick by advancing through elapsed time, in steps of minutes, hours or days."""
-        minutes, hours = sorted(self.sets[0]), self.sets[1]
+        minutes = sorted(self.sets[0])
+        hours = self.sets[1]
         moment = math.floor(at / 60) * 60.0 + 60.0
         limit = moment + _MAX_DAYS * DAY_S
         while moment < limit:
@@ -166,7 +168,8 @@ class Cron(msgspec.Struct, frozen=True):
         moment = first.timestamp()
         if self.at(moment).replace(tzinfo=None) == local:
             return moment
-        before, after = first.replace(fold=1).timestamp(), moment
+        before = first.replace(fold=1).timestamp()
+        after = moment
         old = self.at(before).utcoffset()
         while after - before > 1:
             middle = (before + after) // 2
@@ -225,13 +228,19 @@ def _parse_field(text: str, what: str, low: int, high: int, expression: str) -> 
             raise InvalidConfiguration(f"{part!r} has no step from 1 to {high}, in {expression!r}")
         first, dash, last = span.partition("-")
         if span in {"*", "?"}:
-            start, end = low, min(high, 6) if what == "day of the week" else high
+            start = low
+            end = min(high, 6) if what == "day of the week" else high
         elif span == "l" and what == "day of the month":
             found.add(LAST)
             continue
         else:
             start = number(first)
-            end = number(last) if dash else high if slash else start
+            if dash:
+                end = number(last)
+            elif slash:
+                end = high
+            else:
+                end = start
         if end < start:
             raise InvalidConfiguration(f"the range {span!r} ends before it begins, in {expression!r}")
         found.update(range(start, end + 1, step or 1))

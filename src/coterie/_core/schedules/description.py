@@ -91,7 +91,10 @@ def _listed(values: list[int], name: Callable[[int], str]) -> str:
         if index + 1 < len(values) and values[index + 1] == value + 1:
             continue
         run = values[start : index + 1]
-        found += [f"{name(run[0])} to {name(run[-1])}"] if len(run) > 2 else [name(each) for each in run]
+        if len(run) > 2:
+            found.append(f"{name(run[0])} to {name(run[-1])}")
+        else:
+            found += [name(each) for each in run]
         start = index + 1
     return _joined(found)
 

@@ -66,7 +66,8 @@ class TickTask(Task[[float], None], StepKind):
         # The dot avoids clashes with the app's tasks, whose names have none. An @ would start a version.
         self.name = self.base = f"schedule.{quoted(name).replace('@', '%40')}"
         self.pool = ""  # A backlog of tasks must not delay a tick.
-        self._schedule, self._call = name, function
+        self._schedule = name
+        self._call = function
 
     def step_of(self, arguments: bytes) -> StepCall:
         return self.as_step(self, Arguments((), self._decode(arguments)))

@@ -62,7 +62,8 @@ async def schedule_states(schedules: Iterable[Schedule]) -> list[ScheduleState]:
 
 
 async def _state(schedule: Schedule) -> ScheduleState:
-    runs, record = schedule.workflow.runs(), await schedule.read()
+    runs = schedule.workflow.runs()
+    record = await schedule.read()
     decided = runs.clock.time() if record is None or record.paused else record.tick
     nodes = frozenset(node.name for node in runs.nodes)
     return ScheduleState(schedule, record, nodes, schedule.timing.next_after(decided))

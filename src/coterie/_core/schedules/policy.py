@@ -121,11 +121,14 @@ class ScheduleRecord(msgspec.Struct, frozen=True, kw_only=True):
     def failed(self) -> TickRecord | None:
         """The last finished tick, if it failed or crashed and the schedule is not paused."""
         ended = [run for run in self.runs if run.status in {"done", "failed", "crashed", "parked"}]
-        return ended[-1] if ended and ended[-1].status in {"failed", "crashed"} and not self.paused else None
+        if ended and ended[-1].status in {"failed", "crashed"} and not self.paused:
+            return ended[-1]
+        return None
 
     def with_ticks(self, *ticks: TickRecord) -> ScheduleRecord:
         """Return a copy of the record with `ticks` appended, discarding old ticks that have finished."""
-        runs, keep = [*self.runs, *ticks], _KEEP_STORED if self.definition else _KEEP
+        runs = [*self.runs, *ticks]
+        keep = _KEEP_STORED if self.definition else _KEEP
         # Ticks that were skipped during a long run must not push that run out of the history.
         last = max(runs, key=lambda run: run.ended)
         kept = [run for run in runs[:-keep] if run.is_open or (run is last and run.ended)]
@@ -164,9 +167,9 @@ class SchedulePolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 def default_policy(timing: Timing) -> SchedulePolicy:
     """Return the policy for a schedule that was declared without one."""
-    return (
-        SchedulePolicy(grace_s=min(60.0, timing.seconds)) if isinstance(timing, Every) else SchedulePolicy()
-    )
+    if isinstance(timing, Every):
+        return SchedulePolicy(grace_s=min(60.0, timing.seconds))
+    return SchedulePolicy()
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -249,7 +252,8 @@ def _decide_due(
         wanted = ticks[-1:]
     missed = ticks[: len(ticks) - len(wanted)]
     if missed or cut:
-        last, count = missed[-1] if missed else ticks[0], max(1, len(missed))
+        last = missed[-1] if missed else ticks[0]
+        count = max(1, len(missed))
         record = record.with_ticks(TickRecord(tick=last, status=TickStatus.MISSED, count=count))
     if not wanted:
         return Decided(msgspec.structs.replace(record, tick=ticks[-1]))

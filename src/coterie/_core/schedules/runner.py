@@ -101,7 +101,8 @@ class ScheduleRunner:
 
     def apply(self, batch: ChangeBatch) -> None:
         """Update the cached record from a watch, unless this node has since written a newer version."""
-        if batch.changes and (change := batch.changes[-1]).value is not None:
+        change = batch.changes[-1] if batch.changes else None
+        if change is not None and change.value is not None:
             if change.version > self._version:
                 self._cache_record(read_record(change.value), change.version, followed=not batch.snapshot)
         elif batch.changes or self._version <= batch.revision:
@@ -110,9 +111,13 @@ class ScheduleRunner:
 
     def _cache_record(self, record: ScheduleRecord | None, version: int, *, followed: bool) -> None:
         """Cache the record, and note on a monotonic clock when this node learned of the latest decision."""
-        self._record, self._version, self._changed_at = record, version, self._boottime()
+        self._record = record
+        self._version = version
+        self._changed_at = self._boottime()
         if record is not None and record.at != self._known_at:
-            self._known_at, self._known_since_s, self._followed = record.at, self._changed_at, followed
+            self._known_at = record.at
+            self._known_since_s = self._changed_at
+            self._followed = followed
 
     async def _step(self) -> None:
         """Wait for the next tick, or decide one that is due."""
@@ -121,7 +126,8 @@ class ScheduleRunner:
         record = self._record
         # Open runs may have finished. Finding out costs reads, so first check whether it would matter.
         ended = record and replace(record, runs=tuple(run for run in record.runs if not run.is_open))
-        if isinstance(action := self._decide(ended, now), Wait):
+        action = self._decide(ended, now)
+        if isinstance(action, Wait):
             left_s = self._longest_sleep_s
             if ended != record:
                 left_s -= self._boottime() - self._changed_at
@@ -140,10 +146,13 @@ class ScheduleRunner:
 
         If there is nothing to commit yet, return the refreshed record and the `Wait` instead.
         """
-        stored, version = self._record, self._version
+        stored = self._record
+        version = self._version
         record = stored and await self._schedule.refreshed(stored)
-        now, draft = await self._clock.after(0), Draft(self._runtime.ports.store)
-        if isinstance(action := self._decide(record, now), Decided):
+        now = await self._clock.after(0)
+        draft = Draft(self._runtime.ports.store)
+        action = self._decide(record, now)
+        if isinstance(action, Decided):
             record = replace(action.record, at=now, node=self._runtime.name)
             if action.tick is not None:
                 record = record.with_ticks(await self._schedule.draft_tick(draft, action.tick))
@@ -166,10 +175,9 @@ class ScheduleRunner:
 
     async def _wait_until_unblocked(self, record: ScheduleRecord, wait: Wait) -> None:
         """Wait until the run that blocks a due tick has finished, or until `wait` expires."""
-        if (
-            self._schedule.timing.next_after(record.tick) > (now := await self._clock.after(0))
-            or record.paused
-        ):
+        next_tick = self._schedule.timing.next_after(record.tick)
+        now = await self._clock.after(0)
+        if next_tick > now or record.paused:
             return  # No tick is due.
         active = next((run for run in record.runs if run.is_active), None)
         wait_s = max(wait.until - now, 0.001)

@@ -170,8 +170,10 @@ class Schedule(Synchronous):
             raise InvalidArgument(f"a parked tick can retry, restart or end, but not {how!r}")
 
         async def settle(_key: str, resent: bool) -> None:
-            parked = [] if (record := await self.read()) is None else record.parked
-            if paths := [run.run for run in parked if round(run.tick, 6) == round(tick, 6)]:
+            record = await self.read()
+            parked = [] if record is None else record.parked
+            paths = [run.run for run in parked if round(run.tick, 6) == round(tick, 6)]
+            if paths:
                 if how == "end":
                     await terminate(self._runs, paths[0])
                 else:
@@ -184,11 +186,9 @@ class Schedule(Synchronous):
 
     async def _pause(self, *, paused: bool) -> None:
         async def switch(_draft: Draft, record: ScheduleRecord, now: float) -> ScheduleRecord:
-            return (
-                record
-                if record.paused == paused
-                else replace(record, paused=paused, tick=max(record.tick, now))
-            )
+            if record.paused == paused:
+                return record
+            return replace(record, paused=paused, tick=max(record.tick, now))
 
         await self._change("pause" if paused else "resume", switch)
 
@@ -201,8 +201,10 @@ class Schedule(Synchronous):
             if step.record is not None:
                 return
             async for _ in Attempts(runs.entropy):
-                draft, now = Draft(runs.store), await runs.clock.after(0)
-                record = read_record(found) if (found := await draft.read(key)) else self.first_record(now)
+                draft = Draft(runs.store)
+                now = await runs.clock.after(0)
+                found = await draft.read(key)
+                record = read_record(found) if found else self.first_record(now)
                 draft.put(key, ENCODER.encode(await change(draft, record, now)))
                 if await runs.commit(draft, step) is not None:
                     return
@@ -223,7 +225,8 @@ class Schedule(Synchronous):
         now = self._runs.clock.time()
         if since.tzinfo is None or until.tzinfo is None or until.timestamp() > now:
             raise InvalidArgument(f"from {since} to {until} is not a past time with a time zone")
-        first, last = since.timestamp() - 1e-6, until.timestamp() - 1e-6
+        first = since.timestamp() - 1e-6
+        last = until.timestamp() - 1e-6
         ticks, cut = due(self.timing, first, last, most=_MAX_BACKFILLED)
         if cut:
             raise InvalidArgument(
@@ -256,7 +259,8 @@ class Schedule(Synchronous):
 
     def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[Any, ...], dict[str, Any]]:
         """Return the `Starter` of a tick's run, with the positional and keyword arguments to pass."""
-        workflow, time = self.workflow, time_of(tick)
+        workflow = self.workflow
+        time = time_of(tick)
         if not self.starts_runs:
             key = hashlib.blake2b(self.name.encode(), digest_size=8).hexdigest() if workflow.queue else ""
             return workflow.options(id=time, key=key), (tick,), {}
@@ -272,7 +276,8 @@ class Schedule(Synchronous):
                 start = self.workflow.to_start(args, kwargs, starter.chosen, None, starter.chosen.id)
                 return _outcome(tick, await draft_start(runs, draft, start))
         except (InvalidArgument, KeyReused, PermissionDenied) as error:
-            now, text = runs.clock.time(), f"{type(error).__name__}: {error}"[:_MAX_ERROR]
+            now = runs.clock.time()
+            text = f"{type(error).__name__}: {error}"[:_MAX_ERROR]
             return TickRecord(tick=tick, status=TickStatus.FAILED, started=now, ended=now, error=redact(text))
 
     async def read(self) -> ScheduleRecord | None:
@@ -308,11 +313,10 @@ def time_of(tick: float) -> str:
 def _outcome(tick: float, run: RunRecord) -> TickRecord:
     """Build the `TickRecord` of a tick from the record of its run."""
     if run.status in {Status.FAILED, Status.CANCELLED}:
-        status = (
-            TickStatus.CRASHED
-            if run.outcome.cause and run.outcome.cause.code == NodeLost.code
-            else TickStatus.FAILED
-        )
+        if run.outcome.cause and run.outcome.cause.code == NodeLost.code:
+            status = TickStatus.CRASHED
+        else:
+            status = TickStatus.FAILED
     elif run.status is Status.QUEUED:
         status = TickStatus.WAITING
     elif run.status in ON_TIMER:

@@ -165,7 +165,8 @@ class Schedules(Synchronous, Generic[*Ts]):
         of schedules.
         """
         _check_id(id)
-        workflow, timing = self.workflow, _timing(cron, tz, every_s)
+        workflow = self.workflow
+        timing = _timing(cron, tz, every_s)
         start = workflow.to_start(args, {}, RunOptions(id=id), None, id)
         if len(start.arguments) > _MAX_ARGUMENT_BYTES:
             raise TooLarge(
@@ -175,7 +176,8 @@ class Schedules(Synchronous, Generic[*Ts]):
         if not isinstance(cast("object", policy), SchedulePolicy | None):
             raise InvalidArgument(f"policy must be a SchedulePolicy, not {policy!r:.60}")
         when = timing.seconds if isinstance(timing, Every) else (timing.expression, timing.zone)
-        policy, arguments = policy or default_policy(timing), workflow.payload_hook.encode(start.arguments)
+        policy = policy or default_policy(timing)
+        arguments = workflow.payload_hook.encode(start.arguments)
         definition = ENCODER.encode(_Definition(when, policy, arguments, current().principal))
         schedule = StoredSchedule(workflow, id, definition)
         async with begin_step(f"add {schedule.name}", when, policy, start.digest) as step:
@@ -188,7 +190,8 @@ class Schedules(Synchronous, Generic[*Ts]):
         """Return the schedule with this id, for example to pause it. Raises `NotFound` if there is none."""
         _check_id(id)
         definition = await recorded(f"get {self.name}:{id}", partial(self.definition_of, id), bytes)
-        if not definition or not self._may_access(schedule := StoredSchedule(self.workflow, id, definition)):
+        schedule = StoredSchedule(self.workflow, id, definition) if definition else None
+        if schedule is None or not self._may_access(schedule):
             raise NotFound(f"the {self.workflow.kind} {self.name} has no schedule {id!r}")
         return schedule
 
@@ -243,7 +246,8 @@ class Schedules(Synchronous, Generic[*Ts]):
         async for id_, stored in self.records():
             if stored.failed or any(run.is_open for run in stored.runs):
                 schedule = StoredSchedule(self.workflow, id_, stored.definition)
-                if (record := await schedule.refreshed(stored)).parked or record.failed:
+                record = await schedule.refreshed(stored)
+                if record.parked or record.failed:
                     found.append((schedule, record))
         return [schedule for schedule, _ in sorted(found, key=lambda each: not each[1].parked)[:limit]]
 
@@ -274,7 +278,8 @@ class Schedules(Synchronous, Generic[*Ts]):
 
     async def _count(self, schedule: StoredSchedule, change: int) -> Commit:
         """Return a commit that adds `change` to the count of schedules."""
-        counts, key = self._counts(), str(crc32(schedule.id.encode()) % _COUNTER_SHARDS)
+        counts = self._counts()
+        key = str(crc32(schedule.id.encode()) % _COUNTER_SHARDS)
         _, count, version = await counts.get(key) or (key, 0, ABSENT)
         if count + change > 0:
             return counts.put(key, count + change, expect=version)

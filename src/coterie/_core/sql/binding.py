@@ -157,7 +157,9 @@ class TablesBinding:
         """
         is_mysql = self.connector.dialect is Dialect.MYSQL
         target, hint = (f" {table}", " FORCE INDEX (PRIMARY)") if is_mysql else ("", "")
-        return f"DELETE{target} FROM {table}{hint}" if verb == "DELETE" else f"UPDATE {table}{hint}"
+        if verb == "DELETE":
+            return f"DELETE{target} FROM {table}{hint}"
+        return f"UPDATE {table}{hint}"
 
     async def stuck(self, limit: int = 100) -> list[StuckRow]:
         """Return the first `limit` outbox rows that could not be applied."""
@@ -189,9 +191,11 @@ class TablesBinding:
 
         Age alone is not enough, because a parked run may be retried at any time.
         """
-        store, now = self.runtime.ports.store, int(self.runtime.ports.clock.time())
+        store = self.runtime.ports.store
+        now = int(self.runtime.ports.clock.time())
         due = "SELECT step_key, owner FROM coterie_step WHERE check_at < :now AND source = :source LIMIT 500"
-        delete, update = self.by_key("DELETE", "coterie_step"), self.by_key("UPDATE", "coterie_step")
+        delete = self.by_key("DELETE", "coterie_step")
+        update = self.by_key("UPDATE", "coterie_step")
         while rows := (await self.execute(due, now=now)).rows:
             gone = [key for key, owner in rows if not (await store.scan(owner, limit=1)).entries]
             await self.execute(

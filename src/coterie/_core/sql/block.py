@@ -41,7 +41,8 @@ class TablesBlock(Block):
     async def open(self) -> None:
         runtime = self.runtime
         for tables in runtime.app.declared(BaseTables).values():
-            self.databases.append(binding := TablesBinding(runtime, tables.connector, tables.source))
+            binding = TablesBinding(runtime, tables.connector, tables.source)
+            self.databases.append(binding)
             runtime.bindings[TablesBinding, tables.connector] = binding
             if (runs := runtime.bindings.get(Runs)) is not None:
                 runs.outboxes.append(binding)

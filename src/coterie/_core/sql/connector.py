@@ -41,7 +41,8 @@ class Dialect(enum.Enum):
     @classmethod
     def called(cls, name: str) -> Dialect:
         """Return the dialect that SQLAlchemy or Django calls `name`."""
-        if (found := cls.__members__.get(name.upper().replace("MARIADB", "MYSQL"))) is None:
+        found = cls.__members__.get(name.upper().replace("MARIADB", "MYSQL"))
+        if found is None:
             raise InvalidConfiguration(f"own tables can be in PostgreSQL, MySQL or SQLite, and not in {name}")
         return found
 
@@ -214,19 +215,20 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 def _trouble_of_driver(error: BaseException) -> DriverErrorKind | None:
     if name := getattr(error, "sqlite_errorname", None):
-        return (
-            DriverErrorKind.NO_TABLE
-            if "no such table" in str(error)
-            else _BY_CODE.get(name[: len("SQLITE_BUSY")])
-        )
+        if "no such table" in str(error):
+            return DriverErrorKind.NO_TABLE
+        return _BY_CODE.get(name[: len("SQLITE_BUSY")])
     if error.args and type(error.args[0]) is int and error.args[0]:
         return _BY_CODE.get(error.args[0])
-    if state := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
+    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    if state:
         # PostgreSQL uses this code for mistakes in a statement, but PgBouncer uses it for all its own errors.
         if state == "08P01" and _is_from_postgres_itself(error):
             return None
         return DriverErrorKind.AWAY if state.startswith("08") else _BY_CODE.get(state)
-    return DriverErrorKind.AWAY if type(error).__name__ in {"OperationalError", "InterfaceError"} else None
+    if type(error).__name__ in {"OperationalError", "InterfaceError"}:
+        return DriverErrorKind.AWAY
+    return None
 
 
 def _is_from_postgres_itself(error: BaseException) -> bool:

@@ -190,15 +190,18 @@ def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
     try:
         with resumed(letter.context):
             if isinstance(content, _Message):
-                if (destination := runtime.app.state(Destinations).get(letter.name)) is None:
+                destination = runtime.app.state(Destinations).get(letter.name)
+                if destination is None:
                     raise NotFound(f"this version of the program declares no {letter.name}")
                 destination.restore(content.payload).stage(draft)
                 return ""
-            if (workflow := runtime.app.declared(Workflow).get(letter.name)) is None:
+            workflow = runtime.app.declared(Workflow).get(letter.name)
+            if workflow is None:
                 raise NotFound(f"this version of the program declares no workflow {letter.name!r}")
             if isinstance(content, _Start):
                 return _stage_start(draft, workflow, content).path
-            (run := Handle(workflow, content.id)).staged(draft, content.message)
+            run = Handle(workflow, content.id)
+            run.staged(draft, content.message)
             return run.path
     finally:
         CURRENT.reset(before)
@@ -206,16 +209,19 @@ def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
 
 async def apply_row(runtime: Runtime, body: bytes) -> None:
     """Commit a row's action. Does nothing if the row's run was changed concurrently."""
-    stage(runtime, draft := Draft(runtime.ports.store), body)
+    draft = Draft(runtime.ports.store)
+    stage(runtime, draft, body)
     await draft.prepare()
     await runtime.bindings[Runs].commit(draft, PLAIN)
 
 
 def _stage_start(draft: Draft, workflow: Workflow[..., Any], start: _Start) -> Handle[Any]:
-    if (queue := workflow.runs().queues.get(start.queue)) is None and start.queue:
+    queue = workflow.runs().queues.get(start.queue)
+    if queue is None and start.queue:
         raise NotFound(f"this version of the program declares no queue {start.queue!r}")
     chosen = asdict(start) | {"queue": queue}
-    workflow.check(arguments := chosen.pop("arguments"))
+    arguments = chosen.pop("arguments")
+    workflow.check(arguments)
     message = chosen.pop("message")
     given = asdict(workflow.arguments.decode(arguments))
     run = workflow.to_start((), given, RunOptions(**chosen), message, start.id)

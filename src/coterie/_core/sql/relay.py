@@ -117,7 +117,8 @@ class Relay:
     async def run(self) -> NoReturn:
         """Relay rows, and delete step records that are no longer needed, until cancelled."""
         background = Background(self._runtime.ports.entropy.random, longest_pause_s=5.0)
-        self._wakers.add(wake := partial(asyncio.get_running_loop().call_soon_threadsafe, self._wakeup.set))
+        wake = partial(asyncio.get_running_loop().call_soon_threadsafe, self._wakeup.set)
+        self._wakers.add(wake)
         try:
             background.run("cleaning the records of steps", self._keep_cleaning)
             background.run("checking which engine drains the outbox", self._keep_checking_engine)
@@ -175,18 +176,22 @@ class Relay:
     async def _move(self) -> bool:
         """Apply one batch, setting aside the rows that fail. Return False if there were no rows."""
         most = min(_BATCH, self._store.guarantees.max_commit_keys // _KEYS_PER_ROW - 1)
-        ids, tokens = ", ".join(str(id_) for id_, _ in self._applied), [token for _, token in self._applied]
+        ids = ", ".join(str(id_) for id_, _ in self._applied)
+        tokens = [token for _, token in self._applied]
         begin = self._tables.by_key("DELETE", "coterie_outbox")
         delete = [f"{begin} WHERE id IN ({ids}) AND token IN {listed(tokens)}"] if ids else []
         untried = f"retry_at = 0 AND lane NOT IN ({HELD_LANES})"
         rows = await self._read(untried, most, *delete)
         self._has_backlog = len(rows) == most
-        keep_coming, self._applied = bool(self._applied), []
+        keep_coming = bool(self._applied)
+        self._applied = []
         if len(rows) < most and asyncio.get_running_loop().time() >= self._next_retry:
             rows += await self._read_retries(min(_RETRY_BATCH, most - len(rows)))
-        found, rows = len(rows), await self._with_bodies(rows)
+        found = len(rows)
+        rows = await self._with_bodies(rows)
         while rows and (error := await self._apply(rows)) is not None:
-            if failures := await self._find_failures(rows) if len(rows) > 1 else {rows[0]: error}:
+            failures = await self._find_failures(rows) if len(rows) > 1 else {rows[0]: error}
+            if failures:
                 await self._mark_failed(failures)
                 first_failed = {row.lane: row.id for row in failures}
                 rows = [row for row in rows if row.id < first_failed.get(row.lane, math.inf)]
@@ -222,7 +227,9 @@ class Relay:
             f"ORDER BY retry_at LIMIT {most}",
             now=int(self._runtime.ports.clock.time()),
         )
-        return await self._read(f"lane IN {listed([lane for (lane,) in due.rows])}", most) if due.rows else []
+        if due.rows:
+            return await self._read(f"lane IN {listed([lane for (lane,) in due.rows])}", most)
+        return []
 
     async def _with_bodies(self, rows: list[_Row]) -> list[_Row]:
         """Return the leading small rows or, if the first row is large, only that row with its body."""
@@ -234,10 +241,13 @@ class Relay:
 
     async def _apply(self, rows: list[_Row]) -> Exception | None:
         """Commit the actions of `rows`. Return the error if one row, or the batch as a whole, is rejected."""
-        draft, keys, is_prepared = Draft(self._store), RunKeys(self._runtime.app.name), False
+        draft = Draft(self._store)
+        keys = RunKeys(self._runtime.app.name)
+        is_prepared = False
         applied = [(row.id, row.token) for row in rows]
         draft.reads[self._key] = self._receipt
-        draft.put(self._key, receipt := msgspec.msgpack.encode(applied))
+        receipt = msgspec.msgpack.encode(applied)
+        draft.put(self._key, receipt)
         try:
             paths = [stage(self._runtime, draft, row.body or b"") for row in rows]
             await draft.read_all({keys.record(path) for path in paths if path})
@@ -253,7 +263,8 @@ class Relay:
                 raise
             return error
         draft.notify()
-        self._receipt, self._applied = Entry(self._key, receipt, version), applied
+        self._receipt = Entry(self._key, receipt, version)
+        self._applied = applied
         return None
 
     async def _find_failures(self, rows: list[_Row]) -> dict[_Row, Exception]:
@@ -261,7 +272,9 @@ class Relay:
 
         Return each lane's first failing row and its error.
         """
-        draft, failures, held = Draft(self._store), dict[_Row, Exception](), set[str]()
+        draft = Draft(self._store)
+        failures = dict[_Row, Exception]()
+        held = set[str]()
         for row in (row for row in rows if row.lane not in held):
             try:
                 stage(self._runtime, draft, row.body or b"")
@@ -288,7 +301,8 @@ class Relay:
                     text,
                 )
         cases = " ".join(f"WHEN {row.id} THEN :error_{row.id}" for row in texts)
-        ids, tokens = ", ".join(str(row.id) for row in texts), listed([row.token for row in texts])
+        ids = ", ".join(str(row.id) for row in texts)
+        tokens = listed([row.token for row in texts])
         await self._tables.execute(
             f"{self._tables.by_key('UPDATE', 'coterie_outbox')} "
             f"SET error = CASE id {cases} END, retry_at = :at WHERE id IN ({ids}) AND token IN {tokens}",
@@ -322,7 +336,8 @@ class Relay:
     @asynccontextmanager
     async def _listening(self, is_lost: asyncio.Event) -> AsyncGenerator[None, None]:
         """Set `_wakeup` on each notification. Every PostgreSQL driver has its own API for notifications."""
-        loop, call = asyncio.get_running_loop(), self._tables.call
+        loop = asyncio.get_running_loop()
+        call = self._tables.call
         opening = loop.create_task(call(self._open_listener))
 
         async def close() -> None:
@@ -351,7 +366,8 @@ class Relay:
                 await driver.add_listener(CHANNEL, lambda *_: self._wakeup.set())
                 driver.add_termination_listener(lambda _: is_lost.set())
             elif hasattr(driver, "fileno"):
-                loop.add_reader(descriptor := os.dup(driver.fileno()), read)
+                descriptor = os.dup(driver.fileno())
+                loop.add_reader(descriptor, read)
                 stack.callback(os.close, descriptor)
                 stack.callback(loop.remove_reader, descriptor)
             self._is_listening = hasattr(driver, "add_listener") or hasattr(driver, "fileno")

@@ -98,7 +98,8 @@ class _Connection:
         self._is_async = is_async
 
     def execute(self, statement: str, **parameters: object) -> SqlResult:
-        connection, dialect = self._connection, self._connection.dialect
+        connection = self._connection
+        dialect = self._connection.dialect
         if not connection.in_transaction():
             if statement.startswith(_AUTOCOMMITTED) and Dialect.called(dialect.name) is not Dialect.SQLITE:
                 connection.execution_options(isolation_level="AUTOCOMMIT")
@@ -151,9 +152,10 @@ def _is_autocommit(dialect: sa.Dialect, driver: Any) -> bool:
         return False
 
 
-def _note_closed_socket(context: sa.engine.ExceptionContext) -> None:
+def _detect_closed_socket(context: sa.engine.ExceptionContext) -> None:
     """Treat as a lost connection the `RuntimeError` that aiomysql raises on uvloop after a disconnect."""
-    error, connection = context.original_exception, context.connection
+    error = context.original_exception
+    connection = context.connection
     if isinstance(error, RuntimeError) and "the handler is closed" in str(error) and connection is not None:
         driver: Any = connection.connection.driver_connection
         driver.close()
@@ -181,7 +183,7 @@ class Alchemy(Connector):
         _ENGINES.add(found)
         self.dialect: Dialect = Dialect.called(found.dialect.name)
         if found.driver == "aiomysql":
-            sa.event.listen(found, "handle_error", _note_closed_socket)
+            sa.event.listen(found, "handle_error", _detect_closed_socket)
 
     def __repr__(self) -> str:
         return f"the database {self._engine.url!r}"
@@ -195,7 +197,8 @@ class Alchemy(Connector):
         return f"pass your metadata to app.sqlalchemy, and run create_all or Alembic; or run this SQL:{sql}"
 
     def create_tables(self) -> None:
-        add_tables(metadata := sa.MetaData())
+        metadata = sa.MetaData()
+        add_tables(metadata)
         metadata.create_all(self._engine)
 
     @contextmanager
@@ -213,7 +216,8 @@ class Alchemy(Connector):
             raise InvalidArgument(
                 "an AsyncSession needs the tables of an AsyncEngine: app.sqlalchemy(engine)"
             )
-        if not isinstance(session := getattr(session, "sync_session", session), Session):
+        session = getattr(session, "sync_session", session)
+        if not isinstance(session, Session):
             raise InvalidArgument(f"the first argument must be a session, not {session!r:.60}")
         bind = session.get_bind().engine
         if bind.pool is not self._engine.pool and _location(bind.url) != _location(self._engine.url):

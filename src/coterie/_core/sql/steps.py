@@ -26,10 +26,10 @@ from ..codec.annotations import signature_of, type_of
 from ..concurrency.background import backoff_s
 from ..concurrency.synchronous import Synchronous, counts_as_async, has_loop, in_thread, is_plain, sync_types
 from ..effects import (
-    Ask,
     Execution,
     Intent,
     NoEffects,
+    OperationId,
     RecordKind,
     current_scope,
     deserialize_error,
@@ -146,7 +146,8 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
     ) -> None:
         self.__name__: str = function.__name__
         self.__qualname__: str = function.__qualname__
-        self.__module__, self.__doc__ = function.__module__, function.__doc__
+        self.__module__ = function.__module__
+        self.__doc__ = function.__doc__
         self.is_plain: bool = is_plain(function)
         if self.is_plain == connector.is_async:
             wanted = "`async def`" if connector.is_async else "a plain `def`"
@@ -165,8 +166,13 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         except InvalidConfiguration as error:
             hint = "in place of an object of an ORM, pass or return its primary key"
             raise InvalidConfiguration(f"{self.__name__}: {error.message}", hint=hint) from error
-        self._app, self._source, self._connector, self._function = app, source, connector, function
-        self._isolation, self._idle_s, self._idle_ms = isolation, idle_s, str(math.ceil(idle_s * 1000))
+        self._app = app
+        self._source = source
+        self._connector = connector
+        self._function = function
+        self._isolation = isolation
+        self._idle_s = idle_s
+        self._idle_ms = str(math.ceil(idle_s * 1000))
 
         def call(*args: Any, **kwargs: Any) -> object:
             return self(*args, **kwargs)
@@ -216,7 +222,8 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         record_key = text_digest(key)
         check_at = int(SystemClock().time()) + KEPT_S
         record = _Record(record_key, self._source, RunKeys(self._app.name).record(run), check_at)
-        token = _ONCE.set(once := Once(self, record, results))
+        once = Once(self, record, results)
+        token = _ONCE.set(once)
         try:
             yield once
         finally:
@@ -226,7 +233,8 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         if self._connector.is_in_transaction():  # Join the transaction that is already open.
             with self._connector.connect() as sql:
                 return cast("R", sql.call(self._function, args, kwargs))
-        execution = None if (here := CURRENT.get(None)) is None else here.execution
+        here = CURRENT.get(None)
+        execution = None if here is None else here.execution
         # The call must be recorded in the execution's journal.
         if isinstance(execution, Execution) and not execution.repeatable:
             return self.sync(*args, **kwargs)
@@ -264,12 +272,15 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         return returned[0] if returned or once is None else cast("R", once.results.decode(outcome))
 
     async def _call(self, given: Arguments) -> R:
-        if isinstance(scope := current_scope(), NoEffects):
+        scope = current_scope()
+        if isinstance(scope, NoEffects):
             raise scope.refusal()
         if (execution := recording()) is None:
             return self._decoded(await acting(self._run(None, given)))
-        ask = Ask(f"transaction {self.__qualname__}", digest_of((given.positional, given.keywords)))
-        async with Intent(execution, ask, is_effect=True) as intent:
+        operation_id = OperationId(
+            f"transaction {self.__qualname__}", digest_of((given.positional, given.keywords))
+        )
+        async with Intent(execution, operation_id, is_effect=True) as intent:
             if intent.record is None:
                 try:
                     record = self._record(intent.key, self._owner_of(execution), 0)
@@ -329,7 +340,8 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
 
     async def _run(self, record: _Record | None, given: Arguments) -> bytes:
         """Run the transaction unless it has already committed, and return its encoded result."""
-        binding, time = self._binding, asyncio.get_running_loop().time
+        binding = self._binding
+        time = asyncio.get_running_loop().time
         hook = binding.runtime.app.payload_hook
         run: Callable[[Callable[[], bytes | Cause]], Awaitable[bytes | Cause]]
         run = in_thread if self.is_plain else self._connector.bridged
@@ -359,10 +371,12 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
     ) -> bytes | Cause:
         """Make one attempt. Return the encoded result, or the error with which the step was abandoned."""
         with self._connector.connected() as sql, self._idle_limit(sql), sql.atomic(self._isolation):
-            if record is not None and (found := self._claim(sql, record, None)) is not None:
-                if found == (None, None):
-                    raise Diverged(f"{self.__name__} has committed by itself, and was then interrupted")
-                return _read_cause(found[1]) if found[0] is None else hook.decode_result(found[0])
+            if record is not None:
+                found = self._claim(sql, record, None)
+                if found is not None:
+                    if found == (None, None):
+                        raise Diverged(f"{self.__name__} has committed by itself, and was then interrupted")
+                    return _read_cause(found[1]) if found[0] is None else hook.decode_result(found[0])
             if record is None and self._connector.dialect is Dialect.POSTGRESQL:
                 sql.execute(f"SELECT {_LIMIT_IDLING}", idle_ms=self._idle_ms)
             with self._detect_idle_abort(time):
@@ -418,7 +432,8 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
 
     def _encoded(self, result: Any) -> bytes:
         try:
-            copy = self._result.decode(encoded := self._result.encode(result))
+            encoded = self._result.encode(result)
+            copy = self._result.decode(encoded)
             if self._result.type is Any and copy != result:
                 raise TypeError(f"its {type(result).__name__} would come back changed")
         except (*UNENCODABLE, InvalidArgument) as error:

@@ -195,7 +195,8 @@ class BaseTables:
 
     def _notify_relay(self) -> None:
         """Wake the relay after a commit. A `NOTIFY` inside the transaction would serialize all commits."""
-        for wake in (wakers := tuple(self._wakers)):
+        wakers = tuple(self._wakers)
+        for wake in wakers:
             with suppress(RuntimeError):  # The relay's event loop has closed.
                 wake()
         if self.connector.dialect is Dialect.POSTGRESQL and not wakers:

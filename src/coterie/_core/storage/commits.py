@@ -55,12 +55,14 @@ def in_parts(store: Store, commit: Commit, *, reserve: int = 0) -> Iterator[Comm
     Each part carries all the conditions of `commit`, and leaves room for `reserve` more keys. A commit that
     writes nothing yields no parts.
     """
-    puts, deletes = commit.puts, commit.deletes
+    puts = commit.puts
+    deletes = commit.deletes
     size = items_per_commit(store, reserve=reserve + size_of(commit) - len(puts) - len(deletes))
     while puts or deletes:
         rest = max(0, size - len(puts))
         yield replace(commit, puts=puts[:size], deletes=deletes[:rest])
-        puts, deletes = puts[size:], deletes[rest:]
+        puts = puts[size:]
+        deletes = deletes[rest:]
 
 
 async def erase(store: Store, keys: Iterable[str], checks: tuple[Check, ...] = ()) -> None:

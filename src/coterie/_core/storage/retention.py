@@ -41,7 +41,8 @@ class Retention:
             async with self._granting:
                 if self._lease == stale:
                     self._lease = await self._store.grant(self._seconds + self._share_s)
-                    self._until, self._uses = self._time() + self._share_s, 0
+                    self._until = self._time() + self._share_s
+                    self._uses = 0
         return lease
 
     def lease_nowait(self) -> int:

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from ..codec import Codec, PayloadHook
 from ..concurrency.synchronous import Presence, Synchronous, sync_types
 from ..effects import (
-    Ask,
     Intent,
     NoEffects,
+    OperationId,
     RecordedStep,
     Step,
     begin_messages,
@@ -364,7 +364,7 @@ async def in_several_commits(name: str, change: Callable[[str, bool], Coro[objec
     if (execution := recording()) is None:
         await acting(change(key := current().bindings[Entropy].identifier(), False))
         return key
-    async with Intent(execution, Ask(name), is_effect=True) as intent:
+    async with Intent(execution, OperationId(name), is_effect=True) as intent:
         if intent.record is None:
             await acting(change(intent.key, intent.resent))
             await intent.replied(b"")

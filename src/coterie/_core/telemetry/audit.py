@@ -81,7 +81,9 @@ class AuditLogger:
         """Log how many lines were dropped since the last report."""
         if self._timer is not None:
             self._timer.cancel()
-        dropped, self._dropped, self._timer = self._dropped, Counter[str](), None
+        dropped = self._dropped
+        self._dropped = Counter[str]()
+        self._timer = None
         for kind, count in dropped.items():
             fields = {"kind": kind, "dropped": count}
             AUDIT_LOGGER.warning("the rate limit dropped %(dropped)d lines of %(kind)s", fields, extra=fields)

@@ -69,12 +69,16 @@ class Failures:
 
     def add(self, kind: str, name: str, meter: Meter, error: str, *, outage: bool) -> None:
         """Record a failure that is not an expected result. Call this before `meter` records its duration."""
-        streak, now = self._streaks.get((kind, name)), self._time()
+        streak = self._streaks.get((kind, name))
+        now = self._time()
         if streak is None or streak.successes >= _ENDS_A_STREAK or now - streak.at >= RECENT_S:
             streak = self._streaks[kind, name] = _Streak(meter, ended=sum(meter.counts))
         streak.failed += 1
         streak.count += 1 + streak.successes
-        streak.ended, streak.at, streak.error, streak.outage = sum(meter.counts) + 1, now, error, outage
+        streak.ended = sum(meter.counts) + 1
+        streak.at = now
+        streak.error = error
+        streak.outage = outage
 
     def current(self) -> list[Failing]:
         """Return the streaks that are not over."""

@@ -56,9 +56,9 @@ class LogFormatter(logging.Formatter):
         return line + "".join(f"\n  | {_escaped(each)}" for each in trace.split("\n") if trace)
 
     def _paint(self, text: str, colour: str) -> str:
-        return (
-            f"\x1b[{colour}m{_escaped(text)}\x1b[0m" if colour and self._form == "color" else _escaped(text)
-        )
+        if colour and self._form == "color":
+            return f"\x1b[{colour}m{_escaped(text)}\x1b[0m"
+        return _escaped(text)
 
     def _fields(self, record: logging.LogRecord) -> dict[str, Any]:
         second = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
@@ -162,7 +162,8 @@ class LogHandler(logging.Handler):
         key = _key(record)
         if (seen := self._repeated.get(key)) is not None:
             seen.count += 1
-            if (request := getattr(record, "coterie_request_id", "")) and len(seen.requests) < _MAX_REQUESTS:
+            request = getattr(record, "coterie_request_id", "")
+            if request and len(seen.requests) < _MAX_REQUESTS:
                 seen.requests.append(request)
             return True
         if len(self._repeated) < _MAX_COUNTED:

@@ -142,12 +142,15 @@ def origin(record: logging.LogRecord) -> tuple[str, str, str]:
     library. It names a module rather than a path, so that all hosts compute the same id.
     """
     error = exception_of(record)
-    where, found_own = f"{record.name}:{record.lineno} in {record.funcName}", False
+    where = f"{record.name}:{record.lineno} in {record.funcName}"
+    found_own = False
     for frame, line in traceback.walk_tb(None if error is None else error.__traceback__):
-        code, module = frame.f_code, str(frame.f_globals.get("__name__"))
+        code = frame.f_code
+        module = str(frame.f_globals.get("__name__"))
         own = "/lib/python" not in code.co_filename and not module.startswith("coterie.")
         if own or not found_own:
-            where, found_own = f"{module}:{line} in {code.co_name}", own
+            where = f"{module}:{line} in {code.co_name}"
+            found_own = own
     kind = "" if error is None else type(error).__qualname__
     if isinstance(error, RemoteError):  # Otherwise all errors of worker processes would form one group.
         kind = error.type_name or kind
@@ -189,18 +192,26 @@ class ErrorGroups:
 
     def add(self, record: logging.LogRecord, trace: str, request: str) -> None:
         """Count `record`. Any thread may call this."""
-        (id_, kind, where), error, now = origin(record), exception_of(record), self._time()
+        (id_, kind, where) = origin(record)
+        error = exception_of(record)
+        now = self._time()
         with self._lock:
             old = self._groups.get(id_)
             recent = old if old and int(old.last) == int(now) else None  # Formatting a traceback is slow.
             count = old.count + 1 if old else 1
+            if recent:
+                message = recent.message
+                stack = recent.traceback
+            else:
+                message = redact(record.getMessage(), 500)
+                stack = "" if error is None else traceback_of(error)
             group = ErrorGroup(
                 id=id_,
                 type=kind,
                 where=where,
                 logger=record.name,
-                message=recent.message if recent else redact(record.getMessage(), 500),
-                traceback=recent.traceback if recent else "" if error is None else traceback_of(error),
+                message=message,
+                traceback=stack,
                 count=count,
                 nodes={self._node: count},
                 first=old.first if old else now,
@@ -242,7 +253,8 @@ class _RecordFactory:
         if hasattr(record, "coterie_node"):
             return record
         call = CURRENT.get(None)
-        ids, request = trace_ids(), request_id()
+        ids = trace_ids()
+        request = request_id()
         # The names have a prefix because `extra=` refuses names that a record already has.
         vars(record).update(
             coterie_node=call.node if call else "",
@@ -255,9 +267,11 @@ class _RecordFactory:
         if switch and switch.is_off:
             record.levelno = logging.NOTSET - 1  # Below the level of every handler.
         least = logging.WARNING if record.exc_info else logging.ERROR
-        if call and (record.levelno or 0) >= least and (groups := call.bindings.get(ErrorGroups)):
-            with suppress(Exception):  # Logging never raises. The handler reports a malformed record.
-                groups.add(record, ids.trace_id, request)
+        if call and (record.levelno or 0) >= least:
+            groups = call.bindings.get(ErrorGroups)
+            if groups:
+                with suppress(Exception):  # Logging never raises. The handler reports a malformed record.
+                    groups.add(record, ids.trace_id, request)
         return record
 
 

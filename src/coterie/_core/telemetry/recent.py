@@ -19,7 +19,8 @@ class RecentCount:
 
     def add(self, now: float) -> None:
         """Count an event."""
-        self._count, self._at = self._count * math.exp((self._at - now) / self._window_s) + 1, now
+        self._count = self._count * math.exp((self._at - now) / self._window_s) + 1
+        self._at = now
 
     def per_s(self, now: float) -> float:
         """Return the recent number of events per second."""

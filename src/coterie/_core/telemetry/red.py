@@ -80,13 +80,15 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def quantile_s(self, kind: WorkKind, quantile: float) -> float | None:
         """Estimate a quantile as Prometheus's `histogram_quantile` does. None if nothing was timed."""
-        rank, lower = quantile * sum(self.buckets), 0.0
+        rank = quantile * sum(self.buckets)
+        lower = 0.0
         if not rank:
             return None
         for upper, count in zip(kind.buckets_s, self.buckets, strict=False):
             if rank <= count:
                 return lower + (upper - lower) * rank / count
-            rank, lower = rank - count, upper
+            rank = rank - count
+            lower = upper
         return lower
 
 

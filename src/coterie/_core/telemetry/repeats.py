@@ -22,7 +22,8 @@ class LogRateLimiter:
     def admit(self, key: Hashable, now: float) -> bool:
         """Return whether to log the line identified by `key`. `now` is in seconds."""
         if now >= self._until:
-            self._seen, self._until = set(), now + 60
+            self._seen = set()
+            self._until = now + 60
         if key in self._seen or len(self._seen) >= self._limit:
             return False
         self._seen.add(key)

@@ -36,7 +36,8 @@ class About(msgspec.Struct, frozen=True):
 @query("status")
 async def about(runtime: Runtime) -> About:
     """Describe the app without contacting the engine or any other node."""
-    app, now = runtime.app, runtime.ports.clock.time()
+    app = runtime.app
+    now = runtime.ports.clock.time()
     kinds = {kind for kind, _ in app.state(Inventory)} | ({"lock"} if app.state(NamedLocks) else set())
     return About(
         app.name, app.presence.target, app.presence.launcher, __version__, runtime.name, now, sorted(kinds)

@@ -66,9 +66,11 @@ async def locks(runtime: Runtime) -> Locks:
 
 
 def _summary(queue: LockQueueState, now: float) -> LockSummary:
-    summary, holders = LockSummary(queue.kind, queue.name, [], []), {each.id for each in queue.holders}
+    summary = LockSummary(queue.kind, queue.name, [], [])
+    holders = {each.id for each in queue.holders}
     for each in queue.requests:
-        request, ahead = each.request, [other.version for other in queue.ahead(each)[:20]]
+        request = each.request
+        ahead = [other.version for other in queue.ahead(each)[:20]]
         age_s = round(max(0.0, now - request.since), 3)
         claim = LockRequestInfo(request.node, request.task, each.version, request.mode.value, age_s, ahead)
         (summary.holders if each.id in holders else summary.waiters).append(claim)

@@ -49,7 +49,8 @@ def find_any_map(runtime: Runtime, name: str) -> Map:
 
 def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
     """Return the strong map called `name`, or raise `InvalidArgument`."""
-    if not isinstance(found := find_any_map(runtime, name), StrongMap):
+    found = find_any_map(runtime, name)
+    if not isinstance(found, StrongMap):
         raise InvalidArgument(
             f"this needs a strong map, but {name} is {found.description}",
             hint="only strong maps have versions and expiry",
@@ -84,10 +85,12 @@ async def scan_map(
     limit: Limit = 100,
 ) -> MapPage:
     """Return the entries whose keys start with `prefix` and come after the key `after`."""
-    found, entries = find_map(runtime, name), list[MapEntry]()
+    found = find_map(runtime, name)
+    entries = list[MapEntry]()
     binding = binding_of(found)
     start = binding.locate_prefix(prefix)
-    last, more = after and binding.prefix + after, True
+    last = after and binding.prefix + after
+    more = True
     while more and len(entries) <= limit:  # A page may be cut short, or hold unreadable entries.
         page = await binding.store.scan(start, after=last, limit=limit + 1)
         for entry, value in found.readable(await binding.all_unexpired(page.entries)):
@@ -169,5 +172,6 @@ async def delete_entry(
 
 
 async def _run_after_edit_hook(runtime: Runtime, name: str, key: str) -> None:
-    if (found := find_map(runtime, name)).after_edit is not None:
+    found = find_map(runtime, name)
+    if found.after_edit is not None:
         await found.after_edit(runtime, binding_of(found).locate(key))

@@ -162,7 +162,11 @@ async def history(
         members=[member for member in members_of(runtime) if node in {"", member.name}],
     )
     steps = zip(ends, zip(*answers.answered.values(), strict=False), strict=False)
-    known = {end: found for end, step in steps if (found := [each for each in step if each])}
+    known = {}
+    for end, step in steps:
+        answered = [each for each in step if each]
+        if answered:
+            known[end] = answered
     kinds = _reported(runtime, (each for step in known.values() for each in step))
     return MetricSeries(
         step_s,

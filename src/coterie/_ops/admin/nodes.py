@@ -56,8 +56,8 @@ async def nodes(runtime: Runtime) -> list[NodeSummary]:
     statuses, held = await asyncio.gather(node_statuses(runtime), _held(runtime))
     suspecting = defaultdict(list)
     for status in statuses:
-        if status.facts is not None and (detection := status.facts.detection) is not None:
-            for suspect in detection.suspects:
+        if status.facts is not None and status.facts.detection is not None:
+            for suspect in status.facts.detection.suspects:
                 suspecting[suspect].append(status.member.name)
     copied = ("name", "zone", "state", "started", "version", "host", "pid", "address", "http")
     return [
@@ -77,7 +77,8 @@ async def nodes(runtime: Runtime) -> list[NodeSummary]:
 
 async def _held(runtime: Runtime) -> defaultdict[str, list[Held]]:
     """Return the held locks, keyed by the name of the holding node."""
-    held, store = defaultdict(list), runtime.ports.store
+    held = defaultdict(list)
+    store = runtime.ports.store
     with suppress(CoterieError, TimeoutError):
         async with asyncio.timeout(TIMEOUT_S.get()):
             for queue in await scan_queues(store, runtime.app.name):

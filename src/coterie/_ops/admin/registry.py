@@ -120,7 +120,8 @@ def parameters_of(function: Callable[..., object]) -> list[Parameter]:
 
     `**options: Unpack[...]` adds an option for each `Annotated` key, whose default is its type's empty value.
     """
-    types, found = get_type_hints(function, include_extras=True), []
+    types = get_type_hints(function, include_extras=True)
+    found = []
     for each in list(inspect.signature(function).parameters.values())[1:]:
         tp = types[each.name]
         if each.kind is not each.VAR_KEYWORD:

@@ -181,7 +181,8 @@ def _declare(
     ) -> ChangedRuns:
         return await _change_runs(runtime, change, paths, options)
 
-    act.__name__, act.__doc__ = f"{verb}_runs", doc
+    act.__name__ = f"{verb}_runs"
+    act.__doc__ = doc
     title = f"{verb.title()} {{paths}}?"
     return _action(verb, lambda *_: change, title=title, consequence=consequence, done=done)(act)
 

@@ -329,7 +329,8 @@ async def list_runs(
         return RunList([], after="")
     runs = runs_of(runtime)
     records = await find_runs(runs, checked_filter(runs, filter_in(options), after), limit=limit + 1)
-    notes, rows = await notes_of(runs, records[:limit]), list[RunSummary]()
+    notes = await notes_of(runs, records[:limit])
+    rows = list[RunSummary]()
     for first in range(0, len(notes), _CONCURRENCY):
         part = records[first : min(first + _CONCURRENCY, limit)]
         rows += await asyncio.gather(
@@ -353,13 +354,20 @@ async def batches(runtime: Runtime, *, limit: CliLimit = 20) -> list[BatchSummar
     """
     if not definitions_of(runtime.app):
         return []
-    runs, found = runs_of(runtime), list[BatchSummary]()
+    runs = runs_of(runtime)
+    found = list[BatchSummary]()
     entries = (await runs.store.scan(runs.keys.batches, limit=_MAX_BATCHES)).entries
     records = {each.key.removeprefix(runs.keys.batches): read_batch(each.value) for each in entries}
     for path, record in sorted(records.items(), key=lambda each: -each[1].created)[:limit]:
         done, failed, total = msgspec.structs.astuple(await progress_of(runs, path, record))
-        state = "done" if done + failed == total else "running" if record.is_whole else "being stored"
-        state = "cancelled" if record.is_cancelled else state
+        if record.is_cancelled:
+            state = "cancelled"
+        elif done + failed == total:
+            state = "done"
+        elif record.is_whole:
+            state = "running"
+        else:
+            state = "being stored"
         bar = ("█" * (_BAR_WIDTH * (done + failed) // max(1, record.inputs))).ljust(_BAR_WIDTH, "░")
         found.append(BatchSummary(path, record.created, state, done, failed, record.inputs, bar))
     return found
@@ -368,7 +376,8 @@ async def batches(runtime: Runtime, *, limit: CliLimit = 20) -> list[BatchSummar
 @query("runs show")
 async def show_run(runtime: Runtime, run: str) -> RunDetail:
     """Return a run with its steps. This replays the body to find the next steps, but executes no step."""
-    runs, app = runs_of(runtime), runtime.app
+    runs = runs_of(runtime)
+    app = runtime.app
     record, records = await read_history(runs, run)
     now = runs.clock.time()
     replayed = replay(definitions_of(app), app.errors, record, records)
@@ -419,7 +428,9 @@ async def run_output(runtime: Runtime, run: str) -> dict[str, str]:
 def _output_text(encoded: list[bytes]) -> str:
     values = map(_plain, encoded[-_MAX_OUTPUT:])
     text = "".join(each if isinstance(each, str) else _json(each) + "\n" for each in values)
-    return "…" * (max(len(text), len(encoded)) > _MAX_OUTPUT) + text[-_MAX_OUTPUT:]
+    if max(len(text), len(encoded)) > _MAX_OUTPUT:
+        return "…" + text[-_MAX_OUTPUT:]
+    return text
 
 
 def _arguments(runs: Runs, run: RunRecord) -> str | None:
@@ -427,17 +438,21 @@ def _arguments(runs: Runs, run: RunRecord) -> str | None:
     if (given := _try_decode(runs, run.request.arguments)) is None:
         return None
     text = redact(", ".join(f"{name}={_json(value)}" for name, value in _plain_arguments(given).items()))
-    return shown(runs.runtime, text[:_MAX_ARGUMENTS] + "…" * (len(text) > _MAX_ARGUMENTS))
+    if len(text) > _MAX_ARGUMENTS:
+        text = text[:_MAX_ARGUMENTS] + "…"
+    return shown(runs.runtime, text)
 
 
 async def _attempts(runs: Runs, run: RunRecord) -> int | None:
     # A step's attempt count is reset when the step gives up.
     if not run.progress.began or run.status is Status.PARKED:
         return None
-    most, kept = run.progress.attempts, [run.progress.journal] if run.progress.journal else []
+    most = run.progress.attempts
+    kept = [run.progress.journal] if run.progress.journal else []
     if not run.has_ended:
         prefix = runs.keys.journal(run.path, run.progress.generation)
-        if (page := await runs.store.scan(prefix, limit=_MAX_ENTRIES)).more:
+        page = await runs.store.scan(prefix, limit=_MAX_ENTRIES)
+        if page.more:
             return None
         for entry in page.entries:
             _, slash, within = entry.key[len(prefix) :].partition("/")

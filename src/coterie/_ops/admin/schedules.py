@@ -113,7 +113,8 @@ def _summary(state: ScheduleState) -> ScheduleSummary:
     if isinstance(declared, Every):
         when.every_s = declared.seconds
     elif isinstance(declared, Cron):
-        when.cron, when.tz = declared.expression, declared.zone
+        when.cron = declared.expression
+        when.tz = declared.zone
     return ScheduleSummary(
         name=state.schedule.name,
         when=when,

@@ -29,7 +29,8 @@ def listed(names: Iterable[str]) -> str:
     """Return `a, b and c`, or `a, b, c and 4 more`. There must be at least one name."""
     *first, last = sorted(names)
     if len(first) > 3:
-        first, last = first[:3], f"{len(first) - 2} more"
+        last = f"{len(first) - 2} more"
+        first = first[:3]
     return f"{', '.join(first)} and {last}" if first else last
 
 

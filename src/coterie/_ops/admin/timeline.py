@@ -44,7 +44,8 @@ def steps_of(
     for position in reused:
         waiting.pop(position, None)
     numbers = step_numbers([*ended, *(at for at in waiting if at not in ended)])
-    steps, last = [], run.progress.began
+    steps = []
+    last = run.progress.began
     for position in (*ended, *reused):
         if position != CANCEL:
             steps.append(_recorded(position, records[position], last))
@@ -76,16 +77,22 @@ def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
     """Return the timeline row for a finished call. `before` is the time of the previous record."""
     detail = read_detail(record.detail)
     step = TimelineStep(number="", step=record.name, state="done", attempts=detail.attempts)
-    step.began, step.took_s = detail.at - detail.took_s, detail.took_s
+    step.began = detail.at - detail.took_s
+    step.took_s = detail.took_s
     if detail.interrupted:
-        step.state, step.began, step.took_s = "cancelled", before, max(0.0, detail.at - before)
+        step.state = "cancelled"
+        step.began = before
+        step.took_s = max(0.0, detail.at - before)
     elif record.name == "sleep" and not detail.arguments:
         step.state = "waited"
     elif record.name.startswith("signal ") and not detail.arguments:
-        step.state, step.began, step.took_s = "waited", before, max(0.0, detail.at - before)
+        step.state = "waited"
+        step.began = before
+        step.took_s = max(0.0, detail.at - before)
         step.error = None if record.result else "no signal came in time"
     elif detail.cause is not None:
-        step.state, step.error = "failed", redact(str(detail.cause))
+        step.state = "failed"
+        step.error = redact(str(detail.cause))
     elif position.endswith(UNDO):
         step.state = "undone"
     return step

@@ -93,11 +93,11 @@ class Board:
     def _table(self, *, running: bool) -> Table:
         table = Table("node", "state", "HTTP", "pid", "starts", "", box=box.SIMPLE_HEAD, pad_edge=False)
         for child in self._children:
-            state = (
-                Spinner("dots", child.state, style="yellow")
-                if child.state in {"starting", "draining"}
-                else Text(child.state, style=_COLORS.get(child.state, ""))
-            )
+            state: Spinner | Text
+            if child.state in {"starting", "draining"}:
+                state = Spinner("dots", child.state, style="yellow")
+            else:
+                state = Text(child.state, style=_COLORS.get(child.state, ""))
             pid = str(child.pid) if child.running else ""
             table.add_row(child.name, state, child.url, pid, str(child.starts), Text(child.problem))
         if running:

@@ -25,9 +25,12 @@ def list_settings(program: CliProgram) -> None:
         coterie config examples/shop.py --json
         COTERIE_LEASE_S=5 coterie config shop:app
     """
-    app, config, rows = program.app, program.config, []
+    app = program.app
+    config = program.config
+    rows = []
     for setting in program.settings:
-        option, value = setting.option, setting.value
+        option = setting.option
+        value = setting.value
         source = setting.source
         if option.name == "engine" and not value:
             value, source = default_engine_source(app, config)

@@ -92,4 +92,6 @@ def reset_engine(program: CliProgram, *, yes: bool = False) -> None:
 
 def _in_words(amount: Copied) -> str:
     entries = "1 entry" if amount.entries == 1 else f"{amount.entries:,} entries"
-    return entries + f" and {amount.events:,} events" * bool(amount.events)
+    if amount.events:
+        return f"{entries} and {amount.events:,} events"
+    return entries

@@ -74,7 +74,8 @@ def program_extensions(context: click.Context) -> tuple[type[Extension], ...] | 
 @functools.cache
 def installed_extensions() -> tuple[type[Extension], ...]:
     """Return the extensions that the installed packages offer."""
-    return tuple(each for point in entry_points(group="coterie.extensions") if (each := _load(point)))
+    loaded = (_load(point) for point in entry_points(group="coterie.extensions"))
+    return tuple(each for each in loaded if each)
 
 
 def installed_commands() -> dict[str, Callable[[], click.Command | None]]:

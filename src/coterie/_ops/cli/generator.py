@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from enum import Enum
@@ -311,13 +311,13 @@ def _build(
         if not loads:
             run(Terminal(json_), **given)
             return
-        target, arguments = given.pop("target"), {str(each.name): given.pop(str(each.name)) for each in own}
+        target = given.pop("target")
+        arguments = {str(each.name): given.pop(str(each.name)) for each in own}
         program = CliProgram(json_, target, *load(target, given))
-        with (
-            audited(words, program.app.name, arguments, program.config.log_format, shown)
-            if acts
-            else nullcontext()
-        ):
+        audit: AbstractContextManager[object] = nullcontext()
+        if acts:
+            audit = audited(words, program.app.name, arguments, program.config.log_format, shown)
+        with audit:
             try:
                 run(program, **arguments)
             # `Runtime.block` raises this error if the command's extension is not running.
@@ -340,7 +340,8 @@ def _build(
 
 def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Parameter:
     """Convert a function parameter into a click argument or option."""
-    cli, (tp, notes) = parameter.cli, _unwrapped(parameter.type)
+    cli = parameter.cli
+    tp, notes = _unwrapped(parameter.type)
     many = get_origin(tp) in {tuple, dict} and not cli.parse
     default = parameter.default if cli.default is None else cli.default
     required = default is msgspec.NODEFAULT
@@ -348,14 +349,16 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
     if cli.time:
         least, most = cli.time
         settings["callback"] = lambda _, __, text: None if text is None else seconds(text, least, most)
-        metavar, default = "TIME", None if default is None else _time_text(default)
+        metavar = "TIME"
+        default = None if default is None else _time_text(default)
     elif cli.parse:
         settings["type"] = cli.parse
         default = ",".join(default) if isinstance(default, tuple) else default
     elif cli.json:
         settings["callback"] = _json
     elif get_origin(tp) is dict:
-        settings["callback"], metavar = _pairs, "NAME=VALUE"
+        settings["callback"] = _pairs
+        metavar = "NAME=VALUE"
     elif tp is str and cli.audited and default == "" and not cli.choices:
         settings["callback"] = _not_empty
     elif tp is not bool:
@@ -400,7 +403,8 @@ def _type(tp: Any, notes: list[object], most: float | None) -> click.ParamType[A
     if issubclass(tp, Enum):
         return _EnumChoice(tp)
     bounds = next((each for each in notes if isinstance(each, msgspec.Meta)), msgspec.Meta())
-    least, most = bounds.gt if bounds.ge is None else bounds.ge, most or bounds.le
+    least = bounds.gt if bounds.ge is None else bounds.ge
+    most = most or bounds.le
     if least is None:
         return next((each for each in notes if isinstance(each, click.ParamType)), _TYPES[tp])
     limited: Callable[..., click.ParamType[Any]] = click.IntRange if tp is int else _FloatRange
@@ -411,7 +415,8 @@ class _FloatRange(click.FloatRange):
     """A `click.FloatRange` that also rejects nan."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if math.isnan(number := super().convert(value, param, ctx)):
+        number = super().convert(value, param, ctx)
+        if math.isnan(number):
             self.fail("nan is not a number.", param, ctx)
         return number
 

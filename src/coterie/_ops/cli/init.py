@@ -84,5 +84,6 @@ def command(terminal: Terminal, folder: Path = Path(), *, name: str = "app") -> 
     for path, text in files.items():
         with path.open("x", encoding="utf-8") as file:
             file.write(text)
-    names, enter = [*map(str, files)], "" if folder == Path() else f"  cd {shlex.quote(str(folder))}\n"
+    names = [*map(str, files)]
+    enter = "" if folder == Path() else f"  cd {shlex.quote(str(folder))}\n"
     terminal.report(f"Wrote {', '.join(names)}. Next:\n\n{enter}{_NEXT}", files=names)

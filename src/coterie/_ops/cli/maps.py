@@ -41,17 +41,18 @@ def get(program: CliProgram, name: str, key: str) -> None:
     async def read(runtime: Runtime) -> Item[Any] | None:
         found = find_any_map(runtime, name)
         item = await found.get_item(key)
-        return (
-            None if item is None else Item(key, _plain(found.type, item.value), item.version, item.expires_at)
-        )
+        if item is None:
+            return None
+        return Item(key, _plain(found.type, item.value), item.version, item.expires_at)
 
     item = program.run(read, empty=lambda item: item is None)
     if item is None:
         raise NotFound(f"{name}[{key!r}] is absent")
-    expiry = {"expires_at": item.expires_at} if item.expires_at else {}
-    print_json(
-        {"key": key, "value": item.value, "version": item.version, **expiry} if program.json else item.value
-    )
+    if program.json:
+        expiry = {"expires_at": item.expires_at} if item.expires_at else {}
+        print_json({"key": key, "value": item.value, "version": item.version, **expiry})
+    else:
+        print_json(item.value)
 
 
 def _plain(tp: object, value: object) -> object:
@@ -79,10 +80,12 @@ def scan(program: CliProgram, name: str, *, prefix: _Prefix = "", limit: _Limit 
     rows: list[tuple[str, ...]] = []
 
     async def read(runtime: Runtime) -> str:
-        found, last = find_any_map(runtime, name), ""
+        found = find_any_map(runtime, name)
+        last = ""
         async with aclosing(found.scan(prefix, limit=limit)) as items:
             async for each in items:
-                last, value = each.key, json_of(codec_for(found.type), each.value)
+                last = each.key
+                value = json_of(codec_for(found.type), each.value)
                 if program.json:
                     print_json({"key": each.key, "value": json.loads(value), "version": each.version})
                 else:

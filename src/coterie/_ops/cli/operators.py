@@ -52,7 +52,10 @@ def commands(extensions: tuple[type[Extension], ...] = ()) -> dict[str, click.Co
         if endpoint.words not in found and (endpoint.acts or endpoint.table):
             found[endpoint.words] = generate(endpoint)
     for words, load in installed_commands().items():
-        if " " in words and (command := load()) is not None:
+        if " " not in words:
+            continue
+        command = load()
+        if command is not None:
             found[words] = command
     groups = _GROUPS | {
         words: text for module in added for words, text in vars(module).get("GROUPS", {}).items()

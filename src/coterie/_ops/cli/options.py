@@ -155,9 +155,10 @@ class CommandWithExamples(click.Command):
             values = (found[str(each.name)] for each in arguments)
             given = [word for each in values for word in (each if isinstance(each, tuple) else [each])]
             words = [word for word in given if isinstance(word, str)] + extra
-            helps = self.get_help_option(ctx) in order
-            if not helps and (target := ctx.obj or omitted_target(ctx, arguments, words)):
-                args = [target, *args]
+            if self.get_help_option(ctx) not in order:
+                target = ctx.obj or omitted_target(ctx, arguments, words)
+                if target:
+                    args = [target, *args]
         return super().parse_args(ctx, args)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -174,7 +175,8 @@ class Group(click.Group, CommandWithExamples):
         word = args[0]
         if ctx.resilient_parsing or word.startswith("-") or self.get_command(ctx, word):
             return super().resolve_command(ctx, args)
-        names, known = self.list_commands(ctx), dict[str, str]()
+        names = self.list_commands(ctx)
+        known = dict[str, str]()
         for name in reversed(names):
             known |= {each: f"{name} {each}" for each in getattr(self.get_command(ctx, name), "commands", ())}
         known |= {name: name for name in names}
@@ -218,7 +220,8 @@ def load(target: str, options: dict[str, Any]) -> tuple[App, NodeConfig, list[Se
 def note_exposed(settings: list[Setting]) -> None:
     """Warn about credentials on a node's command line, which stays visible in the process list."""
     for setting in settings:
-        option, text = setting.option, str(setting.value)
+        option = setting.option
+        text = str(setting.value)
         if setting.source.startswith("command line") and (option.secret or mask_url(text) != text):
             note(f"other users of this machine can read {option.flag}; prefer {option.environment}_FILE")
 

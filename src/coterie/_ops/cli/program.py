@@ -70,7 +70,8 @@ def _is_framework_frame(filename: str) -> bool:
 
 
 def _chain(trace: traceback.TracebackException) -> list[traceback.TracebackException]:
-    found, seen = [trace], {id(trace)}
+    found = [trace]
+    seen = {id(trace)}
     for part in found:
         for other in (part.__cause__, part.__context__, *(part.exceptions or ())):
             if other is not None and id(other) not in seen:

@@ -37,7 +37,8 @@ def run_reloading(
 ) -> None:
     """Run a node in a child process until a signal arrives, and replace it after each change."""
     own = {name: value for name, value in options.items() if name in OPTIONS}
-    patience_s, folder = resolve(own, os.environ, strict=False)[0].drain_s + _GRACE_S, folder_of(target)
+    patience_s = resolve(own, os.environ, strict=False)[0].drain_s + _GRACE_S
+    folder = folder_of(target)
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items() if value is not None]
     flags += ["--json"] * terminal.json + ["--console"] * console
     command = [sys.executable, "-m", "coterie", "run", "--until-eof", *flags, "--", target]

@@ -84,7 +84,8 @@ def command(
 async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool) -> None:
     """Run a node until a signal stops it, and print its progress."""
     node = Node(app, config)
-    drain, hurry = asyncio.Event(), asyncio.Event()
+    drain = asyncio.Event()
+    hurry = asyncio.Event()
 
     def stop() -> None:
         (hurry if drain.is_set() else drain).set()
@@ -194,5 +195,6 @@ def _event_message(node: Node, event: str, facts: dict[str, Any]) -> str:
         pending = f"{facts['pending']} in progress"
         return f"{node.name} finishes what it accepted ({pending}); press Ctrl-C again to stop now"
     left = facts["unfinished"]
-    cut_off = f"; {left} call{'' if left == 1 else 's'} cut off" if left else ""
+    noun = "call" if left == 1 else "calls"
+    cut_off = f"; {left} {noun} cut off" if left else ""
     return f"{node.name} has left{cut_off}"

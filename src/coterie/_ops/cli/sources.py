@@ -25,7 +25,8 @@ _FOREIGN = ("__pycache__", "node_modules", "site-packages")
 
 def folder_of(target: str) -> str:
     """Return the folder from which the application is imported."""
-    file, script = Path(target.partition(":")[0]), Path(sys.argv[0])
+    file = Path(target.partition(":")[0])
+    script = Path(sys.argv[0])
     if file.is_file():
         return module_of(file)[1]
     return str(script.resolve().parent if script.name == "manage.py" else Path.cwd())
@@ -61,13 +62,15 @@ class Sources:
 
     def changed(self) -> list[str]:
         """Return the files that were changed, added or removed since the last poll."""
-        before, self._seen = self._seen, self._scan()
+        before = self._seen
+        self._seen = self._scan()
         files = sorted({file for file, *_ in before ^ self._seen})
         forget_bytecode(files)
         return files
 
     def _scan(self) -> set[tuple[str, int, int]]:
-        began, found = time.thread_time(), set()
+        began = time.thread_time()
+        found = set()
         for folder, folders, names in os.walk(self.folder):
             folders[:] = [name for name in folders if not _is_foreign(name)]
             for file in (Path(folder, name) for name in names if name.endswith(".py") and name[0] != "."):

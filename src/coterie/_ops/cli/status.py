@@ -45,7 +45,8 @@ async def _ask(app: App, config: NodeConfig) -> list[NodeStatus]:
 
 
 def _row(status: NodeStatus, statuses: Sequence[NodeStatus]) -> OutputRow:
-    member, facts = status.member, status.facts
+    member = status.member
+    facts = status.facts
     up_s = max(0.0, time.time() - member.started)
     return {
         "node": member.name,
@@ -68,7 +69,8 @@ def block_lines(statuses: Sequence[NodeStatus]) -> Iterator[str]:
         f"warning: {name}: {facts['warning']}" for name, facts in engines.items() if "warning" in facts
     )
     for status in statuses:
-        if (member := status.member).unreachable:
+        member = status.member
+        if member.unreachable:
             yield f"other nodes cannot reach {member.name} at {member.address}: {member.unreachable}"
         blocks = {} if status.facts is None else status.facts.blocks
         for name, facts in blocks.items():
@@ -98,4 +100,8 @@ def _suspicion(status: NodeStatus, statuses: Sequence[NodeStatus]) -> tuple[str,
         text += f", φ {max(phis):.1f}"
     if health:
         text += f", health {health}"
-    return text, "red" if said else "yellow" if health else ""
+    if said:
+        return text, "red"
+    if health:
+        return text, "yellow"
+    return text, ""

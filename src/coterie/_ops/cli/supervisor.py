@@ -153,7 +153,8 @@ class ProcessSupervisor:
             self._overdue.cancel()
             self._stopping.clear()
             for child in self._children:
-                child.restarts, child.was_ready = Restarts(), False
+                child.restarts = Restarts()
+                child.was_ready = False
             await self._keep_all_running()
         return [child for child in self._children if child.state == "given up"]
 
@@ -197,7 +198,9 @@ class ProcessSupervisor:
         child.state = "stopped"
 
     async def _run_once(self, child: NodeProcess) -> int:
-        child.state, child.url, child.problem = "starting", "", ""
+        child.state = "starting"
+        child.url = ""
+        child.problem = ""
         child.starts += 1
         with ExitStack() as read_ends:
             with ExitStack() as write_ends:
@@ -249,7 +252,8 @@ async def _pipe(read_ends: ExitStack, write_ends: ExitStack) -> tuple[asyncio.St
     With asyncio's own pipes, a process does not count as finished while one of its subprocesses holds the
     pipes open.
     """
-    stream, (read_end, write_end) = asyncio.StreamReader(), os.pipe()
+    stream = asyncio.StreamReader()
+    read_end, write_end = os.pipe()
     write_ends.callback(os.close, write_end)
     transport, _ = await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(stream), os.fdopen(read_end, "rb", buffering=0)

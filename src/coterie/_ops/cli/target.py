@@ -23,9 +23,11 @@ def named_program() -> str | None:
 
     Parent folders are not searched, because the settings and the data also come from the current folder.
     """
-    file, table = CONFIG_FILE, _read(CONFIG_FILE)
+    file = CONFIG_FILE
+    table = _read(CONFIG_FILE)
     if "program" not in table:
-        file, table = "pyproject.toml", _read("pyproject.toml", "tool", "coterie")
+        file = "pyproject.toml"
+        table = _read("pyproject.toml", "tool", "coterie")
         for key in table:
             check_known(key, ["program"], f"[tool.coterie] in {file} has an unknown key {key!r}")
     program = table.get("program")
@@ -42,7 +44,8 @@ def _read(file: str, *tables: str) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise InvalidConfiguration(f"{file} cannot be read: {error}") from error
     for name in tables:
-        if not isinstance(found := found.get(name, {}), dict):
+        found = found.get(name, {})
+        if not isinstance(found, dict):
             raise InvalidConfiguration(f"{file}: {name} must be a table, not {found!r}")
     return found
 

@@ -163,7 +163,8 @@ class Up:
 
     async def run(self) -> list[NodeProcess]:
         """Run until told to stop; return the nodes that did not stay up."""
-        children, config = self._children, self._config
+        children = self._children
+        config = self._config
         require_engine(self._app, config)
         url = config.store or config.engine_url(self._app.name)
         await _check_engine(self._app, url, len(children))

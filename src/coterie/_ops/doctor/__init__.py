@@ -2,6 +2,8 @@
 
 Read `doctor.py` first: it gathers the facts. `diagnosis.py` turns them into findings, and `checks.py` has the
 advice for each kind of finding.
+
+See decision 74 (failure streaks).
 """
 
 from .checks import DoctorCheck, Finding

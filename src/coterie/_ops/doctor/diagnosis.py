@@ -198,8 +198,10 @@ def _outcomes(facts: Facts) -> Iterator[Finding]:
         each.failures[0]: (name, each.failures[1]) for name, each in facts.checks.items() if each.failures
     }
     for (kind, name), by_node in sorted(each for each in by_work.items() if each[0][0] in reported):
-        (check, what), parts = reported[kind], list(by_node.values())
-        failed, count = sum(each.failed for each in parts), sum(each.count for each in parts)
+        check, what = reported[kind]
+        parts = list(by_node.values())
+        failed = sum(each.failed for each in parts)
+        count = sum(each.count for each in parts)
         # In a large cluster a rare failure has always just occurred on some nodes, so scale the threshold.
         if not facts.checks[check].is_noisy or failed >= max(_FEWEST_CALLS, len(facts.health) / 4):
             summary = f"{failed:,} of the last {count:,} {what} {name} failed on {listed(by_node)}"
@@ -278,7 +280,7 @@ def _nodes(facts: Facts) -> Iterator[Finding]:
     elif silent:
         summary = f"There is no answer from {listed(silent)}: {silent[min(silent)]}"
         yield finding("node_silent" if facts.nodes else "all_silent", summary, *silent)
-    views = {m.name: view for m, node in facts.nodes.items() if (view := node.detection) is not None}
+    views = {m.name: node.detection for m, node in facts.nodes.items() if node.detection is not None}
     for member, node in facts.nodes.items():
         name = member.name
         if reasons := [each for each in node.reasons if "draining" not in each]:
@@ -318,7 +320,8 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
 
 def _flapping(facts: Facts) -> Iterator[Finding]:
     """Find the nodes that repeatedly drop out and return without a restart, and so with the same id."""
-    lost, doubters = Counter[str](), _suspected_by(facts)
+    lost = Counter[str]()
+    doubters = _suspected_by(facts)
     for health in facts.health.values():
         # Count only deaths within the period for which engine outages are remembered, since an outage would
         # explain them.
@@ -370,7 +373,10 @@ def _versions(facts: Facts) -> Iterator[Finding]:
             parts[part].setdefault(version, []).append(member)
     for part, by_version in parts.items():
         oldest, *newer = by_version.values()
-        if newer and (mixed_s := facts.now - newer[0][0].started) >= _MIXED_VERSIONS_S:
+        if not newer:
+            continue
+        mixed_s = facts.now - newer[0][0].started
+        if mixed_s >= _MIXED_VERSIONS_S:
             names = [member.name for member in oldest]
             summary = f"Nodes have run different versions of {part} for {span(mixed_s)}"
             yield finding("mixed_versions", f"{summary}; the earlier one is on {listed(names)}", *names)
@@ -379,7 +385,8 @@ def _versions(facts: Facts) -> Iterator[Finding]:
 
 def _security(facts: Facts) -> Iterator[Finding]:
     for member, node in facts.nodes.items():
-        if warning := (tls := node.blocks.get("tls", {})).get("warning"):
+        tls = node.blocks.get("tls", {})
+        if warning := tls.get("warning"):
             summary = f"The certificate of {member.name} expires at {tls.get('expires')}: {warning}"
             yield finding("certificate", summary, member.name)
 
@@ -396,7 +403,10 @@ def _locks(facts: Facts) -> Iterator[Finding]:
         )
     for queue in facts.locks:
         # Leaders are meant to hold on for a long time.
-        if queue.kind == "election" or not (holders := queue.holders):
+        if queue.kind == "election":
+            continue
+        holders = queue.holders
+        if not holders:
             continue
         # A lock request records only when it was made, so this duration includes the time spent waiting.
         if (held_s := facts.now - holders[0].request.since) >= _LOCK_HELD_S:
@@ -413,8 +423,8 @@ def _schedules(facts: Facts) -> Iterator[Finding]:
             yield finding(
                 "parked_ticks", f"{summary}: {parked[0].error}", state.schedule.name, tick=parked[0].tick
             )
-        if state.record and (last := state.record.failed):
-            why = last.error or "its node died"
+        if state.record and state.record.failed:
+            why = state.record.failed.error or "its node died"
             summary = f"The last run of the schedule {state.schedule.name} failed: {why}"
             yield finding("schedule_failed", summary, state.schedule.name)
 
@@ -423,7 +433,8 @@ def _workflows(facts: Facts) -> Iterator[Finding]:
     # Parked ticks have their own finding.
     ticks = {tick.run for state in facts.schedules for tick in state.parked}
     if parked := [run for run in facts.parked if run.path not in ticks]:
-        first, count = parked[0], len(parked)
+        first = parked[0]
+        count = len(parked)
         many = f"{at_least(count, 'run')} are parked, among them {first.path}"
         summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.outcome.error}"
         yield finding("parked_workflows", summary, *(run.path for run in parked))

@@ -134,12 +134,14 @@ async def _try_to_write(runtime: Runtime, facts: Facts) -> None:
 async def _size(runtime: Runtime, facts: Facts) -> None:
     """Set `facts.outgrown` if all apps together have more keys than the engine's `max_keys`."""
     store = runtime.ports.store
-    left, after = store.guarantees.max_keys, ""
+    left = store.guarantees.max_keys
+    after = ""
     while left > 0:
         page = await store.scan("", after=after, limit=min(left, 10_000))
         if not page.more:
             return
-        left, after = left - len(page.entries), page.entries[-1].key
+        left = left - len(page.entries)
+        after = page.entries[-1].key
     if after:
         facts.outgrown = store.guarantees
 
@@ -154,7 +156,9 @@ async def _nodes(runtime: Runtime, facts: Facts) -> None:
     answers, recent = await asyncio.gather(
         FACTS.ask_all(runtime, None, members=facts.members), errors(runtime, since_s=RECENT_S)
     )
-    facts.nodes, facts.silent, facts.errors = answers.answered, answers.failed, recent.groups
+    facts.nodes = answers.answered
+    facts.silent = answers.failed
+    facts.errors = recent.groups
 
 
 async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:

@@ -72,7 +72,8 @@ class AcceptedClient(asyncio.BufferedProtocol):
         self.transport = cast("asyncio.Transport", transport)
         self.peer = transport.get_extra_info("peercert")
         self._descriptor = own_descriptor(transport)
-        shared, most = self.shared, self.shared.config.max_connections
+        shared = self.shared
+        most = self.shared.config.max_connections
         shared.open.add(self)
         host = host_of(transport)
         if len(shared.open) > most:

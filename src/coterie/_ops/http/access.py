@@ -108,7 +108,8 @@ class Access:
 
     def _has_token(self, exchange: Exchange) -> bool:
         scheme, _, given = exchange.headers.get(b"authorization", b"").partition(b" ")
-        return scheme.lower() == b"bearer" and bool(given := given.strip()) and self._is_token(given)
+        given = given.strip()
+        return scheme.lower() == b"bearer" and bool(given) and self._is_token(given)
 
     def _is_token(self, given: bytes) -> bool:
         return any(hmac.compare_digest(given, each.encode()) for each in self.tokens)
@@ -139,7 +140,8 @@ class Access:
 
     def _check_host(self, headers: Headers) -> None:
         host = headers.get(b"host", b"").decode("latin-1").lower()
-        name = host[: host.index("]") + 1] if host.startswith("[") and "]" in host else host.partition(":")[0]
+        is_ipv6 = host.startswith("[") and "]" in host
+        name = host[: host.index("]") + 1] if is_ipv6 else host.partition(":")[0]
         if name not in (self._hosts or ()):
             self.denied("call", "gateway", "the Host header names no trusted host")
             raise PermissionDenied(

@@ -54,7 +54,8 @@ class ApiKeys:
 
     async def create(self, principal: Principal, ttl_s: float) -> str:
         """Create a key and return it. Only its hash is stored, so the key cannot be retrieved later."""
-        id_, now = self._ports.entropy.secret(8).hex(), self._ports.clock.time()
+        id_ = self._ports.entropy.secret(8).hex()
+        now = self._ports.clock.time()
         text = f"{_PREFIXES[self._kind]}_{id_}_{self._ports.entropy.secret(32).hex()}"
         key = ApiKey(id_, _digest(text), principal, now, now + ttl_s)
         lease = 0 if self._kind == "API key" else await self._store.grant(ttl_s + 60)
@@ -68,7 +69,8 @@ class ApiKeys:
         row = await self._keys.get(found[1]) if found else None
         if row is None:
             raise unknown
-        key, now = row.value, self._ports.clock.time()
+        key = row.value
+        now = self._ports.clock.time()
         if not hmac.compare_digest(key.digest, _digest(text)):
             raise unknown
         if now >= key.expires:
@@ -90,10 +92,13 @@ class ApiKeys:
 
         Returns the new expiry time, or None if the key was not renewed.
         """
-        row, now = await self._keys.get(place.removeprefix(self._keys.prefix)), self._ports.clock.time()
-        if row is not None and now < (key := row.value).expires:
+        row = await self._keys.get(place.removeprefix(self._keys.prefix))
+        now = self._ports.clock.time()
+        if row is not None and now < row.value.expires:
+            key = row.value
             since = key.renewed or key.created
-            if now - since > min(DAY_S / 2, (lifetime_s := key.expires - since) / 10):
+            lifetime_s = key.expires - since
+            if now - since > min(DAY_S / 2, lifetime_s / 10):
                 renewed = msgspec.structs.replace(key, expires=now + lifetime_s, renewed=now)
                 with suppress(Conflict):  # The version check keeps this write from restoring a revoked key.
                     await self._store.commit(self._keys.put(row.key, renewed, expect=row.version))

@@ -165,7 +165,8 @@ class Gateway:
         if scope["type"] == "lifespan":
             await _lifespan(receive, send)
             return
-        started, around = self.monotonic(), CURRENT.get(None)
+        started = self.monotonic()
+        around = CURRENT.get(None)
         guard = RequestGuard(receive, body_timeout_s=self.config.body_timeout_s)
         exchange = (Exchange if scope["type"] == "http" else WebSocketExchange)(scope, receive, send, guard)
         if exchange.websocket:

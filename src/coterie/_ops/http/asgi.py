@@ -106,7 +106,8 @@ class HttpCall:
 
 
 def _scope(request: web.BaseRequest) -> Scope:
-    headers, version = request.headers, _VERSIONS.get(request.version)
+    headers = request.headers
+    version = _VERSIONS.get(request.version)
     if version is None:
         raise invalid("its version is not 1.0 or 1.1")
     coding = headers.get("transfer-encoding")

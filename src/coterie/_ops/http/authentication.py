@@ -78,13 +78,15 @@ class AuthenticatingAccess(Access):
 
     async def _by_header(self, exchange: Exchange) -> None:
         scheme, _, token = exchange.headers[b"authorization"].decode("latin-1").partition(" ")
-        if scheme.lower() != "bearer" or not (token := token.strip()):
+        token = token.strip()
+        if scheme.lower() != "bearer" or not token:
             raise PermissionDenied("the Authorization header holds no bearer token")
         if self._is_token(token.encode()):
             exchange.principal = None
         elif token.startswith("ck_") and self._keys is not None:
             key = await self._keys.verify(token)
-            exchange.principal, exchange.expires = key.principal, key.expires
+            exchange.principal = key.principal
+            exchange.expires = key.expires
             exchange.credential = self._keys.place(key)
         elif self._issuer is not None:
             exchange.principal, exchange.expires = await self._issuer.authenticate(token)
@@ -96,7 +98,8 @@ class AuthenticatingAccess(Access):
         if self._login is not None and (text := cookie(exchange.headers, SESSION)):
             with suppress(PermissionDenied):  # Without a valid session, the user is asked to log in again.
                 session = await self._login.sessions.verify(text)
-                exchange.principal, exchange.expires = session.principal, session.expires
+                exchange.principal = session.principal
+                exchange.expires = session.expires
                 exchange.credential = self._login.sessions.place(session)
         elif certificate := exchange.scope.get(PEER):
             exchange.expires = ssl.cert_time_to_seconds(certificate["notAfter"])
@@ -107,7 +110,10 @@ class AuthenticatingAccess(Access):
 
     def authorize(self, exchange: Exchange, action: str, target: str) -> None:
         who = exchange.principal
-        if who is None or not (reason := self._authorizer.admit(who, action, target)):
+        if who is None:
+            return
+        reason = self._authorizer.admit(who, action, target)
+        if not reason:
             return
         error = self._authorizer.denial(self.audit, who, action, target, reason)
         if who is not ANONYMOUS:

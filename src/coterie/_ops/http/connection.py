@@ -72,7 +72,8 @@ class HttpConnection(AcceptedClient):
 
     def _check(self) -> None:
         """Refuse a broken body or an oversized head. Pause reading if the client pipelines too far ahead."""
-        handler, most = self._handler, self.shared.config.max_head_bytes
+        handler = self._handler
+        most = self.shared.config.max_head_bytes
         if handler.has_broken_body:
             self._refuse(invalid("its body cannot be read"))
         elif self._buffered > most:
@@ -82,7 +83,8 @@ class HttpConnection(AcceptedClient):
                 self._refuse(head_too_large(most))
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        shared, task = self.shared, cast("asyncio.Task[object]", asyncio.current_task())
+        shared = self.shared
+        task = cast("asyncio.Task[object]", asyncio.current_task())
         shared.tasks.add(task)
         try:
             if (call := self._begin(request)) is not None:
@@ -181,7 +183,8 @@ class HttpConnection(AcceptedClient):
     def sweep(self, now: float) -> None:
         phase = self._waits_for()
         if phase != self._phase:
-            self._phase, self._phase_since = phase, now
+            self._phase = phase
+            self._phase_since = now
             return
         if phase is None:
             return
@@ -223,8 +226,10 @@ class HttpConnection(AcceptedClient):
         if not self._handler.connected:
             return
         if isinstance(error, HttpError):
-            problem, headers = http_problem(error), ResponseHeaders()
-            self.shared.malformed += problem.status != HTTPStatus.REQUEST_TIMEOUT
+            problem = http_problem(error)
+            headers = ResponseHeaders()
+            if problem.status != HTTPStatus.REQUEST_TIMEOUT:
+                self.shared.malformed += 1
         else:
             problem, headers = coterie_problem(error, 503)
         if not self.transport.is_closing() and (self._call is None or not self._call.status):

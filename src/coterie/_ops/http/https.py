@@ -52,11 +52,13 @@ class Https(asyncio.Protocol):
     def _stat(self) -> list[tuple[int, int]]:
         names = (self._config.certificate, self._config.private_key, self._config.client_ca)
         with suppress(OSError):
-            return [((found := Path(name).stat()).st_mtime_ns, found.st_size) for name in names if name]
+            stats = [Path(name).stat() for name in names if name]
+            return [(stat.st_mtime_ns, stat.st_size) for stat in stats]
         return []
 
     def _load(self) -> ssl.SSLContext:
-        config, context = self._config, strict_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        config = self._config
+        context = strict_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         if self._alpn:
             context.set_alpn_protocols(self._alpn)
         try:
@@ -80,7 +82,9 @@ class Https(asyncio.Protocol):
             return
         finally:
             cast("asyncio.Transport", transport).abort()  # The duplicate keeps the connection open.
-        if len(self._handshakes.hosts) >= _MAX_HANDSHAKES and (oldest := self._handshakes.evict()):
+        is_full = len(self._handshakes.hosts) >= _MAX_HANDSHAKES
+        oldest = self._handshakes.evict() if is_full else None
+        if oldest:
             if self._repeats.admit("full", oldest.get_loop().time()):
                 _log.warning("the gateway refuses connections: too many handshakes, the latest from %s", host)
             # Cancel later, so that the task has started and will close its socket.

@@ -57,9 +57,10 @@ class Login:
         method, route = self.routes[exchange.path]
         check_same_site(exchange.method, exchange.headers, "open /login")
         exchange.extra.append((b"cache-control", b"no-store"))
-        await (
-            route(exchange) if exchange.method == method else exchange.answer_other_method(method.encode())
-        )
+        if exchange.method == method:
+            await route(exchange)
+        else:
+            await exchange.answer_other_method(method.encode())
 
     async def _form(self, exchange: Exchange) -> None:
         parts = [element("button", "Log in with this link", id="in")]
@@ -69,7 +70,8 @@ class Login:
             element("span", element("code", "coterie security login"), " prints a link that works once.")
         )
         parts.append(element("strong", "", id="error", role="alert"))
-        title, policy = f"Log in to {self._runtime.app.name}", _FORM.content_policy.encode()
+        title = f"Log in to {self._runtime.app.name}"
+        policy = _FORM.content_policy.encode()
         headers = [(b"content-type", b"text/html; charset=utf-8"), (b"content-security-policy", policy)]
         page = _FORM.render(title, element("h1", title), *(element("p", part) for part in parts))
         await exchange.respond(200, headers, page.encode())

@@ -103,7 +103,8 @@ class Issuer:
 
     def _check_purpose(self, token: jwt.Token) -> None:
         """Refuse a token that names this audience but was issued for another purpose (RFC 8725, 2.8)."""
-        claims, kind = token.claims, str(token.header.get("typ", "")).lower().removeprefix("application/")
+        claims = token.claims
+        kind = str(token.header.get("typ", "")).lower().removeprefix("application/")
         if "events" in claims or kind in {"logout+jwt", "secevent+jwt"}:
             raise PermissionDenied("the token reports a logout or another event")
         if "+" in kind and kind not in {"at+jwt", "id_token+jwt"}:
@@ -140,7 +141,8 @@ class Issuer:
                 published: Any = await self._fetch(self.config.jwks_url or await self._keys_url())
                 if not published["keys"]:
                     raise ValueError("it publishes none")
-                self._keys = KeySet([key for each in published["keys"] if (key := self._read_key(each))])
+                keys = [self._read_key(each) for each in published["keys"]]
+                self._keys = KeySet([key for key in keys if key])
             except Exception as error:  # noqa: BLE001 - whatever the issuer sends, the old keys remain
                 self._metadata = {}
                 _log.warning("cannot fetch the keys of %s: %r", self.config.issuer, error.__cause__ or error)
@@ -176,12 +178,14 @@ class Issuer:
     async def _fetch(self, url: str) -> dict[str, Any]:
         """GET a JSON object from the issuer. Raises `Unavailable`."""
         client = httpx.AsyncClient(verify=self._tls, trust_env=url.startswith("https:"))
-        request, body = client.stream("GET", url), b""
+        request = client.stream("GET", url)
+        body = b""
         try:
             async with asyncio.timeout(_TIMEOUT_S), client, request as response:
                 response.raise_for_status()
                 async for part in response.aiter_bytes():
-                    if len(body := body + part) > _MAX_BYTES:
+                    body += part
+                    if len(body) > _MAX_BYTES:
                         break
             return msgspec.json.decode(body, type=dict[str, Any])
         except (httpx.HTTPError, TimeoutError, msgspec.DecodeError) as error:

@@ -328,7 +328,8 @@ def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, Any], str]:
 
 def _require_local(exchange: Exchange, access: Access) -> None:
     """Raise `PermissionDenied` unless the request appears to come from this machine, with no proxy."""
-    scope, headers = exchange.scope, exchange.headers
+    scope = exchange.scope
+    headers = exchange.headers
     host = re.sub(r":\d+$", "", headers.get(b"host", b"").decode("latin-1").lower())
     proxied = scope.get("http_version") == "1.0" or any(name.startswith(_FROM_PROXIES) for name in headers)
     if host not in LOOPBACK_HOSTS or not is_from_loopback(exchange) or proxied:

@@ -162,7 +162,8 @@ def problem_of(
     if nearest is None:
         return None
     problem, headers = coterie_problem(error, STATUSES[nearest])
-    if not for_operator and (message := withheld(error)):
+    message = None if for_operator else withheld(error)
+    if message:
         problem = msgspec.structs.replace(problem, detail=message, hint=None)
     return problem, headers
 

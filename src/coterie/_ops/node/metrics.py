@@ -5,27 +5,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from coterie._core.concurrency.background import Background
-from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.usage import Usage, queues_of
 from coterie._core.telemetry import Family, Histogram, Key, Reading, counter, gauge, gauges
 from coterie._core.version import __version__
 
 from ..http import Gateway, HttpServer
-from ..reports import otlp, process
+from ..reports import process
 from ..reports.history import DETAIL, FRAME_S, SUMMARIES, MetricHistory, Snapshot
-
-if TYPE_CHECKING:
-    from ..reports.otlp_metrics import MetricExport
 
 __all__ = ["NodeMetrics"]
 
 _PROBE_S = 0.25
-_FLUSH_S = 3.0
-"""How long a stopping node waits for the OTLP collector."""
 
 
 class NodeMetrics:
@@ -45,14 +39,6 @@ class NodeMetrics:
         )
         self._lag = Histogram("coterie_loop_lag_seconds", "How late the event loop ran a timer.")
         self._worst_lag_s = 0.0
-        self._started = False
-        self._export: MetricExport | None = None
-        if not self._simulated and otlp.wanted():
-            from ..reports import otlp_metrics
-
-            self._export = otlp_metrics.MetricExport(
-                runtime.app.name, runtime.name, runtime.ports.clock.time()
-            )
         DETAIL.answer(runtime, lambda period: self._history.detail(self._snapshot(), period))
         SUMMARIES.answer(runtime, lambda periods: self._history.summaries(self._snapshot(), periods))
 
@@ -62,35 +48,27 @@ class NodeMetrics:
         return self._monotonic() - self._began
 
     def start(self) -> None:
-        """Start sampling and pushing metrics in the background. A simulated node does neither."""
-        self._started = True
+        """Start sampling metrics in the background, unless the node is simulated."""
         if not self._simulated:
             self._background.run("sampling metrics", self._keep_sampling)
-        if self._export is not None:
-            self._background.run("pushing metrics", self._keep_pushing)
 
     async def close(self) -> None:
-        """Stop the background tasks, and push the metrics one last time."""
+        """Stop sampling."""
         await self._background.stop()
-        if self._export is not None:
-            try:
-                self._push()
-            finally:
-                await run_in_own_thread(self._export.close, _FLUSH_S)
 
     def include(self, gateway: Gateway, server: HttpServer | None = None) -> None:
         """Add a gateway's metrics. A gateway opens after the node, and has no `server` if it is mounted."""
-        self._gateway, self._server = gateway, server
+        self._gateway = gateway
+        self._server = server
 
     def collect(self, gateway: Iterable[Family] = ()) -> list[Family]:
         """Return all metrics of the node, including those of a `gateway`."""
-        readings, kinds = self._readings(), (kind for block in self._runtime.blocks for kind in block.work)
+        readings = self._readings()
+        kinds = (kind for block in self._runtime.blocks for kind in block.work)
         families = [family for kind in kinds for family in kind.families(readings)]
         families += (*self._runtime.collect(), *self._own(), *self._engines(), *gateway)
         if not self._simulated:
             families += process.process_families()
-        if self._export is not None:
-            families.append(self._export.pushes.family())
         overflow = counter(
             "coterie_metric_overflows_total",
             "Updates that were counted under the label _other, because a metric had too many series.",
@@ -99,7 +77,8 @@ class NodeMetrics:
         return [*families, overflow]
 
     def _own(self) -> Iterator[Family]:
-        runtime, queues = self._runtime, self._queues()
+        runtime = self._runtime
+        queues = self._queues()
         yield gauges(
             "coterie_node_info",
             "Always 1. Its labels say which node this is.",
@@ -130,10 +109,8 @@ class NodeMetrics:
         for engine in self._runtime.ports.engines:
             for key, value in engine.statistics().items():
                 if not isinstance(value, str):
-                    name, kind = (
-                        f"coterie_engine_{engine.name}_{key}",
-                        counter if key.endswith("_total") else gauge,
-                    )
+                    name = f"coterie_engine_{engine.name}_{key}"
+                    kind = counter if key.endswith("_total") else gauge
                     families.setdefault(name, kind(name, f"{engine.name}: {key}.", value))
         return families.values()
 
@@ -167,14 +144,3 @@ class NodeMetrics:
                 self._worst_lag_s = max(self._worst_lag_s, lag_s)
             self._history.record(self._snapshot())
             self._worst_lag_s = 0.0
-
-    async def _keep_pushing(self) -> NoReturn:
-        interval_s = otlp.number("METRIC_EXPORT_INTERVAL", 60_000, 10, 86_400_000) / 1000
-        while True:
-            self._push()
-            await asyncio.sleep(interval_s)
-
-    def _push(self) -> None:
-        if self._export is not None and self._started:
-            families = self.collect(() if self._gateway is None else self._gateway.collect())
-            self._export.push(families, self._runtime.ports.clock.time())

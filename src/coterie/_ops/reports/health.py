@@ -100,7 +100,8 @@ class HealthBlock(Block):
         self._background = Background(runtime.ports.entropy.random)
         self._probing: asyncio.Task[None] | None = None
         self._awaited = asyncio.Event()
-        self._found, self._found_at = Probe(), -math.inf
+        self._found = Probe()
+        self._found_at = -math.inf
         HEALTH.answer(runtime, self._health)
 
     def _follow(self, event: MemberEvent) -> None:
@@ -125,7 +126,8 @@ class HealthBlock(Block):
         If there are many peers and the caller cannot wait for a whole probe, it gets the previous result
         immediately.
         """
-        received, now = self._clock.time(), self._clock.monotonic()
+        received = self._clock.time()
+        now = self._clock.monotonic()
         peers = self._peers()
         if self._probing is None or (
             self._probing.done() and now - self._found_at > len(peers) / _PINGS_PER_S

@@ -125,7 +125,8 @@ class MetricHistory:
             if self.size <= self._max_bytes:
                 break
             self.size -= len(frame.detail)
-            self.dropped += bool(frame.detail)
+            if frame.detail:
+                self.dropped += 1
             frame.detail = b""
 
     def summaries(self, now: Snapshot, periods: Sequence[Period]) -> list[Summary | None]:
@@ -152,7 +153,8 @@ class MetricHistory:
         for key, reading in now.readings.items():
             before = last.readings.get(key)
             if reading.pending or (reading != before and reading.count):
-                readings.append((key, change := reading.since(before)))
+                change = reading.since(before)
+                readings.append((key, change))
                 by_kind[key[0]].append(change)
         totals = {kind: Reading.total(changes) for kind, changes in by_kind.items()}
         summary = Summary(

@@ -45,12 +45,16 @@ Rebalance = Callable[[frozenset[int]], Coroutine[None, None, None]]
 def as_text(data: bytes) -> str:
     """Return `data` decoded as UTF-8 if it is text. Otherwise return `ESCAPE` followed by `data` in hex."""
     text = data.decode(errors="replace")  # Puts `ESCAPE` in place of invalid bytes.
-    return ESCAPE + data.hex() if ESCAPE in text or "\0" in text else text
+    if ESCAPE in text or "\0" in text:
+        return ESCAPE + data.hex()
+    return text
 
 
 def as_bytes(text: str) -> bytes:
     """Return the original bytes of a string that `as_text` produced."""
-    return bytes.fromhex(text[1:]) if ESCAPE in text and _BINARY.fullmatch(text) else text.encode()
+    if ESCAPE in text and _BINARY.fullmatch(text):
+        return bytes.fromhex(text[1:])
+    return text.encode()
 
 
 class ExternalTopic(Protocol):

@@ -16,17 +16,17 @@ __all__ = ["CassandraConfig"]
 
 @dataclass(frozen=True, kw_only=True)
 class CassandraConfig(ClientConfig):
-    """The members to ask first, the login, and the client's limits."""
+    """The contact points, the keyspace, the login, and the client's limits."""
 
     servers: tuple[str, ...]
-    """`host:port` of some members. They tell the client of the others."""
+    """`host:port` of the contact points, from which the driver discovers the other members."""
     keyspace: Annotated[
         str, StringPattern(r"[a-z][a-z0-9_]{0,47}", "up to 48 small letters, digits and _")
     ] = "coterie"
     datacenter: str = ""
     """The datacenter that takes the requests; by default that of the first server which answers."""
     replicas: Annotated[int, Range(0, 9)] = 0
-    """For each datacenter, if the keyspace has to be created. By default 3, or 1 for a single member."""
+    """The replication factor per datacenter of a new keyspace. 0 means 3, or 1 for a single member."""
     operation_timeout_s: Timeout = 10.0
 
     @classmethod

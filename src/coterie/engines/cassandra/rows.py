@@ -1,4 +1,4 @@
-"""`Rows` on Cassandra. A key is one partition, and the number of a row is its timestamp."""
+"""The `Rows` port on Cassandra. Each key is a partition, and a row's number is its write timestamp."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 from cassandra import AuthenticationFailed, ConsistencyLevel, ReadFailure, RequestValidationException
 from cassandra.cluster import NoHostAvailable
-from cassandra.query import BatchStatement, BatchType
+from cassandra.query import BatchStatement, BatchType, Statement
 
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.telemetry.repeats import LogRateLimiter
@@ -27,17 +27,20 @@ _log = logging.getLogger("coterie.cassandra")
 
 _MAX_IN_FLIGHT = 512
 _RETRY_S = 1.0
-"""Between two attempts to connect. The driver logs each failure at length."""
+"""The minimum time between connection attempts, because the driver logs each failure at length."""
 _TOO_MANY_TOMBSTONES = 1
-"""The reason that a replica gives for a failed read."""
-_NO_QUEUES = (
+"""The failure code with which a replica aborts a read that has scanned too many tombstones."""
+_TOMBSTONE_HINT = (
     "Cassandra remembers each removal for gc_grace_seconds, 10 days by default. Go on under a new key, and "
     "use a topic or a task for a queue"
 )
 
 
 class CassandraRows:
-    """The driver has threads of its own. It chooses the members, and repeats requests at the next one."""
+    """Reads and writes the rows of large maps in Cassandra.
+
+    The driver runs on its own threads. It chooses a member for each request, and retries on the next one.
+    """
 
     def __init__(self, url: str) -> None:
         self._config = CassandraConfig.from_url(url)
@@ -46,7 +49,7 @@ class CassandraRows:
         self._opening: asyncio.Future[CassandraSession] | None = None
         self._opened_at = 0.0
         self._is_closed = False
-        self._room = asyncio.Semaphore(_MAX_IN_FLIGHT)
+        self._in_flight = asyncio.Semaphore(_MAX_IN_FLIGHT)
         self._repeats = LogRateLimiter()
 
     async def read(self, key: str, *, quorum: bool) -> list[Row]:
@@ -55,7 +58,8 @@ class CassandraRows:
         return [(path, writer, number, content or b"") for path, writer, number, content in rows or ()]
 
     async def write(self, key: str, added: Sequence[Row], removed: Sequence[Row], *, quorum: bool) -> None:
-        session, replaced = await self._session(), {row[:2] for row in added}
+        session = await self._session()
+        replaced = {row[:2] for row in added}
         statements = [session.insert.bind((key, *row, row[2])) for row in added]
         # A row that is overwritten needs no tombstone. So a counter never slows down.
         statements += [
@@ -73,14 +77,17 @@ class CassandraRows:
             raise Unavailable("the client of Cassandra is closed", outcome=Outcome.NOT_APPLIED)
         has_failed = self._opening is not None and self._opening.done() and self._opening.exception()
         if self._opening is None or (has_failed and time.monotonic() > self._opened_at + _RETRY_S):
-            self._opening, self._opened_at = run_in_own_thread(open_session, self._config), time.monotonic()
+            self._opening = run_in_own_thread(open_session, self._config)
+            self._opened_at = time.monotonic()
         try:
-            return self._opening.result() if self._opening.done() else await asyncio.shield(self._opening)
+            if self._opening.done():
+                return self._opening.result()
+            return await asyncio.shield(self._opening)
         except Exception as error:
             raise self._translated(error, "", Outcome.NOT_APPLIED) from error
 
     async def _execute(
-        self, session: CassandraSession, request: Any, key: str, quorum: bool, outcome: Outcome
+        self, session: CassandraSession, request: Statement, key: str, quorum: bool, outcome: Outcome
     ) -> Any:
         request.consistency_level = ConsistencyLevel.QUORUM if quorum else ConsistencyLevel.ONE
         request.is_idempotent = True
@@ -92,36 +99,40 @@ class CassandraRows:
                 loop.call_soon_threadsafe(lambda: None if answered.done() else method(value))
 
         try:
-            async with self._room:
+            async with self._in_flight:
                 sent = session.driver.execute_async(request)
                 sent.add_callbacks(settle, settle, (answered.set_result,), None, (answered.set_exception,))
                 rows = await answered
         except Exception as error:
             raise self._translated(error, key, outcome) from error
-        if any("tombstone" in each for each in sent.warnings or ()) and self._repeats.admit(
-            key, time.monotonic()
-        ):
-            _log.warning("so much was removed from %r that it will soon be unreadable. %s", key, _NO_QUEUES)
+        has_many_tombstones = any("tombstone" in each for each in sent.warnings or ())
+        if has_many_tombstones and self._repeats.admit(key, time.monotonic()):
+            _log.warning(
+                "so much was removed from %r that it will soon be unreadable. %s", key, _TOMBSTONE_HINT
+            )
         return rows
 
     def _translated(self, error: Exception, key: str, outcome: Outcome) -> CoterieError:
-        causes = (
-            list(error.errors.values()) if isinstance(error, NoHostAvailable) and error.errors else [error]
-        )
-        server, cause = f"Cassandra at {','.join(self._config.servers)}", causes[0]
+        causes = [error]
+        if isinstance(error, NoHostAvailable) and error.errors:
+            causes = list(error.errors.values())
+        server = f"Cassandra at {','.join(self._config.servers)}"
+        cause = causes[0]
         if isinstance(cause, ReadFailure) and _TOO_MANY_TOMBSTONES in (cause.error_code_map or {}).values():
-            return TooLarge(f"so much was removed from {key!r} that it cannot be read", hint=_NO_QUEUES)
+            return TooLarge(f"so much was removed from {key!r} that it cannot be read", hint=_TOMBSTONE_HINT)
         # A member that has just started may not know the table yet. Another may have applied the request.
         is_behind = bool(key) and "does not exist" in str(cause)
-        if not is_behind and all(
-            isinstance(e, AuthenticationFailed | RequestValidationException) for e in causes
-        ):
+        is_refused = all(isinstance(e, AuthenticationFailed | RequestValidationException) for e in causes)
+        if is_refused and not is_behind:
             hint = "check the URL. Its login needs SELECT and MODIFY, and CREATE until the table exists"
             return InvalidConfiguration(f"{server} refuses: {cause!s:.300}", hint=hint, outcome=outcome)
         return Unavailable(f"{server}: {str(cause) or type(cause).__name__:.300}", outcome=outcome)
 
     async def close(self) -> None:
-        opening, self._opening, self._is_closed = self._opening, None, True
+        opening = self._opening
+        self._opening = None
+        self._is_closed = True
         if opening is not None:
             with suppress(Exception):  # If opening has failed, nothing is open.
-                await run_in_own_thread((await opening).driver.cluster.shutdown)
+                session = await opening
+                await run_in_own_thread(session.driver.cluster.shutdown)

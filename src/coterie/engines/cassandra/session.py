@@ -1,40 +1,40 @@
-"""Connects to Cassandra, and creates the table if it is missing. All of it blocks, as the driver does."""
+"""Connects to Cassandra, and creates the table if it is missing. All functions here block."""
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import NAMESPACE_URL, uuid5
 
 from cassandra import policies
 from cassandra.auth import PlainTextAuthProvider
-from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile
-from cassandra.query import tuple_factory
+from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile, Session
+from cassandra.query import PreparedStatement, tuple_factory
 
 from .config import CassandraConfig
 
 __all__ = ["CassandraSession", "cluster_of", "open_session"]
 
 _SPECULATE_S = 0.5
-"""After this time, a request also goes to the next member. The first may hang."""
+"""How long to wait before also sending a request to the next member (speculative execution)."""
 _SCHEMA_S = 60.0
 _TABLE = """
 CREATE TABLE IF NOT EXISTS {table} (
   key text, path blob, writer bigint, number bigint, content blob, PRIMARY KEY (key, path, writer)
 ) WITH ID = '{id}' AND compaction = {{'class': 'LeveledCompactionStrategy'}}
 """
-"""With a fixed id, nodes that create it at the same moment create the same table."""
+"""Creates the table. Its id is fixed, so that nodes that run this concurrently create the same table."""
 
 
 class CassandraSession(NamedTuple):
     """A session of the driver, and its prepared statements."""
 
-    driver: Any
-    select: Any
-    insert: Any
-    delete: Any
+    driver: Session
+    select: PreparedStatement
+    insert: PreparedStatement
+    delete: PreparedStatement
 
 
-def cluster_of(config: CassandraConfig) -> Any:
+def cluster_of(config: CassandraConfig) -> Cluster:
     """Return the driver's object for the cluster, which is not connected yet."""
     profile = ExecutionProfile(
         policies.TokenAwarePolicy(policies.DCAwareRoundRobinPolicy(config.datacenter)),
@@ -56,10 +56,11 @@ def cluster_of(config: CassandraConfig) -> Any:
 
 
 def open_session(config: CassandraConfig) -> CassandraSession:
-    """Raises what the driver raises, and then leaves nothing open."""
+    """Connect, create the schema if necessary, and prepare the statements. Raises the driver's errors."""
     cluster = cluster_of(config)
     try:
-        session, table = cluster.connect(), f'"{config.keyspace}".large_maps'
+        session = cluster.connect()
+        table = f'"{config.keyspace}".large_maps'
         session.default_fetch_size = None  # A key is read in one piece: pages are not isolated.
         keyspace = cluster.metadata.keyspaces.get(config.keyspace)
         if keyspace is None:
@@ -72,7 +73,7 @@ def open_session(config: CassandraConfig) -> CassandraSession:
             )
         if keyspace is None or "large_maps" not in keyspace.tables:
             session.execute(_TABLE.format(table=table, id=uuid5(NAMESPACE_URL, table)), timeout=_SCHEMA_S)
-        select = f"SELECT path, writer, number, content FROM {table} WHERE key = ?"  # noqa: S608 - it is checked
+        select = f"SELECT path, writer, number, content FROM {table} WHERE key = ?"  # noqa: S608 - validated
         insert = f"INSERT INTO {table} (key, path, writer, number, content) VALUES (?, ?, ?, ?, ?)"  # noqa: S608
         delete = f"DELETE FROM {table} USING TIMESTAMP ? WHERE key = ? AND path = ? AND writer = ?"  # noqa: S608
         return CassandraSession(

@@ -1,4 +1,4 @@
-"""Requests to Consul's HTTP API, at one agent until it fails."""
+"""A client for Consul's HTTP API. It uses one agent until that fails, and then the next."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from ..records.small import MembersConfig
 __all__ = ["ConsulClient", "ConsulConfig", "denied"]
 
 _MAX_REQUEST_BYTES = 512 * 1024
-"""An agent hangs up in the middle of a much larger one, and the outcome would seem unknown."""
-_MAX_ANSWER_BYTES = 512 * 1024 * 1024
+"""The maximum request size. An agent disconnects during a much larger request, which hides the outcome."""
+_MAX_RESPONSE_BYTES = 512 * 1024 * 1024
 
 
 @dataclass(frozen=True, kw_only=True)
 class ConsulConfig(MembersConfig):
-    """`consul://:TOKEN@host1:8500,host2:8500?prefix=shop`."""
+    """The settings in a URL such as `consul://:TOKEN@host1:8500,host2:8500?prefix=shop`."""
 
     scheme = "consul"
     port = 8500
@@ -41,7 +41,7 @@ class ConsulResponse(NamedTuple):
     status: int
     body: bytes
     revision: int
-    """What Consul calls the index: a query with it waits for later changes."""
+    """The header `X-Consul-Index`. A blocking query with this index waits for later changes."""
 
 
 def denied(config: ConsulConfig) -> PermissionDenied:
@@ -57,47 +57,51 @@ class ConsulClient:
     def __init__(self, config: ConsulConfig, entropy: Entropy) -> None:
         self._config = config
         self._member = entropy.randbelow(len(config.endpoints))
-        self._waits: set[asyncio.Timeout] = set()
+        self._blocking_queries: set[asyncio.Timeout] = set()
+        """The timeouts of the blocking queries that are in flight."""
         token = config.password
         if not (token.isascii() and token.isprintable()):
             raise InvalidConfiguration("the token of Consul must be printable ASCII")
         self._http = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=config.tls_context() or True),
             headers={"x-consul-token": token} if token else None,
-            middlewares=[_once],
+            middlewares=[_send_once],
             timeout=aiohttp.ClientTimeout(connect=config.attempt_timeout_s / 2),
         )
 
-    async def ask(self, path: str, body: bytes | None = None, *, wait_s: float = 0) -> ConsulResponse:
+    async def request(self, path: str, body: bytes | None = None, *, wait_s: float = 0) -> ConsulResponse:
         """GET a path, or PUT a body. The status of the answer is 200, 404 or 409."""
         if body and len(body) > _MAX_REQUEST_BYTES:
             raise TooLarge(
                 f"a commit to Consul holds {_MAX_REQUEST_BYTES:,} bytes of JSON, not {len(body):,}"
             )
-        config, member = self._config, self._member
-        url = f"{'https' if config.tls else 'http'}://{config.endpoints[member]}/v1/{path}"
-        limit = asyncio.timeout(config.attempt_timeout_s + 2 * wait_s)
+        config = self._config
+        member = self._member
+        scheme = "https" if config.tls else "http"
+        url = f"{scheme}://{config.endpoints[member]}/v1/{path}"
+        timeout = asyncio.timeout(config.attempt_timeout_s + 2 * wait_s)
         try:
-            async with limit:
+            async with timeout:
                 if wait_s:
-                    self._waits.add(limit)
+                    self._blocking_queries.add(timeout)
                 request = self._http.request("PUT" if body else "GET", url, data=body, allow_redirects=False)
                 async with request as response:
                     return self._checked(await _read(response))
         except (Unavailable, TimeoutError, aiohttp.ClientError) as error:
-            self._waits.discard(limit)
-            self._turn_from(member)
+            self._blocking_queries.discard(timeout)
+            self._fail_over(member)
             if isinstance(error, Unavailable):
                 raise
             raise Unavailable(f"{config.endpoints[member]} has not answered") from error
         finally:
-            self._waits.discard(limit)
+            self._blocking_queries.discard(timeout)
 
     async def close(self) -> None:
         await self._http.close()
 
     def _checked(self, answer: ConsulResponse) -> ConsulResponse:
-        if (status := answer.status) in {HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
+        status = answer.status
+        if status in {HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
             return answer
         text = answer.body[:200].decode(errors="replace").strip()
         if status == HTTPStatus.FORBIDDEN or "ACL not found" in text:
@@ -109,26 +113,30 @@ class ConsulClient:
         refused = status == HTTPStatus.TOO_MANY_REQUESTS or text.endswith("No cluster leader")
         raise Unavailable(f"{status} {text}", outcome=Outcome.NOT_APPLIED if refused else Outcome.UNKNOWN)
 
-    def _turn_from(self, member: int) -> None:
-        """Use the next agent. Those who wait for changes at this one might otherwise hear of none."""
+    def _fail_over(self, member: int) -> None:
+        """Switch to the next agent, and end the blocking queries, which the failed one may never answer."""
         if member == self._member:
             self._member = (member + 1) % len(self._config.endpoints)
-            while self._waits:
-                if not (limit := self._waits.pop()).expired():
-                    limit.reschedule(0)
+            while self._blocking_queries:
+                timeout = self._blocking_queries.pop()
+                if not timeout.expired():
+                    timeout.reschedule(0)
 
 
 async def _read(response: aiohttp.ClientResponse) -> ConsulResponse:
-    body, index = bytearray(), response.headers.get("x-consul-index", "")
+    body = bytearray()
+    index = response.headers.get("x-consul-index", "")
     async for piece in response.content.iter_any():
         body += piece
-        if len(body) > _MAX_ANSWER_BYTES:
-            raise Unavailable(f"an answer has more than {_MAX_ANSWER_BYTES:,} bytes")
+        if len(body) > _MAX_RESPONSE_BYTES:
+            raise Unavailable(f"an answer has more than {_MAX_RESPONSE_BYTES:,} bytes")
     return ConsulResponse(response.status, bytes(body), int(index) if index.isdecimal() else 0)
 
 
-async def _once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Raise our own errors. For some of aiohttp's, it would send a PUT again, and so commit twice."""
+async def _send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Translate aiohttp's errors before it can retry on them, since a repeated PUT could commit twice."""
     agent = request.url.authority
     try:
         return await send(request)

@@ -13,7 +13,7 @@ __all__ = ["CONFIGURATIONS", "guarantees"]
 
 
 def guarantees(voters: int, *, in_memory: bool = False) -> StoreGuarantees:
-    """Return what a datacenter guarantees. A server that was started with `-dev` keeps all `in_memory`."""
+    """Return the Store's guarantees. `in_memory` is true of a server that was started with `-dev`."""
     on_disk = Durability.MACHINE_LOSS if voters >= 3 else Durability.POWER_LOSS
     return small_store(
         "consul",

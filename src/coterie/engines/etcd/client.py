@@ -1,11 +1,10 @@
-"""Calls a method of whichever member answers, with a login, a timeout and true outcomes."""
+"""The gRPC client for etcd. It logs in, applies timeouts, and retries on other members when that is safe."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 from pathlib import Path
-from typing import Any
 
 import grpc
 import grpc.aio
@@ -22,12 +21,13 @@ from .watchdog import Watchdog
 
 __all__ = ["EtcdClient"]
 
-_BACK_OFF_S = (0.02, 0.5)
+_FIRST_BACKOFF_S = 0.02
+_LONGEST_BACKOFF_S = 0.5
 _CLOSE_S = 2.0
 _AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 _TERM_TIMEOUT_S = 0.5
-_LEADER = grpc.aio.Metadata(("hasleader", "true"))
-"""Goes with each call: a member that knows no leader refuses it."""
+_REQUIRE_LEADER = grpc.aio.Metadata(("hasleader", "true"))
+"""The gRPC metadata that makes a member refuse a call at once if the member has no leader."""
 _OPTIONS = [
     # The client decides what is sent again: a repeated transaction could be applied twice.
     ("grpc.enable_retries", 0),
@@ -45,7 +45,7 @@ _OPTIONS = [
 
 
 class _LeaderChanged(Exception):
-    """The leader that a call was handed to is gone."""
+    """etcd elected a new leader while a call was in flight, so the call may never be answered."""
 
 
 _FAILURES = (
@@ -58,27 +58,27 @@ _FAILURES = (
 
 
 class EtcdClient:
-    """Calls one member until that fails, then the next."""
+    """Sends calls to one member of the etcd cluster, and switches to the next member after a failure."""
 
     def __init__(self, config: EtcdConfig, entropy: Entropy) -> None:
         self.config: EtcdConfig = config
         self._entropy = entropy
         self._loop = asyncio.get_running_loop()
-        self._channels: dict[int, Any] = {}
-        self._methods: dict[tuple[int, str], Any] = {}
+        self._channels: dict[int, grpc.aio.Channel] = {}
+        self._methods: dict[tuple[int, str], grpc.aio.UnaryUnaryMultiCallable] = {}
         self._current = entropy.randbelow(len(config.endpoints))
         self._token = ""
         self._logging_in: asyncio.Task[None] | None = None
         self.background: Background = Background(entropy.random)
-        """What runs until the client is closed."""
-        self._watchdog = Watchdog(self._ask_for_term, self.background)
+        """The background tasks, such as watches and compaction, which stop when the client is closed."""
+        self._watchdog = Watchdog(self._probe_term, self.background)
         self._in_flight = asyncio.Semaphore(config.max_in_flight)
-        self.under_way: int = 0
+        self.pending_calls: int = 0
         """How many calls have no result yet."""
         self._idle = asyncio.Event()
         self._closed = False
         self.switches: int = 0
-        """How often the client has gone on to the next member."""
+        """How often the client has switched to the next member."""
 
     async def call(
         self,
@@ -92,25 +92,27 @@ class EtcdClient:
         """Return the response to `request`, or the first response of a method that answers with a `stream`.
 
         The call is tried until `operation_timeout_s`, or `once` on each member. If it is not `idempotent` it
-        is not sent again after it may have been applied. Raises `Unavailable` with the true outcome,
-        `Compacted`, and what `failed_call` returns.
+        is not sent again after it may have been applied. Raises `Unavailable` (whose outcome says whether
+        it may have been), `Compacted`, and the other errors of `failed_call`.
         """
         if self._closed:
             raise engine_closed()
-        if self.under_way >= self.config.max_waiting:
-            raise Overloaded(f"{self.under_way} calls wait for etcd", hint="send less at once")
-        self.under_way += 1
+        if self.pending_calls >= self.config.max_waiting:
+            raise Overloaded(f"{self.pending_calls} calls wait for etcd", hint="send less at once")
+        self.pending_calls += 1
         try:
             return await self._call(method, request, idempotent, once, stream)
         finally:
-            self.under_way -= 1
-            if self.under_way == 0:
+            self.pending_calls -= 1
+            if self.pending_calls == 0:
                 self._idle.set()
 
     async def _call(self, method: str, request: bytes, idempotent: bool, once: bool, stream: bool) -> bytes:
         config = self.config
         deadline = self._loop.time() + config.operation_timeout_s
-        outcome, pause_s, last_error = Outcome.NOT_APPLIED, _BACK_OFF_S[0], ""
+        outcome = Outcome.NOT_APPLIED
+        pause_s = _FIRST_BACKOFF_S
+        last_error = ""
         for attempt in itertools.count(1):
             left_s = deadline - self._loop.time()
             if self._closed or left_s <= 0:
@@ -141,11 +143,11 @@ class EtcdClient:
                 continue
             if attempt % len(config.endpoints) == 0:
                 await asyncio.sleep(min(pause_s, max(deadline - self._loop.time(), 0)))
-                pause_s = min(pause_s * (1.5 + self._entropy.random()), _BACK_OFF_S[1])
+                pause_s = min(pause_s * (1.5 + self._entropy.random()), _LONGEST_BACKOFF_S)
         raise AssertionError  # The loop ends only by `return` and `raise`.
 
     def _failure(self, error: BaseException) -> FailedCall:
-        """Return what one of `_FAILURES` means. Raises it if it is the caller's own cancellation."""
+        """Classify the error of an attempt. If the caller itself was cancelled, raise `error` again."""
         if isinstance(error, grpc.aio.AioRpcError):
             return failed_call(error.code(), error.details() or "", self.config.server_name)
         if isinstance(error, _LeaderChanged):
@@ -157,7 +159,7 @@ class EtcdClient:
         return FailedCall(Unavailable("the engine was closed meanwhile"), Outcome.UNKNOWN)
 
     async def _unary(self, member: int, method: str, request: bytes, timeout_s: float) -> bytes:
-        metadata = await self.metadata(member) if self.config.user else _LEADER
+        metadata = await self.metadata(member) if self.config.user else _REQUIRE_LEADER
         call = self._method(member, method)(request, timeout=timeout_s, metadata=metadata)
         sent = self._watchdog.watch(member, call)
         try:
@@ -172,8 +174,8 @@ class EtcdClient:
         self._watchdog.last_response = response
         return response
 
-    async def _ask_for_term(self, member: int) -> bytes:
-        """Return a response, which names the term, if the member knows a leader; otherwise nothing.
+    async def _probe_term(self, member: int) -> bytes:
+        """Return a response whose header has the member's Raft term, or empty bytes if the call fails.
 
         The read is a stale one, for which the member does not ask the leader.
         """
@@ -201,32 +203,35 @@ class EtcdClient:
         finally:
             call.cancel()
 
-    def open_stream(self, member: int, method: str, metadata: Any, timeout_s: float | None = None) -> Any:
+    def open_stream(
+        self, member: int, method: str, metadata: list[tuple[str, str]], timeout_s: float | None = None
+    ) -> grpc.aio.StreamStreamCall:
         """Begin a bidirectional stream with `member`."""
         return self._channel(member).stream_stream(method)(metadata=metadata, timeout=timeout_s)
 
     @property
     def member(self) -> int:
-        """The member that is called now, by its place in the URL."""
+        """The index in `config.endpoints` of the member that currently receives the calls."""
         return self._current
 
     def leave(self, member: int) -> None:
-        """Go on to the next member, unless that was done already."""
+        """Switch from `member` to the next member, unless another call has already done so."""
         if self._current == member and len(self.config.endpoints) > 1:
             self._current = (member + 1) % len(self.config.endpoints)
             self.switches += 1
 
     async def metadata(self, member: int) -> list[tuple[str, str]]:
-        """Return what goes with each call: the demand for a leader, and the login's token."""
-        found = [*_LEADER]
+        """Return the gRPC metadata for a call: the demand for a leader, and the auth token, if any."""
+        found = [*_REQUIRE_LEADER]
         if self.config.user:
             if not self._token:
                 await self._log_in(member)
-            found += [("token", self._token)] if self._token else []
+            if self._token:
+                found.append(("token", self._token))
         return found
 
     def log_out(self) -> None:
-        """Forget the token: a member has refused it."""
+        """Discard an auth token that a member has rejected, so that the next call logs in again."""
         self._token = ""
 
     async def _log_in(self, member: int) -> None:
@@ -246,27 +251,28 @@ class EtcdClient:
             raise
         self._token = first_text(response, 2)
 
-    def _method(self, member: int, method: str) -> Any:
+    def _method(self, member: int, method: str) -> grpc.aio.UnaryUnaryMultiCallable:
         found = self._methods.get((member, method))
         if found is None:
             found = self._methods[member, method] = self._channel(member).unary_unary(method)
         return found
 
-    def _channel(self, member: int) -> Any:
+    def _channel(self, member: int) -> grpc.aio.Channel:
         if self._closed:
             raise grpc.aio.UsageError("the engine is closed")
         found = self._channels.get(member)
         if found is None:
-            address, config = self.config.endpoints[member], self.config
+            address = self.config.endpoints[member]
+            config = self.config
             if config.tls:
-                found = grpc.aio.secure_channel(address, _tls(config), options=_OPTIONS)
+                found = grpc.aio.secure_channel(address, _tls_credentials(config), options=_OPTIONS)
             else:
                 found = grpc.aio.insecure_channel(address, options=_OPTIONS)
             self._channels[member] = found
         return found
 
     async def close(self) -> None:
-        """Let calls end within two seconds, then break off the rest."""
+        """Wait up to two seconds for the calls in flight, and then close all channels."""
         await self._wait_idle()
         self._closed = True
         await self.background.stop()
@@ -276,11 +282,11 @@ class EtcdClient:
 
     async def _wait_idle(self) -> None:
         self._idle.clear()
-        if self.under_way:
+        if self.pending_calls:
             await wait_at_most(self._idle, _CLOSE_S)
 
 
-def _tls(config: EtcdConfig) -> Any:
+def _tls_credentials(config: EtcdConfig) -> grpc.ChannelCredentials:
     files = (config.ca_file, config.key_file, config.cert_file)
     try:
         ca, key, certificate = (Path(file).read_bytes() if file else None for file in files)

@@ -1,4 +1,4 @@
-"""Deletes etcd's history before it fills the space that the servers may use.
+"""Compacts etcd's history before it fills the servers' storage quota.
 
 etcd keeps every version of every key until somebody compacts its history, and takes no write at all once its
 database has reached a quota, by default 2 GB.
@@ -22,9 +22,9 @@ _log = logging.getLogger("coterie.etcd")
 
 
 class Compactor:
-    """Compacts what is older than five minutes, once a minute.
+    """Once a minute, deletes the history that is more than five minutes old.
 
-    All clients do so. Whoever comes second has nothing to do.
+    Every client runs a compactor. Compacting a revision that is already compacted does no harm.
     """
 
     every_s: float = 60.0

@@ -1,4 +1,4 @@
-"""The engine's URL and its bounds."""
+"""The settings of the etcd engine, parsed from its URL."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ __all__ = ["EtcdConfig"]
 
 @dataclass(frozen=True, kw_only=True)
 class EtcdConfig(ClientConfig):
-    """The members' addresses, the login, and the bounds that the client keeps. Validated on construction."""
+    """The members' addresses, the login, and the client's limits. Validated on construction."""
 
     endpoints: tuple[str, ...]
     """`host:port` of each member. The client uses one until it fails."""
     prefix: Annotated[str, StringPattern(r"[^/\0][^\0]*", "a text that begins without a slash")] = "coterie"
-    """All keys begin with it and a slash. Programs that share data have the same prefix."""
+    """The first path segment of all keys in etcd. Programs that share data use the same prefix."""
     operation_timeout_s: Timeout = 10.0
     """How long a call is tried, on one member after another, before it fails."""
     attempt_timeout_s: float = 2.5
@@ -56,5 +56,5 @@ class EtcdConfig(ClientConfig):
 
     @property
     def server_name(self) -> str:
-        """What messages call the cluster: the addresses of its members, without credentials."""
+        """The members' addresses, without credentials, for use in error messages."""
         return f"etcd at {','.join(self.endpoints)}"

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from coterie._core.ports.usage import Usage
 
-# gRPC reads this when it is imported. Without it, it writes to the terminal when this process starts another.
+# gRPC reads this variable on import. By default, gRPC logs to the terminal whenever this process forks.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 from coterie.engines.api import Clock, Entropy
@@ -37,7 +37,7 @@ class EtcdEngine:
         self.client: EtcdClient = client
         self.store: EtcdStore = store
         self.compactor: Compactor = Compactor(client)
-        self._ending: asyncio.Task[None] | None = None
+        self._closing: asyncio.Task[None] | None = None
 
     @classmethod
     async def open(cls, config: EtcdConfig, entropy: Entropy) -> EtcdEngine:
@@ -47,16 +47,16 @@ class EtcdEngine:
             # A read needs a leader and the login: if it succeeds, other calls will.
             request = range_request(f"{config.prefix}/k/".encode(), keys_only=True)
             await client.call(RANGE, request, once=True)
-            version = first_text(await _ask(client, _STATUS), 2)
-            members = members_of(await _ask(client, _MEMBERS))
+            version = first_text(await _call_if_permitted(client, _STATUS), 2)
+            members = members_of(await _call_if_permitted(client, _MEMBERS))
         except BaseException:
             await client.close()
             raise
         return cls(client, EtcdStore(client, guarantees(members, version)))
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
-        yield Usage("engine", "etcd requests", self.client.under_way, self.client.config.max_waiting)
+        """Return the length and the limit of each request queue."""
+        yield Usage("engine", "etcd requests", self.client.pending_calls, self.client.config.max_waiting)
 
     def statistics(self) -> dict[str, int | float | str]:
         return {
@@ -67,17 +67,17 @@ class EtcdEngine:
         }
 
     async def close(self) -> None:
-        if self._ending is None:
-            self._ending = asyncio.create_task(self._close())
-        await asyncio.shield(self._ending)
+        if self._closing is None:
+            self._closing = asyncio.create_task(self._close())
+        await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
         await self.store.close()
         await self.client.close()
 
 
-async def _ask(client: EtcdClient, method: str) -> bytes:
-    """Return the response, or nothing if this user may not call the method."""
+async def _call_if_permitted(client: EtcdClient, method: str) -> bytes:
+    """Call a method without arguments, and return its response, or empty bytes if permission is denied."""
     try:
         return await client.call(method, b"", once=True)
     except PermissionDenied:
@@ -87,7 +87,7 @@ async def _ask(client: EtcdClient, method: str) -> bytes:
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> EtcdEngine:
     """Open the engine at `url`; see `EtcdConfig.from_url`.
 
-    Raises `InvalidConfiguration` for a URL that cannot be right, `PermissionDenied` for a refused login,
+    Raises `InvalidConfiguration` for a URL that is invalid, `PermissionDenied` for a refused login,
     `Unavailable` when no member answers or there is no leader.
     """
     return await EtcdEngine.open(EtcdConfig.from_url(url), entropy)

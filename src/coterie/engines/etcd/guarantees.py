@@ -9,24 +9,29 @@ from coterie.engines.api import Consistency, Guarantees, SharingScope, StoreGuar
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 
-_STALE = (3, 6, 9)
+_STALE_READS_FIXED = (3, 6, 9)
 """Versions before this one may return stale reads."""
 _CORRUPTS = ((3, 5, 0), (3, 5, 3))
 """The first version that can corrupt its data, and the version that fixed it."""
 
 
 def guarantees(members: int, version: str = "3.6.16") -> StoreGuarantees:
-    """Return what a cluster guarantees. `members` that vote may be 0 and `version` empty: unknown."""
-    number = _number(version)
+    """Return the Store's guarantees, given the number of voting members and etcd's version.
+
+    `members` is 0 and `version` is empty if they are unknown.
+    """
+    number = _parse_version(version)
     notes = []
     if members < 3:
-        alone = "There is one member" if members == 1 else f"{members or 'An unknown number of'} members vote"
-        notes.append(f"{alone}, so writes do not outlive the loss of a machine.")
+        voters = f"{members or 'An unknown number of'} members vote"
+        if members == 1:
+            voters = "There is one member"
+        notes.append(f"{voters}, so writes do not outlive the loss of a machine.")
     if not number:
         notes.append("The user may not ask for etcd's version: see that it is 3.6.9 or newer.")
     elif _CORRUPTS[0] <= number < _CORRUPTS[1]:
         notes.append(f"etcd {version} can corrupt its data when it is killed: upgrade.")
-    elif number < _STALE:
+    elif number < _STALE_READS_FIXED:
         notes.append(
             f"etcd {version} may read stale data from a member that was stopped (SIGSTOP) meanwhile."
         )
@@ -41,7 +46,7 @@ def guarantees(members: int, version: str = "3.6.16") -> StoreGuarantees:
     )
 
 
-def _number(version: str) -> tuple[int, ...]:
+def _parse_version(version: str) -> tuple[int, ...]:
     digits = [part for part in version.partition("-")[0].split(".") if part.isdigit()]
     return tuple(int(part) for part in digits)
 

@@ -1,4 +1,4 @@
-"""Where the keys of a store lie among those of etcd."""
+"""Maps the Store's keys to etcd's keys, and back."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ class EtcdKeys:
         self._start = f"{prefix}/k/".encode()
 
     def encode(self, key: str) -> bytes:
-        """Return etcd's name of a key of the store."""
+        """Return the etcd key under which a Store key is stored."""
         return self._start + key.encode()
 
     def decode(self, key: bytes) -> str:
-        """Return the store's name of a key of etcd."""
+        """Return the Store key that an etcd key stands for."""
         return key[len(self._start) :].decode()
 
     def range_of(self, prefix: str) -> tuple[bytes, bytes]:
-        """Return the first key that may start with `prefix`, and the first one after those that do."""
+        """Return the start and the exclusive end of the etcd range that holds all keys with `prefix`."""
         start = self.encode(prefix)
         return start, start[:-1] + bytes((start[-1] + 1,))  # UTF-8 has no byte 0xff.

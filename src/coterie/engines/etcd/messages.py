@@ -1,17 +1,17 @@
-"""etcd's requests and responses, by the field numbers of its `rpc.proto` and `kv.proto`."""
+"""Encodes etcd's requests and decodes its responses. Field numbers are from `rpc.proto` and `kv.proto`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from .proto import distant_part, fields, number, part, signed
+from .proto import bytes_field, fields, long_tag_field, number, signed
 
 __all__ = [
     "RANGE",
     "KeyValue",
-    "Txn",
-    "Watched",
+    "TxnResponse",
+    "WatchResponse",
     "compact_request",
     "compare_absent",
     "compare_mod",
@@ -37,8 +37,11 @@ __all__ = [
 RANGE = "/etcdserverpb.KV/Range"
 """The method that reads keys."""
 
-_EQUAL, _LESS = 0, 2
-_VERSION, _CREATE, _MOD = 0, 1, 2
+_EQUAL = 0
+_LESS = 2
+_VERSION = 0
+_CREATE = 1
+_MOD = 2
 
 
 @dataclass(slots=True)
@@ -53,7 +56,7 @@ class KeyValue:
 
 @dataclass(slots=True)
 class RangeResponse:
-    """What a range request found."""
+    """The entries that a range request has read. `more` is true if the limit cut them short."""
 
     revision: int = 0
     kvs: list[KeyValue] = field(default_factory=list)
@@ -61,8 +64,8 @@ class RangeResponse:
 
 
 @dataclass(slots=True)
-class Txn:
-    """What a transaction did: `ranges` are the results of its range requests, in their order."""
+class TxnResponse:
+    """The result of a transaction. `ranges` holds the results of its range requests, in order."""
 
     revision: int = 0
     succeeded: bool = False
@@ -70,8 +73,8 @@ class Txn:
 
 
 @dataclass(slots=True)
-class Watched:
-    """A message of a watch: changes as (is it a deletion, entry), or the end of the watch."""
+class WatchResponse:
+    """A message on a watch stream: `events` as pairs `(is_deleted, entry)`, or why the watch has ended."""
 
     canceled: bool = False
     compact_revision: int = 0
@@ -91,10 +94,10 @@ def range_request(
     keys_only: bool = False,
     stale: bool = False,
 ) -> bytes:
-    """Ask for the keys from `key` to before `end`, or for `key` alone; `stale` asks no leader."""
-    out = part(1, key)
+    """Encode a read of the keys in `[key, end)`, or of `key` alone. A `stale` read bypasses the leader."""
+    out = bytes_field(1, key)
     if end:
-        out += part(2, end)
+        out += bytes_field(2, end)
     if limit:
         out += number(3, limit)
     if revision:
@@ -107,71 +110,73 @@ def range_request(
 
 
 def txn_request(compares: Iterable[bytes], success: Iterable[bytes], failure: Iterable[bytes] = ()) -> bytes:
-    """Do `success` if all of `compares` hold, otherwise `failure`."""
+    """Encode a transaction that runs `success` if all `compares` hold, and `failure` otherwise."""
     return b"".join(
         (
-            *(part(1, compare) for compare in compares),
-            *(part(2, op) for op in success),
-            *(part(3, op) for op in failure),
+            *(bytes_field(1, compare) for compare in compares),
+            *(bytes_field(2, op) for op in success),
+            *(bytes_field(3, op) for op in failure),
         )
     )
 
 
 def range_op(request: bytes) -> bytes:
     """Return a step of a transaction that reads."""
-    return part(1, request)
+    return bytes_field(1, request)
 
 
 def put_op(key: bytes, value: bytes, lease: int = 0) -> bytes:
     """Return a step of a transaction that writes."""
-    put = part(1, key) + part(2, value)
-    return part(2, put + number(3, lease) if lease else put)
+    put = bytes_field(1, key) + bytes_field(2, value)
+    if lease:
+        put += number(3, lease)
+    return bytes_field(2, put)
 
 
 def delete_op(key: bytes) -> bytes:
     """Return a step of a transaction that deletes one key."""
-    return part(3, part(1, key))
+    return bytes_field(3, bytes_field(1, key))
 
 
 def compare_mod(key: bytes, revision: int) -> bytes:
-    """Demand that the last change of `key` was at `revision`; 0 demands that there is none."""
-    return number(1, _EQUAL) + number(2, _MOD) + part(3, key) + number(6, revision)
+    """Encode the condition that `key` was last modified at `revision`. 0 means that the key is absent."""
+    return number(1, _EQUAL) + number(2, _MOD) + bytes_field(3, key) + number(6, revision)
 
 
 def compare_absent(key: bytes) -> bytes:
-    """Demand that there is no `key`."""
-    return number(1, _EQUAL) + number(2, _VERSION) + part(3, key) + number(4, 0)
+    """Encode the condition that `key` does not exist."""
+    return number(1, _EQUAL) + number(2, _VERSION) + bytes_field(3, key) + number(4, 0)
 
 
 def compare_older(start: bytes, end: bytes, revision: int) -> bytes:
-    """Demand that all keys from `start` up to `end`, and not `end`, were created by `revision`."""
+    """Encode the condition that no key in `[start, end)` was created after `revision`."""
     return (
         number(1, _LESS)
         + number(2, _CREATE)
-        + part(3, start)
+        + bytes_field(3, start)
         + number(5, revision + 1)
-        + distant_part(64, end)
+        + long_tag_field(64, end)
     )
 
 
 def lease_request(lease: int = 0, *, ttl_s: int = 0) -> bytes:
-    """Ask for a new lease of `ttl_s`, or name the lease to revoke or keep alive."""
+    """Encode a request to grant a lease for `ttl_s`, or else to revoke or renew `lease`."""
     return number(1, ttl_s) if ttl_s else number(1, lease)
 
 
 def compact_request(revision: int) -> bytes:
-    """Ask for the end of all history before `revision`, and for an answer when the space is free."""
+    """Encode a request to delete the history before `revision`. etcd responds once it is physically gone."""
     return number(1, revision) + number(2, 1)
 
 
 def watch_request(key: bytes, end: bytes, start: int) -> bytes:
-    """Ask for all changes from the revision `start` on."""
-    return part(1, part(1, key) + part(2, end) + number(3, start))
+    """Encode a request to watch the keys in `[key, end)`, beginning at the revision `start`."""
+    return bytes_field(1, bytes_field(1, key) + bytes_field(2, end) + number(3, start))
 
 
 def credentials(user: str, password: str) -> bytes:
-    """Ask for a token."""
-    return part(1, user.encode()) + part(2, password.encode())
+    """Encode a login request, to which etcd responds with an auth token."""
+    return bytes_field(1, user.encode()) + bytes_field(2, password.encode())
 
 
 # Responses
@@ -183,98 +188,101 @@ def _revision(header: bytes) -> int:
 
 def term_of(response: bytes) -> int:
     """Return the Raft term in the header of a response; 0 for an empty response."""
-    for name, _, header in fields(response):
-        if name == 1:
+    for field_number, _, header in fields(response):
+        if field_number == 1:
             return first_number(header, 4)
     return 0
 
 
 def first_number(data: bytes, wanted: int) -> int:
-    """Return the number in the field `wanted`, or 0."""
-    for name, value, _ in fields(data):
-        if name == wanted:
+    """Return the integer in the field number `wanted` of a protobuf message, or 0 if it is absent."""
+    for field_number, value, _ in fields(data):
+        if field_number == wanted:
             return signed(value)
     return 0
 
 
 def first_text(data: bytes, wanted: int) -> str:
-    """Return the text in the field `wanted`, or nothing."""
-    for name, _, value in fields(data):
-        if name == wanted:
+    """Return the string in the field number `wanted` of a protobuf message, or "" if it is absent."""
+    for field_number, _, value in fields(data):
+        if field_number == wanted:
             return value.decode()
     return ""
 
 
 def _key_value(data: bytes) -> KeyValue:
     found = KeyValue()
-    for name, value, text in fields(data):
-        if name == 1:
-            found.key = text
-        elif name == 3:
+    for field_number, value, payload in fields(data):
+        if field_number == 1:
+            found.key = payload
+        elif field_number == 3:
             found.mod_revision = value
-        elif name == 5:
-            found.value = text
-        elif name == 6:
+        elif field_number == 5:
+            found.value = payload
+        elif field_number == 6:
             found.lease = signed(value)
     return found
 
 
 def read_range(data: bytes) -> RangeResponse:
-    """Read a RangeResponse."""
+    """Decode the protobuf message RangeResponse."""
     found = RangeResponse()
-    for name, value, text in fields(data):
-        if name == 2:
-            found.kvs.append(_key_value(text))
-        elif name == 1:
-            found.revision = _revision(text)
-        elif name == 3:
+    for field_number, value, payload in fields(data):
+        if field_number == 2:
+            found.kvs.append(_key_value(payload))
+        elif field_number == 1:
+            found.revision = _revision(payload)
+        elif field_number == 3:
             found.more = bool(value)
     return found
 
 
-def read_txn(data: bytes) -> Txn:
-    """Read a TxnResponse."""
-    found = Txn()
-    for name, value, text in fields(data):
-        if name == 1:
-            found.revision = _revision(text)
-        elif name == 2:
+def read_txn(data: bytes) -> TxnResponse:
+    """Decode the protobuf message TxnResponse."""
+    found = TxnResponse()
+    for field_number, value, payload in fields(data):
+        if field_number == 1:
+            found.revision = _revision(payload)
+        elif field_number == 2:
             found.succeeded = bool(value)
-        elif name == 3:
-            found.ranges += [read_range(inner) for kind, _, inner in fields(text) if kind == 1]
+        elif field_number == 3:
+            found.ranges += [read_range(inner) for kind, _, inner in fields(payload) if kind == 1]
     return found
 
 
 def _event(data: bytes) -> tuple[bool, KeyValue]:
-    deleted, kv = False, KeyValue()
-    for name, value, text in fields(data):
-        if name == 1:
+    deleted = False
+    kv = KeyValue()
+    for field_number, value, payload in fields(data):
+        if field_number == 1:
             deleted = value == 1
-        elif name == 2:
-            kv = _key_value(text)
+        elif field_number == 2:
+            kv = _key_value(payload)
     return deleted, kv
 
 
-def read_watch(data: bytes) -> Watched:
-    """Read a WatchResponse."""
-    found = Watched()
-    for name, value, text in fields(data):
-        if name == 11:
-            found.events.append(_event(text))
-        elif name == 4:
+def read_watch(data: bytes) -> WatchResponse:
+    """Decode the protobuf message WatchResponse."""
+    found = WatchResponse()
+    for field_number, value, payload in fields(data):
+        if field_number == 11:
+            found.events.append(_event(payload))
+        elif field_number == 4:
             found.canceled = bool(value)
-        elif name == 5:
+        elif field_number == 5:
             found.compact_revision = value
-        elif name == 6:
-            found.reason = text.decode()
+        elif field_number == 6:
+            found.reason = payload.decode()
     return found
 
 
 def ttl_of(data: bytes) -> int:
-    """Return the seconds that a response about a lease names; 0 when it has ended."""
+    """Return the time to live in a lease response, in seconds, or 0 if the lease has expired."""
     return max(first_number(data, 3), 0)
 
 
 def members_of(data: bytes) -> int:
     """Return how many voting members a MemberListResponse names."""
-    return sum(name == 2 and not first_number(text, 5) for name, _, text in fields(data))
+    members = [payload for field_number, _, payload in fields(data) if field_number == 2]
+    voters = [member for member in members if not first_number(member, 5)]  # Field 5 is `isLearner`.
+    return len(voters)

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-__all__ = ["distant_part", "fields", "number", "part", "signed"]
+__all__ = ["bytes_field", "fields", "long_tag_field", "number", "signed"]
 
-_VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
+_VARINT = 0
+_FIXED64 = 1
+_BYTES = 2
+_FIXED32 = 5
 _MASK = (1 << 64) - 1
 _SHORT = tuple(bytes((value,)) for value in range(0x80))
 """The varints of one byte, which nearly all tags and most sizes are."""
@@ -29,19 +32,19 @@ def _varint(value: int) -> bytes:
 
 
 def number(field: int, value: int) -> bytes:
-    """Return a field that holds an int64, a bool or an enum. Its number must be below 16."""
+    """Encode a field that holds an int64, a bool or an enum. Its number must be below 16."""
     return _SHORT[field << 3] + _varint(value)
 
 
-def part(field: int, value: bytes) -> bytes:
-    """Return a field that holds bytes, text or a message. Its number must be below 16."""
+def bytes_field(field: int, value: bytes) -> bytes:
+    """Encode a field that holds bytes, text or a message. Its number must be below 16."""
     size = len(value)
     length = _SHORT[size] if size < 0x80 else _varint(size)
     return _SHORT[field << 3 | _BYTES] + length + value
 
 
-def distant_part(field: int, value: bytes) -> bytes:
-    """Do as `part` for a field whose number is 16 or more."""
+def long_tag_field(field: int, value: bytes) -> bytes:
+    """Like `bytes_field`, for a field number of 16 or more, whose tag takes several bytes."""
     return _varint(field << 3 | _BYTES) + _varint(len(value)) + value
 
 
@@ -53,12 +56,14 @@ def signed(value: int) -> int:
 def fields(data: bytes) -> Iterator[tuple[int, int, bytes]]:
     """Yield each field of a message: its number, its value if that is a varint, or its bytes.
 
-    Raises `ValueError` for what is no message.
+    Raises `ValueError` if `data` is malformed.
     """
-    at, end = 0, len(data)
+    at = 0
+    end = len(data)
     while at < end:
         tag, at = _read_varint(data, at)
-        field, kind = tag >> 3, tag & 7
+        field = tag >> 3
+        kind = tag & 7
         if kind == _VARINT:
             value, at = _read_varint(data, at)
             yield field, value, b""
@@ -69,7 +74,7 @@ def fields(data: bytes) -> Iterator[tuple[int, int, bytes]]:
             yield field, 0, data[at : at + size]
             at += size
         elif kind in {_FIXED64, _FIXED32}:
-            at += 8 if kind == _FIXED64 else 4  # None of ours.
+            at += 8 if kind == _FIXED64 else 4  # The engine reads no fixed-width fields.
         else:
             raise ValueError(f"a field has the unknown wire type {kind}")
 
@@ -80,7 +85,8 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
         at += 1
         if byte < 0x80:
             return byte, at
-        value, shift = byte & 0x7F, 7
+        value = byte & 0x7F
+        shift = 7
         while True:
             byte = data[at]
             at += 1

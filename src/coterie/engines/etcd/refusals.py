@@ -1,4 +1,4 @@
-"""What an error of etcd means for the call that it ends. No I/O."""
+"""Classifies etcd's gRPC errors: which error to raise, and whether to retry. No I/O."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _OLD_TOKEN = ("invalid auth token", "revision of auth store is old", "auth token
 _TOO_LARGE = ("request is too large", "too many operations in txn", "message larger than max")
 
 
-_MAKE_ROOM = (
+_QUOTA_HINT = (
     "run `etcdctl compact REVISION`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`, in this order; "
     "`etcdctl endpoint status -w json` has the revision. If that does not suffice, delete keys after it, "
     "or start the members with a greater --quota-backend-bytes"
@@ -39,45 +39,45 @@ class FailedCall:
     error: Exception
     outcome: Outcome
     retry: bool = False
-    """Whether to try again, if that does no harm."""
+    """Whether another attempt may succeed. The client makes one only if repeating the call is safe."""
     log_in: bool = False
-    """Whether that takes a new token."""
+    """Whether the client must get a new auth token before it retries."""
     leave_member: bool = False
     """Whether to try another member."""
 
 
 def failed_call(code: grpc.StatusCode, details: str, server_name: str) -> FailedCall:
-    """Return what a member's error means."""
+    """Translate a gRPC status into the error to raise, the call's outcome, and how to retry."""
     text = f"{server_name}: {details or code.name}"
-    said = details.lower()
-    none = Outcome.NOT_APPLIED
+    lowered = details.lower()
+    not_applied = Outcome.NOT_APPLIED
     if code is _Code.UNAVAILABLE:
         # With `hasleader`, a member without a leader refuses a call before it looks at it.
-        sent = not any(words in said for words in (*_NEVER_SENT, "etcdserver: no leader"))
-        outcome = Outcome.UNKNOWN if sent else none
+        sent = not any(words in lowered for words in (*_NEVER_SENT, "etcdserver: no leader"))
+        outcome = Outcome.UNKNOWN if sent else not_applied
         hint = "is it running, and can this machine reach it?"
         return FailedCall(
             Unavailable(text, hint=hint, outcome=outcome), outcome, retry=True, leave_member=True
         )
     if code in {_Code.DEADLINE_EXCEEDED, _Code.CANCELLED, _Code.UNKNOWN, _Code.INTERNAL}:
         return FailedCall(Unavailable(text), Outcome.UNKNOWN, retry=True, leave_member=True)
-    if any(words in said for words in _TOO_LARGE):
+    if any(words in lowered for words in _TOO_LARGE):
         hint = "write less in one commit, or raise the server's --max-request-bytes or --max-txn-ops"
-        return FailedCall(TooLarge(text, hint=hint), none)
-    if any(words in said for words in _OLD_TOKEN):
-        return FailedCall(PermissionDenied(text), none, retry=True, log_in=True)
-    return FailedCall(_refusal(code, said, text), none, retry="too many requests" in said)
+        return FailedCall(TooLarge(text, hint=hint), not_applied)
+    if any(words in lowered for words in _OLD_TOKEN):
+        return FailedCall(PermissionDenied(text), not_applied, retry=True, log_in=True)
+    return FailedCall(_refusal(code, lowered, text), not_applied, retry="too many requests" in lowered)
 
 
-def _refusal(code: grpc.StatusCode, said: str, text: str) -> CoterieError | Compacted:
-    if code is _Code.NOT_FOUND and "lease" in said:
+def _refusal(code: grpc.StatusCode, lowered: str, text: str) -> CoterieError | Compacted:
+    if code is _Code.NOT_FOUND and "lease" in lowered:
         return LeaseLost("the lease has ended", hint="grant a new one and write its entries again")
-    if "compacted" in said:
+    if "compacted" in lowered:
         return Compacted()
-    if "user name is empty" in said or "authentication failed" in said or code is _Code.UNAUTHENTICATED:
+    if "user name is empty" in lowered or "authentication failed" in lowered or code is _Code.UNAUTHENTICATED:
         return PermissionDenied(text, hint="look at the user and the password of the URL")
     if code is _Code.PERMISSION_DENIED:
         return PermissionDenied(text, hint="grant the user's role what it needs under the engine's prefix")
-    if "space exceeded" in said:
-        return Unavailable(text, hint=_MAKE_ROOM, outcome=Outcome.NOT_APPLIED)
+    if "space exceeded" in lowered:
+        return Unavailable(text, hint=_QUOTA_HINT, outcome=Outcome.NOT_APPLIED)
     return Unavailable(text, outcome=Outcome.NOT_APPLIED)

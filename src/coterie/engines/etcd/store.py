@@ -19,7 +19,7 @@ from .keys import EtcdKeys
 from .messages import (
     RANGE,
     KeyValue,
-    Txn,
+    TxnResponse,
     compare_mod,
     compare_older,
     delete_op,
@@ -46,7 +46,7 @@ _MAX_OPS = 128
 
 
 class EtcdStore(BaseStore):
-    """Linearizable: for every read, the member asks the leader how far the log has come."""
+    """A Store on etcd. Reads are linearizable, because the member confirms each one with the leader."""
 
     def __init__(self, client: EtcdClient, guarantees: StoreGuarantees) -> None:
         super().__init__(guarantees)
@@ -59,7 +59,7 @@ class EtcdStore(BaseStore):
         )
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Return the length and the limit of each request queue."""
         yield self._gets.usage("etcd reads")
 
     async def _get(self, key: str) -> Entry | None:
@@ -103,23 +103,26 @@ class EtcdStore(BaseStore):
                 raise Conflict("a range of keys that a transaction has read has new entries")
             before = fenced
             request = txn_request(compares + fenced, writes + tokens, reads)
-            answer = read_txn(await self.client.call(_TXN, request, idempotent=not (writes or tokens)))
-            if answer.succeeded:
-                self._fences.committed(commit.fences, answer.revision)
-                return answer.revision
-            self._check_refusal(commit, answer)
+            response = read_txn(await self.client.call(_TXN, request, idempotent=not (writes or tokens)))
+            if response.succeeded:
+                self._fences.committed(commit.fences, response.revision)
+                return response.revision
+            self._check_refusal(commit, response)
         raise Unavailable(
             f"other clients changed the fences of a commit {_MAX_TRIES} times", outcome=Outcome.NOT_APPLIED
         )
 
     def _compare_range(self, read: KeyRange) -> bytes:
         start, end = self._keys.range_of(read.prefix)
-        return compare_older(start, self._keys.encode(read.last) + b"\0" if read.last else end, read.revision)
+        if read.last:
+            end = self._keys.encode(read.last) + b"\0"
+        return compare_older(start, end, read.revision)
 
-    def _check_refusal(self, commit: Commit, answer: Txn) -> None:
-        """Raise `Conflict` or `Fenced` unless the commit failed only because a fence has changed."""
-        found = [read.kvs[0] if read.kvs else None for read in answer.ranges]
-        checked, fenced = found[: len(commit.checks)], found[len(commit.checks) :]
+    def _check_refusal(self, commit: Commit, response: TxnResponse) -> None:
+        """Raise `Fenced` or `Conflict` if a failed commit has a stale token or a wrong version of a key."""
+        found = [read.kvs[0] if read.kvs else None for read in response.ranges]
+        checked = found[: len(commit.checks)]
+        fenced = found[len(commit.checks) :]
         for fence, entry in zip(commit.fences, fenced, strict=True):
             self._fences.read(fence, entry)
         for check, entry in zip(commit.checks, checked, strict=True):

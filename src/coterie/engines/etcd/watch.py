@@ -1,4 +1,4 @@
-"""A watch: a snapshot, then etcd's own watch from the next revision on."""
+"""A Store watch on etcd. It reads a snapshot, and then streams the changes from the next revision on."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from coterie.errors import CoterieError, Unavailable
 
 from .client import EtcdClient
 from .keys import EtcdKeys
-from .messages import RANGE, KeyValue, Watched, range_request, read_range, read_watch, watch_request
+from .messages import RANGE, KeyValue, WatchResponse, range_request, read_range, read_watch, watch_request
 from .refusals import Compacted, failed_call
 
 __all__ = ["EtcdWatch"]
@@ -29,9 +29,9 @@ _RETRY_S = 0.1
 
 
 class EtcdWatch(Watch):
-    """One follower of a prefix; see `ports.store.Watch`.
+    """Yields the changes to the keys with a prefix. See `Watch` for the contract.
 
-    It is in `running` while it reads from the server. `check` raises once the store is closed.
+    The watch is in `running` while it reads from the server. `check` raises once the store is closed.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class EtcdWatch(Watch):
         self._error: Exception | None = None
         self._closed = False
         self._changed = asyncio.Event()
-        self._room = asyncio.Event()
+        self._has_room = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def interrupt(self) -> None:
@@ -67,10 +67,12 @@ class EtcdWatch(Watch):
         while not self._closed:
             self._check()
             if self._ready:
-                self._room.set()
+                self._has_room.set()
                 return self._ready.popleft()
             if self._error is not None:
-                error, self._error, self._task = self._error, None, None
+                error = self._error
+                self._error = None
+                self._task = None
                 raise error
             if self._task is None:
                 self._running.add(self)
@@ -86,22 +88,25 @@ class EtcdWatch(Watch):
                     await self._put(await self._snapshot())
                 await self._follow()
             except Compacted:
-                self._begin_again()
+                self._restart()
                 continue
             except Unavailable:
                 # The cluster may come back with an older state, where `_revision` is still to come.
-                self._begin_again()
+                self._restart()
             except Exception as error:  # noqa: BLE001 - `__anext__` raises it
-                known = isinstance(error, CoterieError)
-                self._error = error if known else Unavailable(f"the watch failed: {error!r}")
+                if isinstance(error, CoterieError):
+                    self._error = error
+                else:
+                    self._error = Unavailable(f"the watch failed: {error!r}")
                 self._changed.set()
                 return
             await asyncio.sleep(_RETRY_S)
 
     async def _snapshot(self) -> ChangeBatch:
-        """Return all entries under the prefix, in pages of one revision."""
+        """Return all entries under the prefix, read in pages that all use the same revision."""
         start, end = self._keys.range_of(self._prefix)
-        revision, changes = 0, []
+        revision = 0
+        changes = []
         while True:
             request = range_request(start, end, limit=_PAGE, revision=revision)
             found = read_range(await self._client.call(RANGE, request))
@@ -111,7 +116,7 @@ class EtcdWatch(Watch):
                 return ChangeBatch(revision, tuple(changes), snapshot=True)
             start = found.kvs[-1].key + b"\0"
 
-    def _begin_again(self) -> None:
+    def _restart(self) -> None:
         """Let the next batch be a snapshot."""
         self._revision = None
 
@@ -147,20 +152,21 @@ class EtcdWatch(Watch):
             raise Unavailable("the login has expired")
         raise failure.error
 
-    def _batches(self, message: Watched) -> list[ChangeBatch]:
+    def _batches(self, message: WatchResponse) -> list[ChangeBatch]:
         # A message holds one or more whole commits, in order.
-        return [
-            ChangeBatch(revision, tuple(self._change(deleted, kv) for deleted, kv in events))
-            for revision, events in groupby(message.events, key=lambda event: event[1].mod_revision)
-        ]
+        batches = []
+        for revision, events in groupby(message.events, key=lambda event: event[1].mod_revision):
+            changes = tuple(self._change(deleted, kv) for deleted, kv in events)
+            batches.append(ChangeBatch(revision, changes))
+        return batches
 
     def _change(self, deleted: bool, kv: KeyValue) -> Change:
         return Change(self._keys.decode(kv.key), None if deleted else kv.value, kv.mod_revision)
 
     async def _put(self, batch: ChangeBatch) -> None:
         while len(self._ready) >= _MAX_READY:
-            self._room.clear()
-            await self._room.wait()
+            self._has_room.clear()
+            await self._has_room.wait()
         self._ready.append(batch)
         self._revision = batch.revision
         self._changed.set()

@@ -1,4 +1,4 @@
-"""The two clients that do the work of the log, each used by one thread at a time."""
+"""Blocking wrappers of librdkafka's producer and consumer. Only one thread at a time uses each."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ from coterie.errors import Outcome, Unavailable
 from .config import KafkaConfig, Options
 from .errors import END_OF_PARTITION, translated
 
-__all__ = ["MAX_BATCH_BYTES", "KafkaAppender", "KafkaReader", "Place", "new_consumer", "stored_of"]
+__all__ = ["MAX_BATCH_BYTES", "KafkaAppender", "KafkaReader", "PartitionId", "new_consumer", "stored_of"]
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
-"""The limit of what is appended together, as Kafka counts it."""
+"""The maximum size of a batch of appended records, including Kafka's overhead per record."""
 _MAX_SEGMENT_BYTES = 4 * 1024 * 1024
 _POLL_S = 0.2
 """How long a thread waits before it checks whether it must stop."""
 _text = methodcaller("decode", "utf-8", "replace")
 
-Place = tuple[str, int]
-"""A topic, as Kafka calls it, and the number of a partition."""
+PartitionId = tuple[str, int]
+"""Identifies a partition by the topic's name in Kafka and the partition's number."""
 
 
 class KafkaAppender:
     """A producer for one append at a time, which Kafka stores as a whole or not at all.
 
-    What Kafka stores and replicates are *batches* of records. librdkafka holds records back for `linger.ms`,
-    unless it is told to flush. Then it sends all that waits for a partition as one batch, within the limits
-    below. It repeats a batch as it was, with numbers by which Kafka knows it. So this needs no transaction.
+    Kafka stores and replicates each *batch* of records atomically. librdkafka holds records back for
+    `linger.ms` or until a flush, and then sends those of a partition as one batch, within the limits below.
+    A retry sends the same batch with the same sequence numbers. So an append needs no transaction.
     """
 
     SETTINGS: ClassVar[Options] = {
@@ -45,7 +45,7 @@ class KafkaAppender:
         "batch.size": 2 * MAX_BATCH_BYTES,
         "message.max.bytes": 2 * MAX_BATCH_BYTES,
         "queue.buffering.max.messages": 0,
-        "message.timeout.ms": 0,  # It would end records one by one. The whole append has a deadline.
+        "message.timeout.ms": 0,  # Records must not expire one by one. The whole append has a deadline.
         "request.timeout.ms": 5000,
         "topic.metadata.propagation.max.ms": 2000,
     }
@@ -55,19 +55,21 @@ class KafkaAppender:
         self._server = config.server_name
         self._producer = Producer({**config.options, **self.SETTINGS})
         self._external = config.external
-        self._known: set[Place] = set()
+        self._known: set[PartitionId] = set()
 
-    def append(self, place: Place, records: Sequence[Record], timeout_s: float) -> int:
+    def append(self, partition_id: PartitionId, records: Sequence[Record], timeout_s: float) -> int:
         """Append `records` as one batch, and return the offset of the first."""
-        topic, partition = place
+        topic, partition = partition_id
         reports: list[tuple[KafkaError | None, int]] = []
 
         def report(error: KafkaError | None, message: Message) -> None:
             reports.append((error, message.offset()))
 
-        until, produce, ends = time.monotonic() + timeout_s, self._producer.produce, {0, len(records) - 1}
+        deadline = time.monotonic() + timeout_s
+        produce = self._producer.produce
+        ends = {0, len(records) - 1}
         try:
-            self._look_up(place, timeout_s)
+            self._fetch_metadata(partition_id, timeout_s)
             for index, record in enumerate(records):
                 value, key, headers = _external_fields(record) if self._external else astuple(record)
                 callback = report if index in ends else None
@@ -77,30 +79,31 @@ class KafkaAppender:
                     produce(topic, value, key or None, partition, callback)
         except KafkaException as error:  # Nothing was sent yet.
             raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
-        self._flush(until)
-        (failure, first), (last_failure, last) = reports[0], reports[-1]
+        self._flush(deadline)
+        failure, first = reports[0]
+        last_failure, last = reports[-1]
         if failure is not None:
             raise translated(failure, self._server)
         if last_failure is not None or last - first != len(records) - 1:
             raise Unavailable(f"Kafka at {self._server} has not stored an append as one batch")
         return first
 
-    def _flush(self, until: float) -> None:
+    def _flush(self, deadline: float) -> None:
         try:
             while self._producer.flush(_POLL_S):
-                if self.stopped or time.monotonic() > until:
+                if self.stopped or time.monotonic() > deadline:
                     raise Unavailable(f"Kafka at {self._server} has not acknowledged an append in time")
         except KafkaException as error:  # A fatal error. The pool replaces this producer.
             raise translated(error.args[0], self._server) from error
 
-    def _look_up(self, place: Place, timeout_s: float) -> None:
+    def _fetch_metadata(self, partition_id: PartitionId, timeout_s: float) -> None:
         """Fetch the metadata of a partition before the first append to it.
 
-        Without it, librdkafka would move the records to their partition one by one during the flush.
+        Otherwise librdkafka would move the records to their partition one by one during the flush.
         """
-        if place not in self._known:
-            self._producer.list_topics(place[0], timeout=min(max(timeout_s, _POLL_S), 3.0))
-            self._known.add(place)
+        if partition_id not in self._known:
+            self._producer.list_topics(partition_id[0], timeout=min(max(timeout_s, _POLL_S), 3.0))
+            self._known.add(partition_id)
 
     def close(self) -> None:
         self._producer.purge()
@@ -116,25 +119,26 @@ class KafkaReader:
         self._external = config.external
         self._consumer = new_consumer(config, wait_ms=0)
 
-    def read(self, place: Place, offset: int, limit: int, timeout_s: float) -> Segment:
+    def read(self, partition_id: PartitionId, offset: int, limit: int, timeout_s: float) -> Segment:
         """Return up to `limit` records from `offset` on, which is within the bounds of the partition."""
-        self._consumer.assign([TopicPartition(*place, offset)])
+        self._consumer.assign([TopicPartition(*partition_id, offset)])
         try:
             return self._read(offset, limit, time.monotonic() + timeout_s)
         finally:
             self._consumer.unassign()
 
-    def _read(self, offset: int, limit: int, until: float) -> Segment:
+    def _read(self, offset: int, limit: int, deadline: float) -> Segment:
         found: list[Stored] = []
         size = 0
         while len(found) < limit and size < _MAX_SEGMENT_BYTES:
             message = self._consumer.poll(_POLL_S)
             if message is None:
-                if self.stopped or time.monotonic() > until:
+                if self.stopped or time.monotonic() > deadline:
                     raise Unavailable(f"Kafka at {self._server} does not answer", outcome=Outcome.NOT_APPLIED)
                 continue
             for each in (message, *self._consumer.consume(limit - len(found) - 1, 0)):
-                if (error := each.error()) is None:
+                error = each.error()
+                if error is None:
                     found += stored_of([each], external=self._external)
                     size += len(each)
                 elif error.code() == END_OF_PARTITION:
@@ -143,10 +147,12 @@ class KafkaReader:
                     raise translated(error, self._server, Outcome.NOT_APPLIED)
         return Segment(tuple(found), found[-1].offset + 1)
 
-    def bounds(self, place: Place, timeout_s: float) -> Bounds:
+    def bounds(self, partition_id: PartitionId, timeout_s: float) -> Bounds:
         """Return where a partition begins and ends."""
         try:
-            return Bounds(*self._consumer.get_watermark_offsets(TopicPartition(*place), timeout=timeout_s))
+            return Bounds(
+                *self._consumer.get_watermark_offsets(TopicPartition(*partition_id), timeout=timeout_s)
+            )
         except KafkaException as error:
             raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
 
@@ -175,12 +181,18 @@ def new_consumer(config: KafkaConfig, *, wait_ms: int) -> Consumer:
 
 def stored_of(messages: Iterable[Message], *, external: bool) -> list[Stored]:
     """Return messages as records. In an `external` topic, keys and headers may be any bytes."""
-    text, found = as_text if external else _text, []
+    text = as_text if external else _text
+    found = []
     for message in messages:
-        value, key, given = message.value(), message.key(), message.headers()
-        headers = tuple([(name, text(data or b"")) for name, data in given]) if given else ()
+        value = message.value()
+        key = message.key()
+        raw_headers = message.headers()
+        headers: tuple[tuple[str, str], ...] = ()
+        if raw_headers:
+            headers = tuple([(name, text(data or b"")) for name, data in raw_headers])
         if value is None:
-            value, headers = b"", (*headers, TOMBSTONE)
+            value = b""
+            headers = (*headers, TOMBSTONE)
         record = Record(value, text(key) if key else "", headers)
         found.append(Stored(message.offset(), record, message.timestamp()[1] / 1000))
     return found
@@ -189,4 +201,5 @@ def stored_of(messages: Iterable[Message], *, external: bool) -> list[Stored]:
 def _external_fields(record: Record) -> tuple[bytes | None, bytes, list[tuple[str, bytes]]]:
     """Return the value, key and headers of a record as other programs expect them."""
     headers = [(name, as_bytes(text)) for name, text in record.headers if (name, text) != TOMBSTONE]
-    return None if TOMBSTONE in record.headers else record.value, as_bytes(record.key), headers
+    value = None if TOMBSTONE in record.headers else record.value
+    return value, as_bytes(record.key), headers

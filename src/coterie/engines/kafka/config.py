@@ -1,4 +1,4 @@
-"""The engine's URL and its bounds."""
+"""The settings of the Kafka engine, parsed from its URL."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ Options = dict[str, str | int | float | bool]
 
 @dataclass(frozen=True, kw_only=True)
 class KafkaConfig(ClientConfig):
-    """The brokers' addresses, the login, and the bounds that the client keeps. Validated on construction."""
+    """The brokers' addresses, the login, and the client's limits. Validated on construction."""
 
     servers: tuple[str, ...]
-    """`host:port` of some brokers. They tell the client of the others."""
+    """`host:port` of the bootstrap brokers, from which the client discovers the others."""
     mechanism: Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] = "PLAIN"
-    """How to log in."""
+    """The SASL mechanism for the login."""
     prefix: Prefix = "coterie"
-    """The names of all topics in Kafka begin with it. Programs that share data have the same prefix."""
+    """The prefix of all topic names in Kafka. Programs that share data use the same prefix."""
     replicas: Annotated[int, Range(1, 9, or_zero=True)] = 0
     """How many brokers keep each new topic; 0 means 3, or 1 if the cluster is a single broker."""
     sync: bool = True
@@ -49,7 +49,7 @@ class KafkaConfig(ClientConfig):
 
     @property
     def server_name(self) -> str:
-        """What messages call the brokers: their addresses, without credentials."""
+        """The brokers' addresses, without credentials, for use in error messages."""
         return ",".join(self.servers)
 
     @classmethod
@@ -70,8 +70,10 @@ class KafkaConfig(ClientConfig):
 
     @property
     def options(self) -> Options:
-        """What all clients of librdkafka have in common."""
-        security = ("SASL_SSL" if self.tls else "SASL_PLAINTEXT") if self.user else "SSL" if self.tls else ""
+        """The librdkafka settings that producers, consumers and the admin client share."""
+        security = "SSL" if self.tls else "PLAINTEXT"
+        if self.user:
+            security = f"SASL_{security}"
         login = {"sasl.mechanism": self.mechanism, "sasl.username": self.user, "sasl.password": self.password}
         files = {
             "ssl.ca.location": self.ca_file,
@@ -81,10 +83,10 @@ class KafkaConfig(ClientConfig):
         return {
             "bootstrap.servers": self.server_name,
             "client.id": "coterie",
-            "security.protocol": security or "PLAINTEXT",
+            "security.protocol": security,
             **(login if self.user else {}),
             **{name: path for name, path in files.items() if path},
-            "log_level": 0,  # It would write to stderr. Operations report their own errors.
+            "log_level": 0,  # librdkafka would write to stderr. Operations report their own errors.
             "allow.auto.create.topics": False,  # Or a producer would bring a deleted topic back.
             "socket.nagle.disable": True,
             # A broker that hangs is given up before an operation fails.

@@ -33,7 +33,7 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> KafkaEngin
     """Open the engine at `kafka://user:password@host:9092,host:9092`; see `KafkaConfig.from_url`.
 
     Raises:
-        InvalidConfiguration: the URL or the settings of the brokers cannot be right.
+        InvalidConfiguration: the URL or the settings of the brokers are invalid.
         PermissionDenied: the brokers refuse the login.
         Unavailable: no broker can be reached.
     """

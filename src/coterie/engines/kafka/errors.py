@@ -1,4 +1,4 @@
-"""Turns the errors of Kafka and of its library into those of the ports, each with its outcome."""
+"""Translates the errors of Kafka and librdkafka into Coterie's errors."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ GONE = {
     KafkaError._UNKNOWN_PARTITION,  # noqa: SLF001
     KafkaError._NOENT,  # noqa: SLF001
 }
-"""There is no such topic or partition, or the broker that was asked does not know it yet."""
+"""The error codes for a topic or partition that does not exist, or that the broker does not know yet."""
 _DENIED = {
     KafkaError.TOPIC_AUTHORIZATION_FAILED,
     KafkaError.GROUP_AUTHORIZATION_FAILED,
@@ -34,7 +34,7 @@ _DENIED = {
     KafkaError._AUTHENTICATION,  # noqa: SLF001
 }
 _TOO_LARGE = {KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_MSG_SIZE}
-_IMPOSSIBLE = {
+_MISCONFIGURED = {
     KafkaError.INVALID_CONFIG,
     KafkaError.INVALID_REPLICATION_FACTOR,
     KafkaError.POLICY_VIOLATION,
@@ -42,13 +42,14 @@ _IMPOSSIBLE = {
 
 
 def translated(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOWN) -> CoterieError:
-    """Return the error to raise for one of Kafka's. `outcome` applies if the error does not tell."""
-    code, text = error.code(), f"Kafka at {server}: {error.str()}"
+    """Return the Coterie error for a Kafka error. `outcome` is used unless the error code implies one."""
+    code = error.code()
+    text = f"Kafka at {server}: {error.str()}"
     if code in _DENIED:
         return PermissionDenied(text, hint="are the login in the URL and the user's ACLs right?")
     if code in _TOO_LARGE:
         return TooLarge(text)
-    if code in _IMPOSSIBLE:
+    if code in _MISCONFIGURED:
         return InvalidConfiguration(
             text,
             hint="?replicas= says how many brokers keep a topic, and ?sync=no leaves flush.messages alone",

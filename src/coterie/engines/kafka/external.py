@@ -21,7 +21,7 @@ __all__ = ["KafkaTopic", "open_topic"]
 
 
 class KafkaTopic:
-    """`ExternalTopic` and `HasGroups`. It needs no rights but to read or write the one topic."""
+    """Implements `ExternalTopic` and `HasGroups` for one Kafka topic. It needs no administrative rights."""
 
     def __init__(self, config: KafkaConfig, name: str) -> None:
         # The owner's settings decide how durable records are, so this promises the least.
@@ -32,7 +32,8 @@ class KafkaTopic:
         self._log = KafkaLog(config, self._topics, self.guarantees)
 
     async def partitions(self) -> int:
-        if found := (await self._topics.describe(self._name)).partitions:
+        found = (await self._topics.describe(self._name)).partitions
+        if found:
             return found
         raise NotFound(
             f"Kafka at {self._config.server_name} has no topic {self._name!r}",

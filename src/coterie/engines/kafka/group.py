@@ -28,7 +28,7 @@ _Request = Callable[[Consumer], list[TopicPartition]]
 
 
 class KafkaMember:
-    """`GroupMember`: a consumer that keeps its partitions paused, since the log does the reading.
+    """Implements `GroupMember` with a consumer whose partitions stay paused, since `KafkaLog` reads them.
 
     A thread of its own polls it, so a slow handler never makes it leave the group. The same thread makes all
     requests, because the library blocks other threads for as long as a rebalance callback runs.
@@ -41,14 +41,15 @@ class KafkaMember:
         self._requests: deque[tuple[_Request, Future[TopicPartition]]] = deque()
 
     async def run(self, rebalance: Rebalance) -> None:
-        loop, stopped = asyncio.get_running_loop(), threading.Event()
+        loop = asyncio.get_running_loop()
+        stopped = threading.Event()
 
         def report(consumer: Consumer, partitions: frozenset[int]) -> None:
             if stopped.is_set():
                 return
             applied = asyncio.run_coroutine_threadsafe(rebalance(partitions), loop)
             while not stopped.is_set() and not wait([applied], _POLL_S).done:
-                self._serve(consumer)
+                self._run_requests(consumer)
             if not applied.cancel():
                 applied.result()
 
@@ -63,24 +64,29 @@ class KafkaMember:
                 await asyncio.wait([polling])
 
     def _poll(self, report: Callable[[Consumer, frozenset[int]], None], stopped: threading.Event) -> None:
-        mine: set[int] = set()
+        owned: set[int] = set()
         assignor = self._config.assignor
 
         def assigned(consumer: Consumer, partitions: list[TopicPartition]) -> None:
             ends = [TopicPartition(self._topic, each.partition, OFFSET_END) for each in partitions]
-            (consumer.assign if assignor in _EAGER else consumer.incremental_assign)(ends)
+            if assignor in _EAGER:
+                consumer.assign(ends)
+            else:
+                consumer.incremental_assign(ends)
             consumer.pause(ends)
-            mine.update(each.partition for each in partitions)
-            report(consumer, frozenset(mine))
+            owned.update(each.partition for each in partitions)
+            report(consumer, frozenset(owned))
 
         def revoked(consumer: Consumer, partitions: list[TopicPartition]) -> None:
-            mine.difference_update(each.partition for each in partitions)
-            report(consumer, frozenset(mine))
+            owned.difference_update(each.partition for each in partitions)
+            report(consumer, frozenset(owned))
 
         protocol: Options = {"partition.assignment.strategy": assignor, "session.timeout.ms": 10_000}
+        if assignor == "broker":
+            protocol = {"group.protocol": "consumer"}
         options = {
             **self._config.options,
-            **({"group.protocol": "consumer"} if assignor == "broker" else protocol),
+            **protocol,
             "group.id": self._group,
             "enable.auto.commit": False,
         }
@@ -90,10 +96,10 @@ class KafkaMember:
                 message = consumer.poll(_POLL_S)
                 if message is not None and message.error() is not None:
                     raise KafkaException(message.error())
-                self._serve(consumer)
+                self._run_requests(consumer)
 
-    def _serve(self, consumer: Consumer) -> None:
-        """Make the requests that are waiting."""
+    def _run_requests(self, consumer: Consumer) -> None:
+        """Run the queued requests that read or commit offsets. Called on the polling thread."""
         for _ in range(len(self._requests)):
             request, answer = self._requests.popleft()
             if answer.set_running_or_notify_cancel():
@@ -103,17 +109,19 @@ class KafkaMember:
                     answer.set_exception(translated(error.args[0], self._config.server_name))
 
     async def committed(self, partition: int) -> int | None:
-        asked, timeout_s = [TopicPartition(self._topic, partition)], self._config.operation_timeout_s
-        offset = await self._ask(lambda consumer: consumer.committed(asked, timeout_s))
+        asked = [TopicPartition(self._topic, partition)]
+        timeout_s = self._config.operation_timeout_s
+        offset = await self._request(lambda consumer: consumer.committed(asked, timeout_s))
         return offset if offset >= 0 else None
 
     async def commit(self, partition: int, offset: int) -> None:
         at = [TopicPartition(self._topic, partition, offset)]
-        await self._ask(lambda consumer: consumer.commit(offsets=at, asynchronous=False))
+        await self._request(lambda consumer: consumer.commit(offsets=at, asynchronous=False))
 
-    async def _ask(self, request: _Request) -> int:
-        """Make a request about one partition, and return the offset in the answer."""
-        self._requests.append((request, answered := Future[TopicPartition]()))
+    async def _request(self, request: _Request) -> int:
+        """Have the polling thread run a request about one partition, and return the resulting offset."""
+        answered = Future[TopicPartition]()
+        self._requests.append((request, answered))
         try:
             async with asyncio.timeout(self._config.operation_timeout_s):
                 answer = await asyncio.wrap_future(answered)

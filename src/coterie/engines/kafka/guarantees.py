@@ -13,7 +13,7 @@ _NOT_SYNCED = "Brokers do not sync what they acknowledge: a power loss of all of
 
 
 def guarantees(*, replicas: int, synced: bool) -> LogGuarantees:
-    """Return what the log promises for topics with so many replicas."""
+    """Return the Log's guarantees, given the replication factor and whether brokers sync each write."""
     if not synced:
         durability = Durability.PROCESS_CRASH
     else:

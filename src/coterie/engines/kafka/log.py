@@ -24,11 +24,11 @@ from coterie.engines.api import (
 )
 from coterie.errors import Outcome, TooLarge, Unavailable
 
-from .clients import MAX_BATCH_BYTES, KafkaAppender, KafkaReader, Place
+from .clients import MAX_BATCH_BYTES, KafkaAppender, KafkaReader, PartitionId
 from .config import KafkaConfig
 from .pool import ClientPool
 from .prefetch import Prefetcher, PrefetchWindow
-from .topics import Description, TopicAdmin, kafka_name
+from .topics import TopicAdmin, TopicMetadata, kafka_name
 
 __all__ = ["KafkaLog"]
 
@@ -36,10 +36,12 @@ T = TypeVar("T")
 
 _MAX_CLIENTS = 8
 _MAX_BATCH_RECORDS = 10_000
-_RECORD_BYTES, _HEADER_BYTES = 64, 4
-"""Roughly what Kafka adds to each."""
+_RECORD_BYTES = 64
+"""Kafka's approximate overhead per record."""
+_HEADER_BYTES = 4
+"""Kafka's approximate overhead per header."""
 _EXTERNAL_BATCH_BYTES = 1024 * 1024
-"""What a topic accepts by default."""
+"""The maximum batch size for external topics, which is about Kafka's default `max.message.bytes`."""
 _ANSWER_S = 1.0
 """How long the first attempt of a read may take. Each further one may take this much longer."""
 _LEASE_S = 0.5
@@ -49,13 +51,15 @@ _LEASE_S = 0.5
 """
 _LINGER_S = 0.02
 """How long a reader that has caught up waits for records before it asks the broker whether there are none."""
-_POLL_S, _MAX_POLL_S = 3.0, 24.0
-"""How long a waiter trusts the prefetcher before it asks the broker: at first, and when all is quiet."""
+_POLL_S = 3.0
+"""How long `wait` relies on the prefetcher before it first polls the broker for new records."""
+_MAX_POLL_S = 24.0
+"""The longest interval between the polls of `wait`, which is reached while a partition stays idle."""
 _PAUSE_S = 0.05
 
 
-class _PartitionFacts(NamedTuple):
-    """What a client may assume of a partition until the event loop's time `until`."""
+class _CachedPartition(NamedTuple):
+    """A partition's cached first offset and topic id, valid until the event loop's time `until`."""
 
     until: float = -math.inf
     first: int = 0
@@ -63,31 +67,31 @@ class _PartitionFacts(NamedTuple):
 
 
 class KafkaLog(BaseLog):
-    """Reads and appends with clients of librdkafka, in threads."""
+    """A Log on Kafka. Reads and appends use librdkafka clients, which run on thread pools."""
 
     def __init__(self, config: KafkaConfig, topics: TopicAdmin, guarantees: LogGuarantees) -> None:
         super().__init__(guarantees)
         self._config = config
         self._topics = topics
         self._loop = asyncio.get_running_loop()
-        self._known: dict[str, int] = {}
-        """The partitions of topics that this client has seen. Some may have been deleted since."""
-        limits = {"most": _MAX_CLIENTS, "max_waiting": config.max_waiting}
+        self._partition_counts: dict[str, int] = {}
+        """The partition count of each topic that this client has seen. Some may have been deleted since."""
+        limits = {"max_clients": _MAX_CLIENTS, "max_waiting": config.max_waiting}
         self.appenders: ClientPool[KafkaAppender] = ClientPool(lambda: KafkaAppender(config), **limits)
         self.readers: ClientPool[KafkaReader] = ClientPool(lambda: KafkaReader(config), **limits)
-        self._appends: dict[Place, Batcher[Sequence[Record], int]] = {}
+        self._appends: dict[PartitionId, Batcher[Sequence[Record], int]] = {}
         self._prefetcher = Prefetcher(config)
-        self._leases: dict[Place, _PartitionFacts] = {}
+        self._leases: dict[PartitionId, _CachedPartition] = {}
         self._batch_bytes = _EXTERNAL_BATCH_BYTES if config.external else MAX_BATCH_BYTES
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Return the length and the limit of each request queue."""
         yield from queues_of(self.appenders, self.readers)
         yield from (each.usage("kafka appends") for each in self._appends.values())
 
     async def _create(self, topic: str, partitions: int) -> int:
-        self._known[topic] = await self._topics.create(self._name(topic), partitions)
-        return self._known[topic]
+        self._partition_counts[topic] = await self._topics.create(self._name(topic), partitions)
+        return self._partition_counts[topic]
 
     async def topics(self) -> dict[str, int]:
         self._check()
@@ -98,15 +102,15 @@ class KafkaLog(BaseLog):
         size = sum(map(_size, records))
         if size > MAX_BATCH_BYTES:
             raise TooLarge(f"{size} bytes in one append; the limit is {MAX_BATCH_BYTES}")
-        place = await self._place(topic, partition)
-        if place not in self._appends:
-            self._appends[place] = Batcher(
+        partition_id = await self._resolve(topic, partition)
+        if partition_id not in self._appends:
+            self._appends[partition_id] = Batcher(
                 lambda appends, deadline: self._append(topic, partition, appends, deadline),
                 self._config,
                 max_batch=_MAX_BATCH_RECORDS,
             )
         weight = max(size / self._batch_bytes, len(records) / _MAX_BATCH_RECORDS)
-        return await self._appends[place].ask(records, weight)
+        return await self._appends[partition_id].ask(records, weight)
 
     async def _append(
         self, topic: str, partition: int, appends: list[Sequence[Record]], deadline: float
@@ -114,87 +118,106 @@ class KafkaLog(BaseLog):
         """Store appends as one batch, and return the offset of the last record of each."""
         records = list(chain.from_iterable(appends))
 
-        async def append(place: Place, _: float) -> int:
+        async def append(partition_id: PartitionId, _: float) -> int:
             left_s = deadline - self._loop.time()
-            return await self.appenders.run(lambda appender: appender.append(place, records, left_s))
+            return await self.appenders.run(lambda appender: appender.append(partition_id, records, left_s))
 
-        first = await self._ask(topic, partition, append)
+        first = await self._with_retries(topic, partition, append)
         return [first + end - 1 for end in accumulate(map(len, appends))]
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
         validate_limit(limit)
-        offset, place = clamp_offset(offset), await self._place(topic, partition)
-        offset = max(offset, await self._first(topic, place))
-        if window := await self._prefetched(place, offset, _LINGER_S):
+        offset = clamp_offset(offset)
+        partition_id = await self._resolve(topic, partition)
+        offset = max(offset, await self._first_offset(topic, partition_id))
+        window = await self._prefetched(partition_id, offset, _LINGER_S)
+        if window:
             return window.read(offset, limit)
 
-        async def read(place: Place, timeout_s: float) -> Segment:
-            bounds = await self.readers.run(lambda reader: reader.bounds(place, timeout_s))
+        async def read(partition_id: PartitionId, timeout_s: float) -> Segment:
+            bounds = await self.readers.run(lambda reader: reader.bounds(partition_id, timeout_s))
             start = max(offset, bounds.first)
             if start >= bounds.next:
                 return Segment((), start)
             if 1 < limit < bounds.next - start and not self._closed:  # The reader will be back for more.
-                self._prefetcher.follow(place, start)
-            if window := await self._prefetched(place, start, timeout_s):
+                self._prefetcher.follow(partition_id, start)
+            window = await self._prefetched(partition_id, start, timeout_s)
+            if window:
                 return window.read(start, limit)
-            if self._prefetcher.find(place, start):  # Its consumer is stuck.
-                self._prefetcher.forget(place)
-            return await self.readers.run(lambda reader: reader.read(place, start, limit, timeout_s))
+            if self._prefetcher.find(partition_id, start):  # Its consumer is stuck.
+                self._prefetcher.forget(partition_id)
+            return await self.readers.run(lambda reader: reader.read(partition_id, start, limit, timeout_s))
 
-        return await self._ask(topic, partition, read)
+        return await self._with_retries(topic, partition, read)
 
     async def wait(self, topic: str, partition: int, offset: int) -> None:
-        offset, began = clamp_offset(offset), self._loop.time()
+        offset = clamp_offset(offset)
+        began = self._loop.time()
         while True:
-            place = await self._place(topic, partition)
-            offset = max(offset, await self._first(topic, place))
+            partition_id = await self._resolve(topic, partition)
+            offset = max(offset, await self._first_offset(topic, partition_id))
             pause_s = min(max(_POLL_S, self._loop.time() - began), _MAX_POLL_S)
-            if await self._prefetched(place, offset, pause_s):
+            if await self._prefetched(partition_id, offset, pause_s):
                 return
             bounds = await self.bounds(topic, partition)
             offset = max(offset, bounds.first)
             if offset < bounds.next:
                 return
             self._check()
-            if offset > bounds.next or not self._prefetcher.follow(place, offset):
+            if offset > bounds.next or not self._prefetcher.follow(partition_id, offset):
                 await asyncio.sleep(_PAUSE_S)
 
-    async def _prefetched(self, place: Place, offset: int, timeout_s: float) -> PrefetchWindow | None:
-        """Return a window that extends beyond `offset`. Wait up to `timeout_s` for one that ends there."""
-        if window := self._prefetcher.find(place, offset):
+    async def _prefetched(
+        self, partition_id: PartitionId, offset: int, timeout_s: float
+    ) -> PrefetchWindow | None:
+        """Return the prefetch window that holds `offset`, if any, waiting up to `timeout_s` for a fetch."""
+        window = self._prefetcher.find(partition_id, offset)
+        if window:
             await window.wait(offset, timeout_s)
-        return window if window and window.start <= offset < window.end else None
+        if window and window.start <= offset < window.end:
+            return window
+        return None
 
-    async def _first(self, topic: str, place: Place) -> int:
-        """Return where a partition began at most `_LEASE_S` ago. Forget the records of a deleted topic."""
-        lease, now = self._leases.get(place, _PartitionFacts()), self._loop.time()
+    async def _first_offset(self, topic: str, partition_id: PartitionId) -> int:
+        """Return a partition's first offset, cached for `_LEASE_S`.
+
+        If the topic was deleted and created again, its prefetched records are discarded.
+        """
+        lease = self._leases.get(partition_id, _CachedPartition())
+        now = self._loop.time()
         if now < lease.until:
             return lease.first
-        found = await self._ask(topic, place[1], lambda _, within_s: self._describe(topic, within_s))
+        found = await self._with_retries(
+            topic, partition_id[1], lambda _, within_s: self._describe(topic, within_s)
+        )
         if found.id != lease.topic_id:
-            self._prefetcher.forget(place)
-        first = (await self.bounds(topic, place[1])).first
-        self._leases[place] = _PartitionFacts(now + _LEASE_S, first, found.id)
+            self._prefetcher.forget(partition_id)
+        first = (await self.bounds(topic, partition_id[1])).first
+        self._leases[partition_id] = _CachedPartition(now + _LEASE_S, first, found.id)
         return first
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
-        return await self._ask(
+        return await self._with_retries(
             topic,
             partition,
-            lambda place, timeout_s: self.readers.run(lambda reader: reader.bounds(place, timeout_s)),
+            lambda partition_id, timeout_s: self.readers.run(
+                lambda reader: reader.bounds(partition_id, timeout_s)
+            ),
         )
 
     async def trim(self, topic: str, partition: int, before: int) -> None:
         bounds = await self.bounds(topic, partition)
         before = min(clamp_offset(before), bounds.next)
         if before > bounds.first:
-            await self._ask(topic, partition, lambda place, _: self._topics.trim(place, before))
+            await self._with_retries(
+                topic, partition, lambda partition_id, _: self._topics.trim(partition_id, before)
+            )
         await self._outlast_leases()
 
     async def delete(self, topic: str) -> None:
         self._check()
         validate_partition(topic, 0)
-        self._known.pop(topic, None)
+        self._partition_counts.pop(topic, None)
         await self._topics.delete(self._name(topic))
         await self._outlast_leases()
 
@@ -212,30 +235,33 @@ class KafkaLog(BaseLog):
     def _name(self, topic: str) -> str:
         return topic if self._config.external else kafka_name(self._config.prefix, topic)
 
-    async def _describe(self, topic: str, timeout_s: float) -> Description:
+    async def _describe(self, topic: str, timeout_s: float) -> TopicMetadata:
         found = await self._topics.describe(self._name(topic), timeout_s)
-        self._known[topic] = found.partitions
+        self._partition_counts[topic] = found.partitions
         return found
 
-    async def _place(self, topic: str, partition: int) -> Place:
-        """Return a partition as Kafka calls it. Raises `NotFound` if there is none, as far as is known."""
-        return await self._ask(topic, partition, _itself)
+    async def _resolve(self, topic: str, partition: int) -> PartitionId:
+        """Return Kafka's topic name and the partition number. Raises `NotFound` for an unknown partition."""
+        return await self._with_retries(topic, partition, _itself)
 
-    async def _ask(self, topic: str, partition: int, ask: Callable[[Place, float], Awaitable[T]]) -> T:
-        """Call `ask(place, timeout_s)` until it succeeds, or may have had an effect.
+    async def _with_retries(
+        self, topic: str, partition: int, attempt: Callable[[PartitionId, float], Awaitable[T]]
+    ) -> T:
+        """Retry `attempt(partition_id, timeout_s)` until it succeeds, may have applied, or times out.
 
         A broker may not know a new topic yet, and the client may not know that a partition has moved.
         """
         validate_partition(topic, partition)
-        until, timeout_s = self._loop.time() + self._config.operation_timeout_s, _ANSWER_S
+        until = self._loop.time() + self._config.operation_timeout_s
+        timeout_s = _ANSWER_S
         while True:
             self._check()
             try:
-                if timeout_s > _ANSWER_S or partition >= self._known.get(topic, 0):
+                if timeout_s > _ANSWER_S or partition >= self._partition_counts.get(topic, 0):
                     await self._describe(topic, timeout_s)
-                if partition >= self._known[topic]:
-                    raise no_partition(topic, partition, self._known.pop(topic))
-                return await ask((self._name(topic), partition), timeout_s)
+                if partition >= self._partition_counts[topic]:
+                    raise no_partition(topic, partition, self._partition_counts.pop(topic))
+                return await attempt((self._name(topic), partition), timeout_s)
             except Unavailable as error:
                 if error.outcome is not Outcome.NOT_APPLIED or self._loop.time() > until:
                     raise
@@ -243,12 +269,12 @@ class KafkaLog(BaseLog):
             await asyncio.sleep(_PAUSE_S)
 
 
-async def _itself(place: Place, _: float) -> Place:
-    return place
+async def _itself(partition_id: PartitionId, _: float) -> PartitionId:
+    return partition_id
 
 
 def _size(record: Record) -> int:
-    """Return how many bytes a record takes in Kafka, about."""
+    """Return the approximate size of a record in Kafka, in bytes."""
     size = len(record.value) + len(record.key.encode()) + _RECORD_BYTES
     for name, text in record.headers:
         size += len(name.encode()) + len(text.encode()) + _HEADER_BYTES

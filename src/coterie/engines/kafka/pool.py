@@ -1,4 +1,4 @@
-"""Threads for the calls of librdkafka that block, each with a client of its own."""
+"""A thread pool for blocking librdkafka calls, which lends a client to each call."""
 
 from __future__ import annotations
 
@@ -17,11 +17,9 @@ __all__ = ["ClientPool"]
 
 class _Client(Protocol):
     stopped: bool
-    """Whether a call under way must end soon, with an error."""
+    """Set when the pool closes, to make the client's call in flight fail soon."""
 
-    def close(self) -> None:
-        """End the client."""
-        ...
+    def close(self) -> None: ...
 
 
 C = TypeVar("C", bound=_Client)
@@ -29,11 +27,11 @@ R = TypeVar("R")
 
 
 class ClientPool(Generic[C]):
-    """Clients, made when they are needed. One thread at a time uses each, and none after an error."""
+    """A pool of clients, created on demand. One thread at a time uses a client, and an error discards it."""
 
-    def __init__(self, make: Callable[[], C], *, most: int, max_waiting: int) -> None:
+    def __init__(self, make: Callable[[], C], *, max_clients: int, max_waiting: int) -> None:
         self._make = make
-        self._threads = ThreadPoolExecutor(most, thread_name_prefix="kafka")
+        self._threads = ThreadPoolExecutor(max_clients, thread_name_prefix="kafka")
         self._idle: list[C] = []
         self._clients: set[C] = set()
         self._max_waiting = max_waiting
@@ -44,11 +42,11 @@ class ClientPool(Generic[C]):
         return len(self._clients)
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Return the length and the limit of each request queue."""
         yield Usage("engine", "kafka clients", self._waiting, self._max_waiting)
 
     async def run(self, work: Callable[[C], R]) -> R:
-        """Return what `work` returns for a client, in a thread. It must end within a bounded time.
+        """Run `work(client)` on a thread, and return its result. `work` must finish in bounded time.
 
         Raises `Overloaded` if `max_waiting` calls wait.
         """
@@ -88,11 +86,11 @@ class ClientPool(Generic[C]):
         client.close()
 
     async def close(self) -> None:
-        """End all clients. Calls under way end soon, with errors. Idempotent."""
+        """Close all clients. Calls in flight fail soon. Idempotent."""
         self._closed = True
-        await run_in_own_thread(self._end)
+        await run_in_own_thread(self._shut_down)
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         for client in tuple(self._clients):
             client.stopped = True
         self._threads.shutdown()  # Calls that have not begun raise `Unavailable`.

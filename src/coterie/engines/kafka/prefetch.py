@@ -23,7 +23,7 @@ from coterie._core.concurrency.background import wait_at_most
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie.engines.api import Segment, Stored
 
-from .clients import Place, new_consumer, stored_of
+from .clients import PartitionId, new_consumer, stored_of
 from .config import KafkaConfig
 from .errors import END_OF_PARTITION
 
@@ -31,10 +31,11 @@ __all__ = ["PrefetchWindow", "Prefetcher"]
 
 _MAX_CONSUMERS = 4
 _CONSUMER_BYTES = 64 * 1024 * 1024
+"""How many bytes one consumer fetches ahead of the readers, in all of its windows together."""
 _WINDOW_BYTES = 4 * 1024 * 1024
-"""How much is fetched ahead of the readers: for all windows of a consumer together, and for each one."""
+"""How many bytes are fetched ahead of the readers of one partition's window."""
 _BEHIND_BYTES = 256 * 1024
-"""How much a window keeps behind its fastest reader, for the others."""
+"""How many bytes of records a window retains behind its fastest reader, for slower readers."""
 _RECORD_BYTES = 250
 """Roughly what a record takes in memory besides its value."""
 _POLL_S = 0.05
@@ -69,7 +70,7 @@ class PrefetchWindow:
         self.wake()
 
     def wake(self) -> None:
-        """End all calls of `wait`."""
+        """Wake all tasks that are blocked in `wait`."""
         self._changed.set()
         self._changed.clear()
 
@@ -83,7 +84,8 @@ class PrefetchWindow:
         first = bisect_left(self._records, offset, key=_offset)
         records = tuple(self._records[first : first + limit])
         self.read_bytes = max(self.read_bytes, self._totals[first + len(records)])
-        if old := bisect_left(self._totals, self._totals[first] - _BEHIND_BYTES):
+        old = bisect_left(self._totals, self._totals[first] - _BEHIND_BYTES)
+        if old:
             self.start = self._records[old - 1].offset + 1
             del self._records[:old], self._totals[:old]
         return Segment(records, records[-1].offset + 1 if records else self.end)
@@ -93,102 +95,107 @@ class _Fetcher:
     """A thread with one consumer, which fills `windows`. Only the event loop adds and removes them."""
 
     def __init__(self, config: KafkaConfig) -> None:
-        self.windows: dict[Place, PrefetchWindow] = {}
+        self.windows: dict[PartitionId, PrefetchWindow] = {}
         self.stopped = False
         self._config = config
         self._post = asyncio.get_running_loop().call_soon_threadsafe
-        self._assigned: dict[Place, PrefetchWindow] = {}
+        self._assigned: dict[PartitionId, PrefetchWindow] = {}
         self.thread = threading.Thread(target=self._run, name="kafka-prefetch", daemon=True)
         self.thread.start()
 
-    def drop(self, place: Place, window: PrefetchWindow) -> None:
-        if self.windows.get(place) is window:
-            del self.windows[place]
+    def drop(self, partition_id: PartitionId, window: PrefetchWindow) -> None:
+        if self.windows.get(partition_id) is window:
+            del self.windows[partition_id]
             window.wake()
 
     def _run(self) -> None:
-        # A newly assigned partition has to wait for the fetch that is under way.
+        # A newly assigned partition has to wait for the fetch that is in flight.
         with closing(new_consumer(self._config, wait_ms=100)) as consumer:
             while not self.stopped:
                 self._assign(consumer)
-                if (first := consumer.poll(_POLL_S)) is None:
+                first = consumer.poll(_POLL_S)
+                if first is None:
                     continue
-                fetched: defaultdict[Place, list[Message]] = defaultdict(list)
+                fetched: defaultdict[PartitionId, list[Message]] = defaultdict(list)
                 for message in (first, *consumer.consume(_POLL_RECORDS, 0)):
                     fetched[message.topic(), message.partition()].append(message)
-                for place in fetched.keys() & self._assigned.keys():
-                    self._deliver(place, fetched[place])
+                for partition_id in fetched.keys() & self._assigned.keys():
+                    self._deliver(partition_id, fetched[partition_id])
 
     def _assign(self, consumer: Consumer) -> None:
         """Stop fetching for windows that are full or dropped. Start for those that are half empty."""
-        windows, idle_since = self.windows.copy(), time.monotonic() - _IDLE_S
+        windows = self.windows.copy()
+        idle_since = time.monotonic() - _IDLE_S
         full = min(_WINDOW_BYTES, _CONSUMER_BYTES // max(len(windows), 1))
-        for place, window in tuple(self._assigned.items()):
-            if windows.get(place) is not window or window.fetched_bytes - window.read_bytes > full:
-                consumer.incremental_unassign([TopicPartition(*place)])
-                del self._assigned[place]
-        for place, window in windows.items():
+        for partition_id, window in tuple(self._assigned.items()):
+            if windows.get(partition_id) is not window or window.fetched_bytes - window.read_bytes > full:
+                consumer.incremental_unassign([TopicPartition(*partition_id)])
+                del self._assigned[partition_id]
+        for partition_id, window in windows.items():
             if window.used_at < idle_since:
-                self._post(self.drop, place, window)
-            elif place not in self._assigned and window.fetched_bytes - window.read_bytes < full / 2:
-                consumer.incremental_assign([TopicPartition(*place, window.fetched_offset)])
-                self._assigned[place] = window
+                self._post(self.drop, partition_id, window)
+            elif partition_id not in self._assigned and window.fetched_bytes - window.read_bytes < full / 2:
+                consumer.incremental_assign([TopicPartition(*partition_id, window.fetched_offset)])
+                self._assigned[partition_id] = window
 
-    def _deliver(self, place: Place, messages: list[Message]) -> None:
-        window = self._assigned[place]
+    def _deliver(self, partition_id: PartitionId, messages: list[Message]) -> None:
+        window = self._assigned[partition_id]
         end = window.fetched_offset
         for notice in filter(Message.error, messages):
             if notice.error().code() != END_OF_PARTITION:
-                self._post(self.drop, place, window)  # The next read reports the error if it persists.
+                self._post(self.drop, partition_id, window)  # The next read reports the error if it persists.
                 return
             end = max(end, notice.offset())
         records = stored_of(filterfalse(Message.error, messages), external=self._config.external)
-        end = max(end, records[-1].offset + 1) if records else end
+        if records:
+            end = max(end, records[-1].offset + 1)
         if end > window.fetched_offset:
             sizes = [len(each.record.value) + _RECORD_BYTES for each in records]
             totals = list(accumulate(sizes, initial=window.fetched_bytes))
-            window.fetched_offset, window.fetched_bytes = end, totals[-1]
+            window.fetched_offset = end
+            window.fetched_bytes = totals[-1]
             self._post(window.extend, records, totals[1:], end)
 
 
 class Prefetcher:
-    """The windows of one client."""
+    """Manages the buffers of prefetched records (windows), and the consumer threads that fill them."""
 
     def __init__(self, config: KafkaConfig) -> None:
         self._config = config
         self._fetchers: list[_Fetcher] = []
 
-    def find(self, place: Place, offset: int) -> PrefetchWindow | None:
+    def find(self, partition_id: PartitionId, offset: int) -> PrefetchWindow | None:
         """Return a window that holds `offset`, or will get it next."""
         for fetcher in self._fetchers:
-            window = fetcher.windows.get(place)
+            window = fetcher.windows.get(partition_id)
             if window is not None and window.start <= offset <= window.end:
                 window.used_at = time.monotonic()
                 return window
         return None
 
-    def follow(self, place: Place, offset: int) -> bool:
-        """Make sure that a window gets `offset`. Return false if the partition has too many windows."""
-        if self.find(place, offset) is None:
-            free = next((each for each in self._fetchers if place not in each.windows), None)
+    def follow(self, partition_id: PartitionId, offset: int) -> bool:
+        """Make sure that `offset` is prefetched. Return False if the partition has too many windows."""
+        if self.find(partition_id, offset) is None:
+            free = next((each for each in self._fetchers if partition_id not in each.windows), None)
             if free is None:
                 if len(self._fetchers) == _MAX_CONSUMERS:
                     return False
-                self._fetchers.append(free := _Fetcher(self._config))
-            free.windows[place] = PrefetchWindow(offset)
+                free = _Fetcher(self._config)
+                self._fetchers.append(free)
+            free.windows[partition_id] = PrefetchWindow(offset)
         return True
 
-    def forget(self, place: Place) -> None:
-        """Drop the windows of a partition."""
+    def forget(self, partition_id: PartitionId) -> None:
+        """Discard the prefetched records of a partition, and stop fetching it."""
         for fetcher in self._fetchers:
-            if place in fetcher.windows:
-                fetcher.drop(place, fetcher.windows[place])
+            if partition_id in fetcher.windows:
+                fetcher.drop(partition_id, fetcher.windows[partition_id])
 
     async def close(self) -> None:
         """Drop all windows, and end the threads."""
         for fetcher in self._fetchers:
             fetcher.stopped = True
-            for place in tuple(fetcher.windows):
-                self.forget(place)
+            for partition_id in tuple(fetcher.windows):
+                self.forget(partition_id)
         for fetcher in self._fetchers:
             await run_in_own_thread(fetcher.thread.join)

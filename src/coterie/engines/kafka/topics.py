@@ -1,4 +1,4 @@
-"""The topics of the log in Kafka: their names, their settings, and what is asked of the cluster."""
+"""Administers the Log's topics in Kafka: their names, settings, creation, trimming and deletion."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ from coterie.errors import (
     Unavailable,
 )
 
-from .clients import MAX_BATCH_BYTES, Place
+from .clients import MAX_BATCH_BYTES, PartitionId
 from .config import KafkaConfig
 from .errors import GONE, translated
 
-__all__ = ["Description", "TopicAdmin", "kafka_name", "log_name"]
+__all__ = ["TopicAdmin", "TopicMetadata", "kafka_name", "log_name"]
 
 _MAX_NAME = 249
-_ANSWER_S = 5.0
+_REQUEST_TIMEOUT_S = 5.0
 _PAUSE_S = 0.02
 _MINIMUMS = {"min.insync.replicas", "max.message.bytes"}
-"""The settings for which a greater value is as good."""
+"""The topic settings for which an existing topic may have a greater value than the engine asks for."""
 
 
 @lru_cache(maxsize=1024)
 def kafka_name(prefix: str, topic: str) -> str:
     """Return what a topic is called in Kafka, which allows letters, digits, dots, dashes and underscores.
 
-    Others become `-x` and the two hexadecimal digits of a byte. Raises `InvalidArgument` if it is too long.
+    Any other byte becomes `-x` and two hexadecimal digits. Raises `InvalidArgument` if the name is too long.
     """
     escaped = re.sub(rb"[^A-Za-z0-9._-]|-(?=x)", lambda found: b"-x%02X" % ord(found[0]), topic.encode())
     name = f"{prefix}.{escaped.decode()}"
@@ -51,20 +51,26 @@ def kafka_name(prefix: str, topic: str) -> str:
 
 
 def log_name(prefix: str, name: str) -> str | None:
-    """Return which topic has this name in Kafka; None if it is not one of the log."""
+    """Return the Log's name for a Kafka topic, or None if it lacks the prefix. Reverses `kafka_name`."""
     if not name.startswith(f"{prefix}."):
         return None
     escaped = name[len(prefix) + 1 :].encode()
     return re.sub(rb"-x([0-9A-F]{2})", lambda found: bytes([int(found[1], 16)]), escaped).decode()
 
 
-class Description(NamedTuple):
-    """What a broker knows of a topic. One that does not exist has no partitions."""
+def _is_acceptable(setting: str, value: str, wanted: str) -> bool:
+    if setting in _MINIMUMS:
+        return int(value) >= int(wanted)
+    return value == wanted
+
+
+class TopicMetadata(NamedTuple):
+    """A topic's metadata. `partitions` is 0 if the topic does not exist."""
 
     partitions: int = 0
     replicas: int = 0
     id: str = ""
-    """It changes when a topic is deleted and created again."""
+    """Kafka's topic id, which changes when a topic is deleted and created again."""
 
 
 class TopicAdmin:
@@ -84,8 +90,8 @@ class TopicAdmin:
         self.replicas: int = config.replicas
 
     async def open(self) -> None:
-        """Look at the cluster. Raises as `open_engine` does."""
-        cluster = await self._ask(self._admin.describe_cluster(request_timeout=_ANSWER_S))
+        """Count the brokers, and choose the settings for new topics. Raises as `open_engine` does."""
+        cluster = await self._result_of(self._admin.describe_cluster(request_timeout=_REQUEST_TIMEOUT_S))
         # Only live brokers are listed. An outage must not lead to topics with fewer replicas.
         single = len(cluster.nodes) == len(self._config.servers) == 1
         self.replicas = self._config.replicas or (1 if single else 3)
@@ -103,12 +109,14 @@ class TopicAdmin:
     async def create(self, name: str, partitions: int) -> int:
         """Create a topic unless there is one of this name, and return the number of its partitions.
 
-        Raises `InvalidConfiguration` if there is one with settings that promise less.
+        Raises `InvalidConfiguration` if the topic exists with settings that weaken the guarantees.
         """
         topic = NewTopic(name, partitions, self.replicas, config=self._settings)
         timeout_s = self._config.operation_timeout_s
         try:
-            await self._ask(self._admin.create_topics([topic], request_timeout=timeout_s), Outcome.UNKNOWN)
+            await self._result_of(
+                self._admin.create_topics([topic], request_timeout=timeout_s), Outcome.UNKNOWN
+            )
         except AlreadyExists:
             found = await self.describe(name)
             await self._check_settings(name, found.replicas)
@@ -116,21 +124,23 @@ class TopicAdmin:
         return (await self.describe(name)).partitions
 
     async def _settings_of(self, name: str) -> Any:
-        async with self._in_time():
+        async with self._operation_timeout():
             while True:
                 resource = ConfigResource(ResourceType.TOPIC, name)
                 with suppress(NotFound):  # This broker has not heard of a new topic yet.
-                    return await self._ask(
-                        self._admin.describe_configs([resource], request_timeout=_ANSWER_S)
+                    return await self._result_of(
+                        self._admin.describe_configs([resource], request_timeout=_REQUEST_TIMEOUT_S)
                     )
                 await asyncio.sleep(_PAUSE_S)
 
     async def _check_settings(self, name: str, replicas: int) -> None:
         found = await self._settings_of(name)
-        wrong = [f"{replicas} replicas, not {self.replicas}"] if replicas < self.replicas else []
+        wrong = []
+        if replicas < self.replicas:
+            wrong.append(f"{replicas} replicas, not {self.replicas}")
         for setting, wanted in self._settings.items():
             value = found[setting].value
-            if int(value) < int(wanted) if setting in _MINIMUMS else value != wanted:
+            if not _is_acceptable(setting, value, wanted):
                 wrong.append(f"{setting}={value}, not {wanted}")
         if wrong:
             raise InvalidConfiguration(
@@ -138,43 +148,49 @@ class TopicAdmin:
                 hint="change the topic with Kafka's tools, or use another ?prefix=",
             )
 
-    async def describe(self, name: str, timeout_s: float = _ANSWER_S) -> Description:
-        """Return what there is to know of a topic. `timeout_s` is for the answer of one broker."""
-        async with self._in_time():
+    async def describe(self, name: str, timeout_s: float = _REQUEST_TIMEOUT_S) -> TopicMetadata:
+        """Return a topic's metadata. `timeout_s` limits the wait for one broker's response."""
+        async with self._operation_timeout():
             while True:
                 topics = TopicCollection([name])
                 with suppress(NotFound):
-                    found = await self._ask(self._admin.describe_topics(topics, request_timeout=timeout_s))
+                    found = await self._result_of(
+                        self._admin.describe_topics(topics, request_timeout=timeout_s)
+                    )
                     replicas = min(len(each.replicas) for each in found.partitions)
-                    return Description(len(found.partitions), replicas, str(found.topic_id))
+                    return TopicMetadata(len(found.partitions), replicas, str(found.topic_id))
                 if self._config.external:
-                    return Description()
+                    return TopicMetadata()
                 # A broker learns of a new topic a moment after the controller, which decides.
                 try:
                     topic = NewTopic(name, 1, self.replicas)
-                    await self._ask(
-                        self._admin.create_topics([topic], validate_only=True, request_timeout=_ANSWER_S)
+                    await self._result_of(
+                        self._admin.create_topics(
+                            [topic], validate_only=True, request_timeout=_REQUEST_TIMEOUT_S
+                        )
                     )
                 except AlreadyExists:
                     await asyncio.sleep(_PAUSE_S)
                 else:
-                    return Description()
+                    return TopicMetadata()
 
     async def list(self) -> dict[str, int]:
         """Return the number of partitions of each topic of the log."""
         try:
-            found = await run_in_own_thread(self._admin.list_topics, timeout=_ANSWER_S)
+            found = await run_in_own_thread(self._admin.list_topics, timeout=_REQUEST_TIMEOUT_S)
         except KafkaException as error:
             raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
         names = {name: log_name(self._config.prefix, name) for name in found.topics}
         return {log: len(found.topics[name].partitions) for name, log in names.items() if log is not None}
 
-    async def trim(self, place: Place, before: int) -> None:
+    async def trim(self, partition_id: PartitionId, before: int) -> None:
         """Delete the records with offsets below `before`, which is no greater than the end."""
         timeout_s = self._config.operation_timeout_s
-        trimming = self._admin.delete_records([TopicPartition(*place, before)], request_timeout=timeout_s)
+        trimming = self._admin.delete_records(
+            [TopicPartition(*partition_id, before)], request_timeout=timeout_s
+        )
         try:
-            await self._ask(trimming, Outcome.UNKNOWN)
+            await self._result_of(trimming, Outcome.UNKNOWN)
         except NotFound as error:  # The partition has no leader now: its end was read a moment ago.
             raise Unavailable(error.message, outcome=Outcome.NOT_APPLIED) from error
 
@@ -182,23 +198,25 @@ class TopicAdmin:
         """Delete a topic, if there is one, and return when brokers have forgotten it."""
         timeout_s = self._config.operation_timeout_s
         with suppress(NotFound):
-            await self._ask(self._admin.delete_topics([name], request_timeout=timeout_s), Outcome.UNKNOWN)
-        async with self._in_time():
+            await self._result_of(
+                self._admin.delete_topics([name], request_timeout=timeout_s), Outcome.UNKNOWN
+            )
+        async with self._operation_timeout():
             while (await self.describe(name)).partitions:  # noqa: ASYNC110 - Kafka sends no notice
                 await asyncio.sleep(_PAUSE_S)
 
     @asynccontextmanager
-    async def _in_time(self) -> AsyncIterator[None]:
+    async def _operation_timeout(self) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(self._config.operation_timeout_s):
                 yield
         except TimeoutError:
             raise Unavailable(f"the brokers of Kafka at {self._server} do not agree on a topic") from None
 
-    async def _ask(
+    async def _result_of(
         self, answers: Future[Any] | Mapping[Any, Future[Any]], outcome: Outcome = Outcome.NOT_APPLIED
     ) -> Any:
-        """Return the only answer. Raises `NotFound` and the errors of `translated`."""
+        """Await the single result of an admin request. Raises `NotFound` and the errors of `translated`."""
         answer = answers if isinstance(answers, Future) else next(iter(answers.values()))
         try:
             result = await asyncio.wrap_future(answer)
@@ -213,7 +231,7 @@ class TopicAdmin:
         return result
 
     async def _refresh(self) -> None:
-        """Fetch metadata from any broker. Until then, the library sends all requests to the same dead one."""
+        """Refresh the cluster's metadata, so that librdkafka stops sending requests to a dead broker."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = run_in_own_thread(self._fetch_metadata)
         await asyncio.shield(self._refreshing)
@@ -226,4 +244,6 @@ class TopicAdmin:
         """Return the reason for a timeout, such as a refused login, if the library has reported one."""
         self._admin.poll(0)  # Calls back with the errors.
         causes = [each for each in self._errors if each.code() != KafkaError._ALL_BROKERS_DOWN]  # noqa: SLF001
-        return causes[-1] if causes and error.code() == KafkaError._TIMED_OUT else error  # noqa: SLF001
+        if causes and error.code() == KafkaError._TIMED_OUT:  # noqa: SLF001
+            return causes[-1]
+        return error

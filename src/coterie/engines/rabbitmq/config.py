@@ -34,7 +34,7 @@ class RabbitConfig(ClientConfig):
 
     @property
     def server_name(self) -> str:
-        """What messages call the brokers: their addresses, without credentials."""
+        """The brokers' addresses, without credentials, for use in error messages."""
         return f"RabbitMQ at {','.join(self.servers)}"
 
     @classmethod

@@ -21,7 +21,7 @@ _PROPERTIES = {
     "amqp-type": "message_type",
     "amqp-app-id": "app_id",
 }
-"""The headers of an event that are properties of a message."""
+"""Maps the event headers that are sent as AMQP message properties to the names of those properties."""
 _PERSISTENT = 2
 _MAX_PROPERTY_BYTES = 255
 
@@ -29,7 +29,9 @@ _MAX_PROPERTY_BYTES = 255
 def shortened(text: str) -> str:
     """Return `text`, or its hash if it is too long for AMQP. An error would block the outbox."""
     data = text.encode()
-    return text if len(data) <= _MAX_PROPERTY_BYTES else hashlib.sha256(data).hexdigest()
+    if len(data) <= _MAX_PROPERTY_BYTES:
+        return text
+    return hashlib.sha256(data).hexdigest()
 
 
 def outgoing(message: QueueMessage, key_header: str) -> spec.Basic.Properties:
@@ -56,7 +58,8 @@ def incoming(
     headers = {name: _text(value) for name, value in (properties.headers or {}).items()}
     key = headers.pop(key_header, "") if key_header else _text(routing_key)
     for name, attribute in _PROPERTIES.items():
-        if value := getattr(properties, attribute):
+        value = getattr(properties, attribute)
+        if value:
             headers[name] = _text(value)
     headers["amqp-routing-key"] = routing_key
     return QueueMessage(Record(body, key, tuple(headers.items())), properties.message_id or "")
@@ -68,4 +71,6 @@ def _text(value: object) -> str:
         return as_text(value.encode())
     if isinstance(value, bytes | bytearray):
         return as_text(bytes(value))
-    return value.isoformat() if isinstance(value, datetime) else msgspec.json.encode(value).decode()
+    if isinstance(value, datetime):
+        return value.isoformat()
+    return msgspec.json.encode(value).decode()

@@ -1,4 +1,4 @@
-"""`Queue` on AMQP 0-9-1: a quorum queue or classic queue that another program has declared."""
+"""`ExternalQueue` on AMQP 0-9-1: a quorum queue or classic queue that another program has declared."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ __all__ = ["AmqpQueue", "open_topic"]
 _HEARTBEAT_S = 10
 _PROBE_S = 5.0
 _IDLE_PROBES = 6
-"""After so many probes without a message, a consumer starts over even if the broker counts it."""
+"""A consumer reconnects after this many probes without a message, even if the broker still lists it."""
 _CLOSE_S = 2.0
 _MAX_CONFIRMED = 10_000
 _CONSUMER = "coterie"
 
 
-class _Link(TransportFactory):
+class _Connection(TransportFactory):
     """A connection with one channel. It connects when it is needed, to the first broker that answers."""
 
     def __init__(self, config: RabbitConfig) -> None:
@@ -62,7 +62,7 @@ class _Link(TransportFactory):
         return reader, writer
 
     async def open(self) -> AbstractChannel:
-        """Return the channel. All errors have the outcome `not_applied`."""
+        """Return the channel, connecting first if necessary. All errors have the outcome `not_applied`."""
         async with self._lock:
             attempts = len(self._servers)
             while self.channel is None or self.channel.is_closed:
@@ -72,15 +72,18 @@ class _Link(TransportFactory):
                 attempts -= 1
                 server = self._servers[0]
                 self._servers.rotate(-1)
-                with suppress(*([Unavailable] if attempts > 0 else [])):
+                try:
                     await self._connect(server)
+                except Unavailable:
+                    if attempts <= 0:
+                        raise
             return self.channel
 
     async def _connect(self, server: str) -> None:
         config = self._config
-        user, password, host = (
-            quote(each, safe="") for each in (config.user, config.password, config.virtual_host)
-        )
+        user = quote(config.user, safe="")
+        password = quote(config.password, safe="")
+        host = quote(config.virtual_host, safe="")
         url = f"amqp://{user}:{password}@{server}/{host}?heartbeat={_HEARTBEAT_S}&name=coterie"
         async with self.guarded(Outcome.NOT_APPLIED):
             self._connection = connection = aiormq.Connection(url, transport_factory=self)
@@ -103,7 +106,8 @@ class _Link(TransportFactory):
 
     async def disconnect(self) -> None:
         """Close the connection. The broker takes back the messages that are not acknowledged."""
-        connection, transport = self._connection, self._transport
+        connection = self._connection
+        transport = self._transport
         self._connection = self._transport = self.channel = None
         try:
             if connection is not None:
@@ -132,23 +136,31 @@ def _translated(error: BaseException, config: RabbitConfig, outcome: Outcome) ->
 
 
 class AmqpQueue:
-    """Sends and receives over separate connections: a broker that is short of memory blocks only senders."""
+    """Implements `ExternalQueue` for a RabbitMQ queue.
+
+    Sending and receiving use separate connections, because a broker that is short of memory blocks every
+    connection that publishes.
+    """
 
     def __init__(self, config: RabbitConfig) -> None:
         self._config = config
-        self._sender, self._receiver = _Link(config), _Link(config)
+        self._sender = _Connection(config)
+        self._receiver = _Connection(config)
         self._confirmed: dict[str, None] = {}
-        """The ids that got through in failed calls. A retry skips them, or it would refill a full queue."""
+        """The ids of the messages that the broker confirmed during a `send` that then failed.
+
+        A retry skips these messages. Otherwise it would keep refilling a full queue with duplicates.
+        """
         self._consuming = self._was_cancelled = False
         self._arrived: list[tuple[int, QueueMessage]] = []
         self._returned: list[tuple[int, QueueMessage]] = []
-        """The messages that the caller has, with their delivery tags. These are valid on one channel only."""
+        """The messages that await `acknowledge`, with their delivery tags on the current channel."""
         self._channel: AbstractChannel | None = None
         self._changed = asyncio.Event()
         self._unreadable = ""
         self._idle_probes = 0
-        self._holds_some = False
-        """Whether `acknowledge` has left messages on this channel."""
+        self._has_left_messages = False
+        """Whether `acknowledge` has left some messages unacknowledged on this channel."""
 
     async def check(self) -> None:
         channel = await self._sender.open()
@@ -166,11 +178,13 @@ class AmqpQueue:
             self._confirmed.pop(message.id, None)
 
     async def _publish(self, channel: AbstractChannel, message: QueueMessage) -> None:
-        by_key = self._config.exchange and not self._config.key_header and message.record.key
+        routing_key = self._config.routing_key
+        if self._config.exchange and not self._config.key_header and message.record.key:
+            routing_key = message.record.key
         await channel.basic_publish(
             message.record.value,
             exchange=self._config.exchange,
-            routing_key=shortened(by_key or self._config.routing_key),
+            routing_key=shortened(routing_key),
             properties=outgoing(message, self._config.key_header),
             mandatory=True,
         )
@@ -183,7 +197,7 @@ class AmqpQueue:
         while True:
             self._changed.clear()
             if self._channel is not None and self._channel.is_closed:
-                self._closed(self._channel.closing)
+                self._on_closed(self._channel.closing)
                 await self.release()
                 raise Unavailable(f"the connection to {self._config.server_name} was lost")
             if self._arrived:
@@ -195,7 +209,7 @@ class AmqpQueue:
                 await self._probe()
 
     async def _probe(self) -> None:
-        """Start over if nothing may come any more: RabbitMQ 3.10 deletes quorum queues without notice.
+        """Reconnect if the consumer seems dead, because RabbitMQ 3.10 deletes quorum queues without notice.
 
         If the queue is declared again at once, the broker may even count a consumer that gets nothing.
         """
@@ -203,7 +217,7 @@ class AmqpQueue:
             async with self._receiver.guarded():
                 state = await self._channel.queue_declare(self._config.queue, passive=True)
             self._idle_probes += 1
-            idle = self._idle_probes >= _IDLE_PROBES and not (self._holds_some or self._returned)
+            idle = self._idle_probes >= _IDLE_PROBES and not (self._has_left_messages or self._returned)
             if not state.consumer_count or (idle and not self._arrived):
                 await self.release()
 
@@ -219,14 +233,14 @@ class AmqpQueue:
             await self.release()
         if self._channel is None:
             self._channel = await self._receiver.open()
-            self._channel.closing.add_done_callback(self._closed)
-            self._channel.on_consumer_cancel_callbacks.add(self._cancelled)
+            self._channel.closing.add_done_callback(self._on_closed)
+            self._channel.on_consumer_cancel_callbacks.add(self._on_cancelled)
         async with self._receiver.guarded():
             await self._channel.basic_qos(prefetch_count=prefetch)
             self._consuming = True
-            await self._channel.basic_consume(self._config.queue, self._delivered, consumer_tag=_CONSUMER)
+            await self._channel.basic_consume(self._config.queue, self._on_delivery, consumer_tag=_CONSUMER)
 
-    async def _delivered(self, delivery: DeliveredMessage) -> None:
+    async def _on_delivery(self, delivery: DeliveredMessage) -> None:
         if delivery.channel is self._channel:
             message = incoming(
                 delivery.body, delivery.header.properties, delivery.routing_key or "", self._config.key_header
@@ -235,24 +249,28 @@ class AmqpQueue:
             self._idle_probes = 0
             self._changed.set()
 
-    def _cancelled(self, _frame: object) -> None:
-        """Note that the broker has ended the deliveries, for instance because the queue was deleted."""
-        self._consuming, self._was_cancelled = False, True
+    def _on_cancelled(self, _frame: object) -> None:
+        """Record that the broker has cancelled the consumer, for instance because the queue was deleted."""
+        self._consuming = False
+        self._was_cancelled = True
         self._changed.set()
 
-    def _closed(self, closing: asyncio.Future[Any]) -> None:
+    def _on_closed(self, closing: asyncio.Future[Any]) -> None:
         if not closing.cancelled() and isinstance(closing.exception(), exceptions.InvalidFrameError):
             self._unreadable = str(closing.exception())
         self._changed.set()
 
     def _take(self, limit: int) -> list[QueueMessage]:
-        taken, self._arrived = self._arrived[:limit], self._arrived[limit:]
+        taken = self._arrived[:limit]
+        self._arrived = self._arrived[limit:]
         self._returned += taken
         return [message for _, message in taken]
 
     async def acknowledge(self, *, leave: Collection[QueueMessage] = ()) -> None:
-        returned, self._returned = self._returned, []
-        self._holds_some |= bool(leave)
+        returned = self._returned
+        self._returned = []
+        if leave:
+            self._has_left_messages = True
         async with self._receiver.guarded():
             for tag, message in returned:
                 if self._channel is not None and message not in leave:
@@ -267,8 +285,12 @@ class AmqpQueue:
 
     async def release(self) -> None:
         channel = self._channel
-        self._channel, self._consuming, self._arrived, self._returned = None, False, [], []
-        self._idle_probes, self._holds_some = 0, False
+        self._channel = None
+        self._consuming = False
+        self._arrived = []
+        self._returned = []
+        self._idle_probes = 0
+        self._has_left_messages = False
         self._changed.set()
         try:
             if channel is not None:

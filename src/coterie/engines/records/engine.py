@@ -1,4 +1,4 @@
-"""An `Engine` that has only a Store on records."""
+"""The `Engine` that ZooKeeper, Consul and Spanner share. It provides a Store and no Log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["RecordEngine"]
 
 
 class RecordEngine:
-    """`Engine` with a store on records, and no log. Create it with `open`."""
+    """An `Engine` that wraps a `BaseRecordStore`, and has no Log. Create it with `open`."""
 
     log: None = None
 
@@ -34,12 +34,13 @@ class RecordEngine:
         return cls(store)
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues are."""
+        """Return the length and the limit of each request queue."""
         return self.store.requests.queues()
 
     def statistics(self) -> dict[str, int | float | str]:
         return {"retries": self.store.requests.retries}
 
     async def close(self) -> None:
-        self._closing = self._closing or asyncio.create_task(self.store.close())
+        if self._closing is None:
+            self._closing = asyncio.create_task(self.store.close())
         await asyncio.shield(self._closing)

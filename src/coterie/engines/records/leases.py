@@ -1,12 +1,13 @@
-"""Leases without a clock on the server. Any client ends those that nobody has renewed for their time.
+"""Leases for a server that has no clock. Any client revokes the leases that were not renewed in time.
 
-A lease is two records. Puts require the first, `ALIVE`, and renewals rewrite the second, its timer. So they
-do not collide. No wall clock is trusted: a client counts the time for which it has seen a timer unchanged,
-and an outage does not count.
+A lease consists of two records. Puts require its `ALIVE` record, and renewals rewrite its *timer* record, so
+puts and renewals do not conflict. No wall clock is trusted: a client measures how long it has seen a timer
+unchanged, leaving out outages.
 
-Long leases must also end if no client lives that long. So the clients advance a shared counter of steps,
-each after it has stood for `_STEP_S`, and the timer of a long lease names its last step. The counter also
-lists its own recent versions, which tell for how many steps a short timer has not changed.
+Leases must also expire if no single client runs for that long. So the clients share a logical clock, the
+*step counter*, which a client increments once it has seen it unchanged for `_STEP_S`. The timer of a long
+lease holds the step at which it expires. The counter also lists its own recent versions, which show for how
+many steps the timer of a short lease has not changed.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from coterie.engines.api import Entropy
 from coterie.errors import CorruptData, CoterieError, Outcome, Overloaded, Unavailable
 
 from .requests import Requests
-from .server import ALIVE, END, LONG, SHORT, ConditionFailed, StoredRecord, TransactionPlan
+from .server import ALIVE, END, LONG, SHORT, ConditionFailed, RecordWrite, StoredRecord, TransactionPlan
 
 __all__ = ["RecordLeases", "alive_key"]
 
 _POLL_S = 2.0
 _STEP_S = 10.0
 _LONGEST_SHORT_S = 60.0
-_ENDING_S = 5.0
-"""After this time, another client takes over from one that has begun to end a lease."""
-_STEPS = SHORT
-"""The key of the counter. It stands among the short timers, so that one scan finds both."""
+_REVOKE_S = 5.0
+"""How long a client may take to revoke a lease before another client takes over."""
+_COUNTER_KEY = SHORT
+"""The key of the shared logical clock. It has the prefix of short leases' timers, so one scan reads both."""
 _MAX_REMEMBERED = 1024
 
 
@@ -41,12 +42,12 @@ def alive_key(lease: int) -> bytes:
 
 
 class RecordLeases:
-    """The leases of all clients. `at_once` is how many entries one transaction may delete."""
+    """Grants, renews and expires leases. One transaction deletes at most `max_deletes` entries."""
 
-    def __init__(self, requests: Requests, entropy: Entropy, at_once: int) -> None:
+    def __init__(self, requests: Requests, entropy: Entropy, max_deletes: int) -> None:
         self._requests = requests
         self._entropy = entropy
-        self._at_once = at_once
+        self._max_deletes = max_deletes
         self._ttls_s: dict[int, float] = {}
 
     async def grant(self, ttl_s: float) -> int:
@@ -55,23 +56,28 @@ class RecordLeases:
         return lease
 
     async def renew(self, lease: int) -> None:
-        if (ttl_s := self._ttls_s.get(lease)) is None:
-            if (record := await self._requests.get(alive_key(lease))) is None:
+        ttl_s = self._ttls_s.get(lease)
+        if ttl_s is None:
+            record = await self._requests.get(alive_key(lease))
+            if record is None:
                 raise lease_lost(lease)
             ttl_s = _number(record)
         await self._set_timer(lease, ttl_s, is_new=False)
 
     async def _set_timer(self, lease: int, ttl_s: float, *, is_new: bool) -> None:
-        name, alive, time = b"%d" % lease, alive_key(lease), (b"%r" % float(ttl_s), 0)
+        name = b"%d" % lease
+        alive = alive_key(lease)
+        ttl = RecordWrite(b"%r" % float(ttl_s))
         while True:
-            plan = TransactionPlan({alive: time}) if is_new else TransactionPlan(present=[alive])
+            plan = TransactionPlan({alive: ttl}) if is_new else TransactionPlan(present=[alive])
             if ttl_s <= _LONGEST_SHORT_S:
-                plan.writes[SHORT + name] = time
+                plan.writes[SHORT + name] = ttl
             else:  # The present step may be nearly over, and so does not count.
-                steps = await self._requests.get(_STEPS)
-                last = (_number(steps) if steps else 0) + 1 + math.ceil(ttl_s / _STEP_S)
-                plan.writes[LONG + name] = (b"%r" % last, 0)
-                plan.guards[_STEPS] = steps.version if steps else 0
+                steps = await self._requests.get(_COUNTER_KEY)
+                current_step = _number(steps) if steps else 0
+                last_step = current_step + 1 + math.ceil(ttl_s / _STEP_S)
+                plan.writes[LONG + name] = RecordWrite(b"%r" % last_step)
+                plan.guards[_COUNTER_KEY] = steps.version if steps else 0
             try:
                 await self._requests.apply(plan, idempotent=not is_new, urgent=not is_new)
                 break
@@ -89,10 +95,9 @@ class RecordLeases:
         first.
         """
         name = b"%d" % lease
-        ending = {alive_key(lease): None, LONG + name: None, SHORT + name: (b"%r" % _ENDING_S, 0)}
-        await self._requests.apply(
-            TransactionPlan(ending, {timer.key: timer.version} if timer else {}), idempotent=True
-        )
+        ending = {alive_key(lease): None, LONG + name: None, SHORT + name: RecordWrite(b"%r" % _REVOKE_S)}
+        guards = {timer.key: timer.version} if timer else {}
+        await self._requests.apply(TransactionPlan(ending, guards), idempotent=True)
         try:
             await self._delete_entries(lease)
             await self._requests.apply(TransactionPlan({SHORT + name: None}), idempotent=True)
@@ -104,54 +109,68 @@ class RecordLeases:
         requests = self._requests
         while entries := await requests.read(partial(requests.server.owned, lease)):
             with suppress(ConditionFailed):  # A key was written again, and so has left the lease.
-                for start in range(0, len(entries), self._at_once):
-                    versions = {each.key: each.version for each in entries[start : start + self._at_once]}
+                for start in range(0, len(entries), self._max_deletes):
+                    versions = {each.key: each.version for each in entries[start : start + self._max_deletes]}
                     await requests.apply(TransactionPlan(dict.fromkeys(versions), versions), idempotent=True)
                 break
 
     async def expire(self) -> None:
-        """Keep ending the leases whose time is over, until the task is cancelled."""
+        """Keep revoking expired leases, until the task is cancelled."""
         left_s: dict[StoredRecord, float] = {}
         pause_s = 0.0
         while True:
             try:
                 timers = await self._timers(SHORT)
-                if not timers or timers[0].key != _STEPS:
-                    timers.insert(0, StoredRecord(_STEPS, b"0", 0, 0))
+                if not timers or timers[0].key != _COUNTER_KEY:
+                    timers.insert(0, StoredRecord(_COUNTER_KEY, b"0", 0, 0))
                 # Only the pause counts. While a request waited, perhaps nobody could renew.
                 left_s = {
-                    each: left_s[each] - pause_s if each in left_s else _time_s(each) for each in timers
+                    each: left_s[each] - pause_s if each in left_s else _duration_s(each) for each in timers
                 }
                 pause_s = max(0.0, min(_POLL_S, *left_s.values()))
                 for timer in (each for each in timers if left_s[each] <= 0):
                     with suppress(ConditionFailed):
-                        await (self._step(*timers) if timer.key == _STEPS else self._end(timer))
+                        if timer.key == _COUNTER_KEY:
+                            await self._advance_counter(*timers)
+                        else:
+                            await self._revoke_expired(timer)
             except (Unavailable, Overloaded):  # The callers of the Store are told of an outage.
                 pause_s = 0.0
                 await asyncio.sleep(_POLL_S)
             await asyncio.sleep(pause_s)
 
-    async def _step(self, steps: StoredRecord, *short: StoredRecord) -> None:
+    async def _advance_counter(self, steps: StoredRecord, *short: StoredRecord) -> None:
+        """Increment the shared step counter, and revoke the leases that have expired by the new step."""
         count, *earlier = _numbers(steps)
-        now, versions = count + 1, [steps.version, *earlier][: math.ceil(_LONGEST_SHORT_S / _STEP_S)]
+        now = count + 1
+        versions = [steps.version, *earlier][: math.ceil(_LONGEST_SHORT_S / _STEP_S)]
         counter = b" ".join(b"%d" % each for each in (now, *versions))
-        await self._requests.apply(TransactionPlan({_STEPS: (counter, 0)}, {_STEPS: steps.version}))
-        over = [each for each in short if _STEP_S * sum(each.version < v for v in versions) >= _number(each)]
-        over += [each for each in await self._timers(LONG) if _number(each) <= now]
-        for timer in over:
+        await self._requests.apply(
+            TransactionPlan({_COUNTER_KEY: RecordWrite(counter)}, {_COUNTER_KEY: steps.version})
+        )
+        expired = [each for each in short if _unchanged_s(each, versions) >= _number(each)]
+        expired += [each for each in await self._timers(LONG) if _number(each) <= now]
+        for timer in expired:
             with suppress(ConditionFailed):
-                await self._end(timer)
+                await self._revoke_expired(timer)
 
-    async def _end(self, timer: StoredRecord) -> None:
+    async def _revoke_expired(self, timer: StoredRecord) -> None:
         await self.revoke(int(timer.key[1:]), timer)
 
     async def _timers(self, kind: bytes) -> list[StoredRecord]:
         scan = partial(self._requests.server.scan, kind, kind + END, None)
-        return (await self._requests.read(scan, urgent=True))[0]
+        timers, _ = await self._requests.read(scan, urgent=True)
+        return timers
 
 
-def _time_s(timer: StoredRecord) -> float:
-    return _STEP_S if timer.key == _STEPS else _number(timer)
+def _unchanged_s(timer: StoredRecord, counter_versions: list[float]) -> float:
+    """Return a lower bound of the time since a lease was renewed, from the steps that began after that."""
+    later_steps = [version for version in counter_versions if timer.version < version]
+    return _STEP_S * len(later_steps)
+
+
+def _duration_s(timer: StoredRecord) -> float:
+    return _STEP_S if timer.key == _COUNTER_KEY else _number(timer)
 
 
 def _number(record: StoredRecord) -> float:

@@ -1,4 +1,4 @@
-"""Requests to a server: bounded in number and time, and repeated where that is safe."""
+"""Sends requests to a server, with limits on concurrency and time, and with retries where they are safe."""
 
 from __future__ import annotations
 
@@ -32,27 +32,31 @@ class Requests:
         self._gets = Batcher[bytes, StoredRecord | None](
             self._get_all, config, max_batch=32, merge_equal=True
         )
-        self._jobs = Batcher[_Job, Any](_run, config, max_batch=1, max_under_way=config.max_in_flight)
+        self._jobs = Batcher[_Job, Any](_run, config, max_batch=1, max_in_flight=config.max_in_flight)
         # Renewals have their own queue. A burst of commits must not cost a node its lease.
-        self._urgent = Batcher[_Job, Any](_run, config, max_batch=1, max_under_way=4)
+        self._urgent = Batcher[_Job, Any](_run, config, max_batch=1, max_in_flight=4)
 
     async def get(self, key: bytes) -> StoredRecord | None:
         return await self._gets.ask(key)
 
     async def read(self, attempt: Callable[[], Awaitable[T]], *, urgent: bool = False) -> T:
-        """Return the result of a call that may be repeated, and changes no entry."""
-        found: T = await (self._urgent if urgent else self._jobs).ask(partial(self._try, attempt))
+        """Call `attempt`, with retries, and return its result. The call must be safe to repeat."""
+        queue = self._urgent if urgent else self._jobs
+        found: T = await queue.ask(partial(self._with_retries, attempt))
         return found
 
     async def apply(self, plan: TransactionPlan, *, idempotent: bool = False, urgent: bool = False) -> int:
-        """Apply a plan. Only an `idempotent` one is sent again after its answer was lost."""
+        """Apply a transaction, and return its revision. A lost response is retried only if `idempotent`."""
         attempt = partial(self.server.apply, plan)
-        job = partial(self._try, attempt, writes=bool(plan.writes), idempotent=idempotent or not plan.writes)
-        revision: int = await (self._urgent if urgent else self._jobs).ask(job)
+        job = partial(
+            self._with_retries, attempt, writes=bool(plan.writes), idempotent=idempotent or not plan.writes
+        )
+        queue = self._urgent if urgent else self._jobs
+        revision: int = await queue.ask(job)
         return revision
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues are."""
+        """Return the length and the limit of each request queue."""
         return self._gets.usage("reads"), self._jobs.usage("requests")
 
     async def aclose(self) -> None:
@@ -61,9 +65,9 @@ class Requests:
         await self.server.close()
 
     async def _get_all(self, keys: list[bytes], deadline: float) -> list[StoredRecord | None]:
-        return await self._try(partial(self.server.get, keys), deadline)
+        return await self._with_retries(partial(self.server.get, keys), deadline)
 
-    async def _try(
+    async def _with_retries(
         self,
         attempt: Callable[[], Awaitable[T]],
         deadline: float,
@@ -71,15 +75,18 @@ class Requests:
         writes: bool = False,
         idempotent: bool = True,
     ) -> T:
-        failures, in_doubt, why = 0, False, "it has not answered"
+        failures = 0
+        in_doubt = False
+        why = "it has not answered"
         try:
             async with asyncio.timeout_at(deadline):
                 while True:
-                    doubted, in_doubt = in_doubt, writes
+                    was_in_doubt = in_doubt
+                    in_doubt = writes  # If the deadline interrupts a write, its outcome is unknown.
                     try:
                         return await attempt()
                     except Unavailable as error:
-                        in_doubt = doubted or (writes and error.outcome is Outcome.UNKNOWN)
+                        in_doubt = was_in_doubt or (writes and error.outcome is Outcome.UNKNOWN)
                         if in_doubt and not idempotent:
                             raise
                         why = error.message

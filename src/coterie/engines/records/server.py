@@ -1,4 +1,4 @@
-"""What a server must offer, and the kinds of records that it holds."""
+"""The interface that a server implements in order to back a Store, and the kinds of records it holds."""
 
 from __future__ import annotations
 
@@ -20,28 +20,44 @@ __all__ = [
     "LONG",
     "SHORT",
     "STAMP",
+    "TOUCH",
     "BaseServer",
     "ConditionFailed",
     "RecordConfig",
     "RecordServer",
+    "RecordWrite",
     "StoredRecord",
     "TransactionPlan",
 ]
 
-KINDS = KEY, FENCE, STAMP, ALIVE, SHORT, LONG, FORMAT = b"k", b"f", b"s", b"a", b"t", b"l", b"v"
-"""The first byte of a record's key. No scan spans two kinds."""
+KEY = b"k"
+"""The key prefix of the records that hold the Store's entries."""
+FENCE = b"f"
+"""The key prefix of the records that hold the greatest token of each fence."""
+STAMP = b"s"
+"""The key prefix of the records that are rewritten whenever a key is created, for checks of ranges."""
+ALIVE = b"a"
+"""The key prefix of the records that exist for as long as their lease is valid."""
+SHORT = b"t"
+"""The key prefix of the expiry timers of short leases."""
+LONG = b"l"
+"""The key prefix of the expiry timers of long leases."""
+FORMAT = b"v"
+"""The key of the record that holds the version of the storage format."""
+KINDS = (KEY, FENCE, STAMP, ALIVE, SHORT, LONG, FORMAT)
+"""The kinds of records. A record's kind is the first byte of its key, and no scan spans two kinds."""
 END = b"\xff"
-"""Added to a prefix, it sorts after all keys with that prefix, since UTF-8 never has this byte."""
+"""`prefix + END` sorts after all keys with that prefix, because UTF-8 never contains this byte."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class RecordConfig(ClientConfig):
-    """The login, and the bounds that the client keeps. Validated on construction."""
+    """The login, and the client's limits. Validated on construction."""
 
     server_name: str
-    """What messages call the server, without credentials."""
+    """The server's name, without credentials, for use in error messages."""
     prefix: Prefix = "coterie"
-    """The place of the data on the server. Programs that share data have the same."""
+    """The namespace of the data on the server. Programs that share data use the same prefix."""
     operation_timeout_s: Timeout = 10.0
     """How long a request is tried before it fails."""
     max_in_flight: int = 64
@@ -51,7 +67,7 @@ class RecordConfig(ClientConfig):
 
 
 class StoredRecord(NamedTuple):
-    """`version` is the revision of the transaction that wrote it last."""
+    """A record as read from the server. `version` is the revision of the transaction that last wrote it."""
 
     key: bytes
     value: bytes
@@ -59,22 +75,39 @@ class StoredRecord(NamedTuple):
     lease: int
 
 
+class RecordWrite(NamedTuple):
+    """The new value of a record, and the lease that the record expires with, or 0 for none."""
+
+    value: bytes
+    lease: int = 0
+
+
+TOUCH = RecordWrite(b"")
+"""An empty write, whose only purpose is to give a record a new version."""
+
+
 @dataclass(frozen=True)
 class TransactionPlan:
-    """One transaction."""
+    """The writes of one atomic transaction, and the conditions under which the server applies them."""
 
-    writes: dict[bytes, tuple[bytes, int] | None] = field(default_factory=dict)
-    """A value with its lease, or None to delete the record if there is one."""
+    writes: dict[bytes, RecordWrite | None] = field(default_factory=dict)
+    """By key, the record's new value and lease, or None to delete the record if it exists."""
     guards: dict[bytes, int] = field(default_factory=dict)
-    """The versions that records must have; 0 for no record."""
+    """By key, the version that a record must have for the transaction to apply. 0 means absent."""
     present: list[bytes] = field(default_factory=list)
-    """Records that must exist, at any version."""
+    """The keys of records that must exist, at any version."""
     ranges: list[tuple[bytes, bytes, int]] = field(default_factory=list)
-    """How many records there must be from one key up to another. Empty unless the server `checks_ranges`."""
+    """Conditions `(start, end, count)`: the key range `[start, end)` must hold exactly `count` records.
+
+    A server receives these only if its `checks_ranges` is true.
+    """
 
 
 class ConditionFailed(Exception):
-    """The condition on the record `key` has failed, and nothing was applied. `KEY` alone is for a range."""
+    """A transaction was not applied, because its condition on the record `key` did not hold.
+
+    If a condition on a range has failed, `key` is the bare prefix `KEY`.
+    """
 
     def __init__(self, key: bytes) -> None:
         super().__init__(key)
@@ -82,10 +115,10 @@ class ConditionFailed(Exception):
 
 
 class BaseServer(Protocol):
-    """Each method makes one attempt, and is linearizable.
+    """A server that stores versioned records. Each method makes one attempt, and is linearizable.
 
-    It raises `Unavailable` if another attempt may succeed, with the outcome `not_applied` only if that is
-    certain. It never sends a transaction twice. It is cancelled only by a deadline or by `close`.
+    A method raises `Unavailable` if another attempt may succeed, with the outcome `not_applied` only if that
+    is certain. It never sends a transaction twice, and is cancelled only by a deadline or by `close`.
     """
 
     checks_ranges: bool
@@ -95,28 +128,28 @@ class BaseServer(Protocol):
         ...
 
     async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[StoredRecord], int]:
-        """Return the first records from `start` up to `end` at one moment, in order, and its revision.
+        """Return a snapshot of the first `limit` records in `[start, end)`, in order, and its revision.
 
-        That is at least the revision of each write and delete in the range so far, and below all later ones.
+        The revision is at least that of each earlier write or delete in the range, and below all later ones.
         """
         ...
 
     async def owned(self, lease: int) -> list[StoredRecord]:
         """Return the records that were written with a lease. Their values may be left out.
 
-        No record joins a lease that is asked about, so they need not be read at one moment.
+        The lease is already revoked and can gain no records, so the read need not be a snapshot.
         """
         ...
 
     async def apply(self, plan: TransactionPlan) -> int:
-        """Apply all of a plan and return its revision, or raise `ConditionFailed`."""
+        """Apply a transaction atomically and return its revision, or raise `ConditionFailed`."""
         ...
 
     async def close(self) -> None: ...
 
 
 class RecordServer(BaseServer, Protocol):
-    """A server whose watches scan again after each change."""
+    """A `BaseServer` that also supports watches, by scanning a prefix again after each change."""
 
     def states(self, prefix: bytes) -> AsyncGenerator[tuple[list[StoredRecord], int], None]:
         """Yield a scan of all records with a prefix: now, and whenever they may have changed."""

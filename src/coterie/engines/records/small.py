@@ -1,4 +1,4 @@
-"""What ZooKeeper and Consul have in common: members, names of printable characters, and little room."""
+"""Code that the ZooKeeper and Consul engines share: URL parsing, key escaping, and their guarantees."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coterie.errors import CorruptData, InvalidConfiguration
 from ..urls import CERTIFICATES, login_of, servers_of
 from .server import RecordConfig
 
-__all__ = ["MembersConfig", "escaped", "shared_start", "small_store", "unescaped"]
+__all__ = ["MembersConfig", "common_prefix", "escaped", "small_store", "unescaped"]
 
 _SPECIAL = re.compile(rb"[^A-Za-z0-9_/-]")
 _NAME = re.compile(r"(?:[A-Za-z0-9_:-]|~[0-9a-f]{2})*")
@@ -23,12 +23,12 @@ _ESCAPE = re.compile(rb"~(..)")
 
 @dataclass(frozen=True, kw_only=True)
 class MembersConfig(RecordConfig):
-    """A cluster. The client uses one member until it fails."""
+    """The settings for a ZooKeeper or Consul cluster. The client uses one member until that fails."""
 
     scheme: ClassVar[str]
     port: ClassVar[int]
     login: ClassVar[str]
-    """How a URL shows the login, for messages."""
+    """A placeholder for the login part of a URL, such as `user:password`, for use in error hints."""
 
     endpoints: tuple[str, ...]
     """`host:port` of each member."""
@@ -38,7 +38,8 @@ class MembersConfig(RecordConfig):
     @classmethod
     def from_url(cls, url: str) -> Self:
         """Return the configuration for a URL. An `s` after the scheme turns TLS on, as do certificates."""
-        parts, scheme = split_url(url), cls.scheme
+        parts = split_url(url)
+        scheme = cls.scheme
         if not parts.netloc or parts.path not in {"", "/"} or parts.fragment:
             raise InvalidConfiguration(
                 f"{mask_url(url)!r} names no members of {scheme}",
@@ -63,7 +64,7 @@ def small_store(
     max_commit_keys: int,
     lease_s: float,
 ) -> StoreGuarantees:
-    """Return the guarantees of a server that keeps all in memory, and cannot page through its keys."""
+    """Return the guarantees of a server that keeps all data in memory, and cannot page through its keys."""
     return StoreGuarantees(
         engine=engine,
         consistency=Consistency.LINEARIZABLE,
@@ -77,22 +78,26 @@ def small_store(
     )
 
 
-def shared_start(start: bytes, end: bytes) -> bytes:
+def common_prefix(start: bytes, end: bytes) -> bytes:
     """Return the prefix that all keys from `start` up to `end` have."""
-    pairs = enumerate(zip(start, end, strict=False))
-    return start[: next((at for at, (first, last) in pairs if first != last), None)]
+    for index, (first, last) in enumerate(zip(start, end, strict=False)):
+        if first != last:
+            return start[:index]
+    return start
 
 
 def escaped(key: bytes) -> str:
-    """Return a readable name without slashes or dots. Escaping preserves prefixes."""
+    """Encode a key as a printable name without slashes or dots. The encoding preserves prefixes."""
     return _SPECIAL.sub(lambda found: b"~%02x" % found[0][0], key).decode().replace("/", ":")
 
 
 def unescaped(name: str) -> bytes:
-    """Return the key that has this name. Raises `CorruptData` if none has."""
+    """Decode a name that `escaped` has produced. Raises `CorruptData` if the name is malformed."""
     if not _NAME.fullmatch(name):
         raise CorruptData(
             f"{name!r:.100} stands among Coterie's data", hint="remove it, or use another prefix"
         )
     key = name.replace(":", "/").encode()
-    return _ESCAPE.sub(lambda found: bytes.fromhex(found[1].decode()), key) if "~" in name else key
+    if "~" not in name:
+        return key
+    return _ESCAPE.sub(lambda found: bytes.fromhex(found[1].decode()), key)

@@ -1,7 +1,8 @@
-"""The `Store` port on records.
+"""The `Store` port, built on a server's versioned records and conditional transactions.
 
-A fence is a record with the greatest token. For a server that cannot check a range there are stamps: a put
-that may create a key overwrites them without comparing, and only a commit with a range compares one.
+A fence is a record that holds the greatest token so far. If the server cannot check a range of keys, *stamp*
+records detect new keys instead. A put that may create a key overwrites the stamps that cover the key, without
+checking them. A commit that has read a range requires that the range's stamp is unchanged.
 """
 
 from __future__ import annotations
@@ -25,10 +26,12 @@ from .server import (
     FORMAT,
     KEY,
     STAMP,
+    TOUCH,
     BaseServer,
     ConditionFailed,
     RecordConfig,
     RecordServer,
+    RecordWrite,
     StoredRecord,
     TransactionPlan,
 )
@@ -52,21 +55,21 @@ class BaseRecordStore(BaseStore):
         self.requests: Requests = Requests(server, config, entropy)
         self.background: Background = Background(entropy.random)
         self._server = server
-        self._place = f"{config.prefix} in {config.server_name}"
+        self._location = f"{config.prefix} in {config.server_name}"
         self._leases = RecordLeases(self.requests, entropy, guarantees.max_commit_keys // 2)
         self._fences: dict[bytes, StoredRecord] = {}
-        """Guesses that save a read. The server checks each."""
+        """Cached fence records, which save a read. They may be stale: each commit checks their versions."""
 
     async def open(self) -> None:
-        """Mark a new place as ours, or raise `CorruptData` if it has another format."""
+        """Start expiring leases. Raises `CorruptData` if the stored data has another format version."""
         while (found := await self.requests.get(FORMAT)) is None:
             with suppress(ConditionFailed):
                 await self.requests.apply(
-                    TransactionPlan({FORMAT: (_FORMAT, 0)}, {FORMAT: 0}), idempotent=True
+                    TransactionPlan({FORMAT: RecordWrite(_FORMAT)}, {FORMAT: 0}), idempotent=True
                 )
         if found.value != _FORMAT:
             raise CorruptData(
-                f"{self._place} has data of the format {found.value[:20]!r}, not {_FORMAT!r}",
+                f"{self._location} has data of the format {found.value[:20]!r}, not {_FORMAT!r}",
                 hint="use the version of Coterie that wrote it, or another prefix",
             )
         self.background.run("ending leases", self._leases.expire)
@@ -77,7 +80,7 @@ class BaseRecordStore(BaseStore):
         await self.requests.aclose()
 
     def start_of(self, prefix: str) -> bytes:
-        """Return how the records of all keys with a prefix begin. It is never much longer than a key."""
+        """Return the record key prefix for a Store key prefix, cut off just beyond the maximum key length."""
         return (KEY + prefix.encode())[: self.guarantees.max_key_bytes + 2]
 
     async def _get(self, key: str) -> Entry | None:
@@ -102,7 +105,8 @@ class BaseRecordStore(BaseStore):
                     await self._use_stamps(plan)
                 return await self.requests.apply(plan)
             except ConditionFailed as refused:
-                kind, name = refused.key[:1], refused.key[1:].decode()
+                kind = refused.key[:1]
+                name = refused.key[1:].decode()
                 self._fences.pop(refused.key, None)
             if kind == ALIVE:
                 raise lease_lost(int(name))
@@ -116,14 +120,16 @@ class BaseRecordStore(BaseStore):
         plan = TransactionPlan(
             present=list(dict.fromkeys(alive_key(put.lease) for put in commit.puts if put.lease))
         )
-        plan.writes.update((KEY + put.key.encode(), (put.value, put.lease)) for put in commit.puts)
+        plan.writes.update((KEY + put.key.encode(), RecordWrite(put.value, put.lease)) for put in commit.puts)
         plan.writes.update((KEY + key.encode(), None) for key in commit.deletes)
         for check in commit.checks:
             if plan.guards.setdefault(KEY + check.key.encode(), check.version) != check.version:
                 raise Conflict(f"{check.key!r} cannot have two versions")
         for read in commit.ranges:
             start = self.start_of(read.prefix)
-            end = min(start + END, self.start_of(read.last) + b"\0") if read.last else start + END
+            end = start + END
+            if read.last:
+                end = min(end, self.start_of(read.last) + b"\0")
             plan.ranges.append((start, max(start, end), read.count))
         return plan
 
@@ -136,19 +142,23 @@ class BaseRecordStore(BaseStore):
             raise Fenced(
                 f"the fence {fence.name!r} has seen the token {int(record.value)}, not {fence.token}"
             )
-        if plan.guards.setdefault(key, version := record.version if record else 0) != version:
+        version = record.version if record else 0
+        if plan.guards.setdefault(key, version) != version:
             raise ConditionFailed(key)  # The commit names the fence twice, and it has changed in between.
         if record is not None and int(record.value) == fence.token:
             if len(self._fences) >= _MAX_REMEMBERED:
                 self._fences.clear()
             self._fences[key] = record
-        elif (written := plan.writes.get(key)) is None or int(written[0]) < fence.token:
-            plan.writes[key] = (b"%d" % fence.token, 0)
+            return
+        written = plan.writes.get(key)
+        if written is None or int(written.value) < fence.token:
+            plan.writes[key] = RecordWrite(b"%d" % fence.token)
 
     async def _use_stamps(self, plan: TransactionPlan) -> None:
-        """Check the ranges now, and let the plan fail if a key may have entered one since."""
+        """Check a transaction's ranges by scanning, and make it fail if one of them then gains a key."""
         for start, end, count in plan.ranges:
-            if (key := _stamp(start)) not in plan.guards:  # Before the scan.
+            key = _stamp(start)
+            if key not in plan.guards:  # The stamp must be read before the scan.
                 stamp = await self.requests.get(key)
                 plan.guards[key] = stamp.version if stamp else 0
             found, _ = await self.requests.read(partial(self._server.scan, start, end, count + 1))
@@ -158,7 +168,10 @@ class BaseRecordStore(BaseStore):
         new = [
             key for key, write in plan.writes.items() if write and key[:1] == KEY and not plan.guards.get(key)
         ]
-        plan.writes.update(dict.fromkeys([STAMP, *map(_stamp, new)] if new else (), (b"", 0)))
+        if new:
+            plan.writes[STAMP] = TOUCH
+        for key in new:
+            plan.writes[_stamp(key)] = TOUCH
 
     async def _grant(self, ttl_s: float) -> int:
         return await self._leases.grant(ttl_s)
@@ -191,6 +204,11 @@ class RecordStore(BaseRecordStore):
 
 
 def _stamp(key: bytes) -> bytes:
-    """Return the stamp that covers `key`: that of its prefix `app/map/name/`, or else that of all keys."""
+    """Return the key of the stamp record, whose version changes when a key near `key` is created.
+
+    Keys with the same prefix `app/map/name/` share a stamp. A shorter key gets the stamp of all keys.
+    """
     *family, _ = key.split(b"/", 3)
-    return STAMP + b"%d" % (zlib.crc32(b"/".join(family)) % _STAMPS) if len(family) == 3 else STAMP
+    if len(family) != 3:
+        return STAMP
+    return STAMP + b"%d" % (zlib.crc32(b"/".join(family)) % _STAMPS)

@@ -24,7 +24,7 @@ def snapshot_of(records: list[StoredRecord], revision: int) -> ChangeBatch:
 
 
 class RescanWatch(Watch):
-    """Each batch is a snapshot. It reads only when it is asked, and so needs no buffer.
+    """A watch that yields a full snapshot after each change. It reads on demand, so it needs no buffer.
 
     `check` raises if the store is closed. While the watch is in `running`, closing must `interrupt` it.
     """
@@ -32,12 +32,12 @@ class RescanWatch(Watch):
     def __init__(
         self, states: Callable[[], _States], check: Callable[[], None], running: dict[RescanWatch, None]
     ) -> None:
-        self._begin = states
+        self._open_states = states
         self._check = check
         self._running = running
         self._states: _States | None = None
         self._reading: asyncio.Task[ChangeBatch] | None = None
-        """It outlives a reader that gives up, so that its batch is not lost."""
+        """The task that reads the next batch. It survives a cancelled `__anext__`, so no batch is lost."""
         self._closed = False
 
     async def __anext__(self) -> ChangeBatch:
@@ -47,7 +47,8 @@ class RescanWatch(Watch):
                 self._running[self] = None
                 self._reading = asyncio.create_task(self._read(), name="watching the Store")
                 self._reading.add_done_callback(ignore_error)
-            await asyncio.wait([reading := self._reading])
+            reading = self._reading
+            await asyncio.wait([reading])
             self._reading = None
             if not reading.cancelled():
                 return reading.result()
@@ -55,7 +56,8 @@ class RescanWatch(Watch):
 
     async def _read(self) -> ChangeBatch:
         while True:
-            states, self._states = self._states or self._changing(), None  # An error ends a generator.
+            states = self._states or self._distinct_states()
+            self._states = None  # An error ends the generator, so it is kept only after a success.
             try:
                 state = await anext(states)
             except Unavailable:  # A watch outlives an outage.
@@ -64,12 +66,14 @@ class RescanWatch(Watch):
                 self._states = states
                 return snapshot_of(*state)
 
-    async def _changing(self) -> _States:
-        last, states = None, self._begin()
+    async def _distinct_states(self) -> _States:
+        last = None
+        states = self._open_states()
         try:
             async for records, revision in states:
                 if records != last:
-                    yield (last := records), revision
+                    last = records
+                    yield records, revision
         finally:
             await states.aclose()
 
@@ -77,7 +81,8 @@ class RescanWatch(Watch):
         """Stop reading, and wake the reader."""
         self._running.pop(self, None)
         await cancel_and_wait([self._reading] if self._reading else [])
-        if (states := self._states) is not None:
+        states = self._states
+        if states is not None:
             self._states = None
             await states.aclose()
 

@@ -2,6 +2,7 @@
 
 Operations are Lua scripts, which the server runs atomically. Start with `store` and `log`, and read `scripts`
 beside them. `server` inspects the server's settings, because the guarantees depend on them.
+`client` sends the scripts, and `follower` reads their changes back for watches. See decision 5.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The connection on which all operations run, and what other connections to the server need."""
+"""The pipelined connection that runs all operations, and helpers for opening other connections to Redis."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ __all__ = ["RedisClient", "Word", "connect", "disconnect", "execute"]
 _log = logging.getLogger("coterie.redis")
 
 Word = bytes | str | int
-"""A part of a command."""
+"""The name or an argument of a Redis command."""
 Inspect = Callable[[Connection], Awaitable[None]]
 
 
@@ -62,7 +62,8 @@ async def connect(config: RedisConfig, inspect: Inspect) -> Connection:
             "ssl_include_verify_flags": [ssl.VERIFY_X509_STRICT],
         }
         options |= {"ssl_certfile": config.cert_file or None, "ssl_keyfile": config.key_file or None}
-    connection: Connection = (SSLConnection if config.tls else Connection)(**options)
+    connection_class = SSLConnection if config.tls else Connection
+    connection: Connection = connection_class(**options)
     try:
         async with asyncio.timeout(config.connect_timeout_s):
             await connection.connect()  # type: ignore[no-untyped-call]
@@ -98,11 +99,10 @@ class _Call:
 
 
 class RedisClient:
-    """Runs scripts on one connection, and connects again when that ends.
+    """Runs Lua scripts on one connection, and reconnects when the connection is lost.
 
-    Commands are pipelined: none waits for the answers to earlier ones, and those of one turn of the event
-    loop leave together. Nothing is sent twice: what was sent and not answered when the connection ends has an
-    unknown outcome.
+    Commands are pipelined, and those of one event loop iteration are written together. No command is sent
+    twice: one that is unanswered when the connection is lost fails with an unknown outcome.
     """
 
     def __init__(self, config: RedisConfig, inspect: Inspect, entropy: Entropy) -> None:
@@ -115,20 +115,20 @@ class RedisClient:
         self._sent: deque[_Call] = deque()
         self._to_send = asyncio.Event()
         self._background = Background(entropy.random)
-        self._connected: Connection | None = None
-        """The first connection, until it is used."""
+        self._first_connection: Connection | None = None
+        """The connection that `open` has made, until the background task takes it over."""
         self._reader: asyncio.Task[None] | None = None
         self._connect_error: CoterieError | None = None
         self._closed = False
 
     async def open(self) -> None:
         """Connect for the first time; raises as `connect` does."""
-        self._connected = await connect(self._config, self._inspect)
+        self._first_connection = await connect(self._config, self._inspect)
         self._background.run("the connection to Redis", self._keep_connected)
         self._background.run("the time limit of operations on Redis", self._expire)
 
     async def close(self) -> None:
-        """End the connection; operations under way end with `Unavailable`. Idempotent."""
+        """Close the connection. Operations in flight fail with `Unavailable`. Idempotent."""
         self._closed = True
         await self._background.stop()
         self._fail(self._unsent, Outcome.NOT_APPLIED)
@@ -173,8 +173,11 @@ class RedisClient:
 
     async def _keep_connected(self) -> None:
         while True:
-            connection, self._connected = self._connected, None
-            await self._serve(connection or await self._reconnect())
+            connection = self._first_connection
+            self._first_connection = None
+            if connection is None:
+                connection = await self._reconnect()
+            await self._serve(connection)
 
     async def _reconnect(self) -> Connection:
         delay_s = self._config.reconnect_min_s
@@ -238,7 +241,7 @@ class RedisClient:
                 answer.set_result(result)
 
     async def _expire(self) -> None:
-        """End operations that have waited for too long."""
+        """Keep failing the operations that have waited for longer than `operation_timeout_s`."""
         limit_s = self._config.operation_timeout_s
         while True:
             await asyncio.sleep(limit_s / 10)

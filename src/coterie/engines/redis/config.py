@@ -1,4 +1,4 @@
-"""The engine's URL and its bounds."""
+"""The settings of the Redis engine, parsed from its URL."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _SCHEMES = {"redis": False, "valkey": False, "rediss": True, "valkeys": True}
 
 @dataclass(frozen=True, kw_only=True)
 class RedisConfig(ClientConfig):
-    """The server's address, the login, and the bounds that the client keeps. Validated on construction."""
+    """The server's address, the login, and the client's limits. Validated on construction."""
 
     host: str = "127.0.0.1"
     port: Annotated[int, Range(1, 65535)] = 6379
     database: int = 0
     prefix: Annotated[str, StringPattern(r"[^{}]+", "a text without braces")] = "coterie"
-    """All keys on the server begin with it in braces. Programs that share data have the same prefix."""
+    """The namespace of all keys on the server. Programs that share data use the same prefix."""
     connect_timeout_s: float = 5.0
     operation_timeout_s: float = 5.0
     """How long an operation waits for its answer before it fails."""
@@ -40,12 +40,12 @@ class RedisConfig(ClientConfig):
 
     @property
     def key_prefix(self) -> str:
-        """What all keys on the server begin with."""
+        """The prefix of all keys on the server, such as `{coterie}:`."""
         return f"{{{self.prefix}}}:"
 
     @property
     def server_name(self) -> str:
-        """What messages call the server: its address, without credentials."""
+        """The server's address, without credentials, for use in error messages."""
         return f"{self.host}:{self.port}"
 
     @classmethod

@@ -23,7 +23,7 @@ from .store import RedisStore
 __all__ = ["RedisEngine", "open_engine"]
 
 _MAX_SWEEP_PAUSE_S = 0.5
-"""Other clients may have granted leases that end earlier than those that the last sweep found."""
+"""The longest pause between checks for expired leases, since other clients may grant shorter ones."""
 
 
 class RedisEngine:
@@ -46,7 +46,7 @@ class RedisEngine:
 
     @classmethod
     async def open(cls, config: RedisConfig, entropy: Entropy) -> RedisEngine:
-        """Connect, look at the server's settings, and return the engine; raises as `open_engine` does."""
+        """Connect, inspect the server's settings, and return the engine; raises as `open_engine` does."""
         config.tls_context()  # Raises if a certificate cannot be read.
         inspector = ServerInspector(config)
         client = RedisClient(config, inspector.inspect, entropy)
@@ -58,7 +58,7 @@ class RedisEngine:
         return cls(config, client, inspector.first, entropy)
 
     def queues(self) -> Iterable[Usage]:
-        """Return how full its queues and pools are."""
+        """Return the length and the limit of each request queue."""
         yield Usage("engine", "redis requests", self.client.waiting, self._max_waiting)
 
     def statistics(self) -> dict[str, int | float | str]:
@@ -77,15 +77,15 @@ class RedisEngine:
         await self.client.close()
 
     async def _sweep(self, config: RedisConfig) -> None:
-        """End the leases that are due, so that watches show it also when nobody uses the store."""
-        known = b""
+        """Keep expiring leases, so that watches see the deletions even while nobody uses the Store."""
+        last_epoch = b""
         while True:
             pause_s = _MAX_SWEEP_PAUSE_S
             with suppress(CoterieError):
                 _revision, next_us, epoch = await self.client.run(SWEEP, config.max_kept_changes)
-                if known not in {b"", epoch}:
-                    self._follower.begin_again()
-                known = epoch
+                if last_epoch not in {b"", epoch}:
+                    self._follower.restart()
+                last_epoch = epoch
                 if next_us:
                     pause_s = min(pause_s, int(next_us) / 1e6 + 0.001)
             await asyncio.sleep(pause_s)
@@ -95,7 +95,7 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RedisEngin
     """Open the engine at `redis://user:password@host:6379/0`; see `RedisConfig.from_url`.
 
     Raises:
-        InvalidConfiguration: the URL or the server's settings cannot be right.
+        InvalidConfiguration: the URL or the server's settings are invalid.
         PermissionDenied: the server does not let this user in, or a right is missing.
         Unavailable: the server cannot be reached, or is a replica.
     """

@@ -1,4 +1,4 @@
-"""Reads what any client commits and appends, on a connection of its own.
+"""Follows the commits and appends of all clients, on a dedicated connection.
 
 The scripts write every commit and append to two streams. When the connection is lost, the follower resumes
 them where it was. Watches begin again with a snapshot only if the server has trimmed what they missed, or is
@@ -8,7 +8,6 @@ another server.
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 from redis.asyncio.connection import Connection
 from redis.exceptions import RedisError
@@ -28,16 +27,16 @@ from .server import ServerFacts, inspect
 __all__ = ["RedisFollower"]
 
 _BLOCK_S = 2.0
-"""How long the server waits for something new before it answers that there is nothing."""
+"""How long an `XREAD` blocks on the server while the streams have no new entries."""
 _MANY_APPENDS = 512
 """If the server returns this many appends at once, it may have trimmed earlier ones."""
 
 
 class RedisFollower:
-    """Begins with the first watch or waiting reader, and ends with the engine."""
+    """Notifies watches of commits, and waiting readers of appends. It connects when first needed."""
 
     feed: Feed
-    """The watches of the store, which sets it."""
+    """Delivers commits to the Store's watches. `RedisStore` sets this attribute."""
 
     def __init__(self, config: RedisConfig, background: Background) -> None:
         self.readers: Waiters[bytes] = Waiters()
@@ -58,13 +57,13 @@ class RedisFollower:
         await asyncio.shield(self._ready)
 
     def close(self) -> None:
-        """End the callers that wait for the follower to begin. Idempotent."""
+        """Fail the calls of `follow` that are still waiting. Idempotent."""
         if not self._ready.done():
             self._ready.set_exception(engine_closed())
             self._ready.exception()  # It may be that nobody waits.
 
-    def begin_again(self) -> None:
-        """Let all watches start over, within two seconds: the server was emptied, and revisions fell."""
+    def restart(self) -> None:
+        """Restart all watches from a snapshot within two seconds, because the server's data was erased."""
         self._identity = ""
 
     async def _run(self) -> None:
@@ -86,17 +85,18 @@ class RedisFollower:
                 await disconnect(connection)
 
     async def _resume(self, connection: Connection) -> None:
-        """Go on where the last connection ended, or begin at the end of the streams of another server."""
+        """Resume the streams on a new connection. If the server has changed, skip to their ends instead."""
         server = await inspect(connection, self._config)
         if server.identity != self._identity:
-            await self._begin(connection, server)
+            await self._skip_to_end(connection, server)
             self.feed.reset_watch()
             self.readers.wake_all()
         if not self._ready.done():
             self._ready.set_result(None)
 
-    async def _begin(self, connection: Connection, server: ServerFacts) -> None:
-        prefix, keep = self._config.key_prefix, self._config.max_kept_changes
+    async def _skip_to_end(self, connection: Connection, server: ServerFacts) -> None:
+        prefix = self._config.key_prefix
+        keep = self._config.max_kept_changes
         revision, *_ = await execute(connection, "EVAL", SWEEP.text, 1, prefix, keep)
         newest = await execute(connection, "XREVRANGE", f"{prefix}appended", "+", "-", "COUNT", 1)
         self._revision = int(revision)
@@ -104,7 +104,7 @@ class RedisFollower:
         self._identity = server.identity
 
     async def _read(self, connection: Connection) -> None:
-        """Read both streams until the connection ends, or `begin_again` is called."""
+        """Read both streams until the connection ends, or `restart` is called."""
         prefix = self._config.key_prefix
         streams = (f"{prefix}changes", f"{prefix}appended")
         while self._identity:
@@ -124,8 +124,8 @@ class RedisFollower:
                 else:
                     self.readers.wake_all()
 
-    def _publish(self, entries: list[Any]) -> None:
-        """Tell the watches of commits."""
+    def _publish(self, entries: list[tuple[bytes, list[bytes]]]) -> None:
+        """Deliver entries of the stream `changes`, one per commit, to the watches."""
         for id_, fields in entries:
             revision = int(id_.partition(b"-")[0])
             if revision != self._revision + 1 or fields[0] == b"x":

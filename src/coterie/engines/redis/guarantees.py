@@ -1,4 +1,4 @@
-"""What Redis and Valkey promise, by their settings."""
+"""The guarantees of Redis and Valkey, which depend on the server's persistence settings."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ def guarantees(durability: Durability, notes: Notes = ()) -> tuple[StoreGuarante
 
 
 def durability_of(settings: Mapping[str, str], *, aof: bool = False) -> tuple[Durability, Notes]:
-    """Return what acknowledged writes outlive, and why it is not more.
+    """Return the durability that a server's settings give, and notes on what limits it.
 
-    `settings` is empty when the server does not tell; `aof` is whether it appends to a file all the same.
+    `settings` is empty if `CONFIG GET` is forbidden. `aof` says whether `INFO` reports an append-only file.
     """
     if settings.get("appendonly", "yes" if aof else "no") != "yes":
         return Durability.NONE, ("appendonly is off: what was not saved is lost when the server ends.",)
@@ -46,7 +46,7 @@ def durability_of(settings: Mapping[str, str], *, aof: bool = False) -> tuple[Du
     if synced == "no":
         return Durability.PROCESS_CRASH, ("appendfsync is no: a power loss takes the last writes.",)
     if synced == "everysec":
-        # While a sync is under way the server answers before it writes to the file, for up to two seconds.
+        # While a sync is running, the server answers before it writes to the file, for up to two seconds.
         return Durability.NONE, ("appendfsync is everysec: a crash may take the last two seconds.",)
     return Durability.NONE, ("CONFIG GET is forbidden, so that appendfsync is taken to be everysec.",)
 

@@ -1,4 +1,4 @@
-"""`Log` on Redis and Valkey: one stream a partition, with offsets of its own."""
+"""`Log` on Redis and Valkey. Each partition is a stream, whose entry ids hold the offsets."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ _decode = msgspec.msgpack.Decoder(list[_Row]).decode
 
 
 class RedisLog(BaseLog):
-    """Each call is one script of the server."""
+    """A Log on Redis. Each operation runs as an atomic Lua script."""
 
     def __init__(self, client: RedisClient, follower: RedisFollower, guarantees: LogGuarantees) -> None:
         super().__init__(guarantees)
         self._client = client
         self._follower = follower
         self._uids: dict[str, bytes] = {}
-        """The id that each topic last had. It saves `wait` a round trip."""
+        """The last known unique id of each topic, which saves `wait` a round trip."""
 
     async def _create(self, topic: str, partitions: int) -> int:
         return int(await self._client.run(scripts.CREATE, topic, partitions))
@@ -85,12 +85,13 @@ class RedisLog(BaseLog):
         return Segment((), max(offset, int(answer[2])))
 
     async def wait(self, topic: str, partition: int, offset: int) -> None:
-        offset, uid = clamp_offset(offset), b""
+        offset = clamp_offset(offset)
+        uid = b""
         validate_partition(topic, partition)
         while True:
             self._check()
             await self._follower.follow()
-            # Before the end is read, so that no record is missed that comes after that.
+            # Register the waiter before reading the bounds, so that no later append is missed.
             expected = self._uids.get(topic, b"")
             appended = self._follower.readers.add(expected + b"/%d" % partition)
             try:
@@ -122,7 +123,7 @@ class RedisLog(BaseLog):
         self._follower.readers.wake_all()
 
     async def _run(self, script: scripts.Script, topic: str, partition: int, *arguments: Word) -> list[Any]:
-        """Run a script on a partition. Raises `NotFound` if there is none."""
+        """Run a script on a partition. Raises `NotFound` if the partition does not exist."""
         self._check()
         validate_partition(topic, partition)
         answer: list[Any] = await self._client.run(script, topic, partition, *arguments)

@@ -1,6 +1,6 @@
-"""Turns the server's errors into those of the ports, each with its outcome.
+"""Translates the errors of Redis into Coterie's errors.
 
-The server checks the reasons for its errors before it runs a script, so what it refuses had no effect.
+Redis makes most of its checks before it runs a script, so a refused script usually had no effect.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from coterie.errors import (
 
 __all__ = ["connection_error", "demoted", "refusal"]
 
-_NOT_NOW = ("LOADING", "MASTERDOWN", "NOREPLICAS", "MISCONF", "BUSY", "TRYAGAIN")
+_TEMPORARY_ERRORS = ("LOADING", "MASTERDOWN", "NOREPLICAS", "MISCONF", "BUSY", "TRYAGAIN")
 _CLUSTER_ERRORS = ("MOVED", "ASK", "CROSSSLOT", "CLUSTERDOWN")
-_RIGHTS = "the user needs all commands of the engine on the keys of its prefix; see ACL SETUSER"
+_ACL_HINT = "the user needs all commands of the engine on the keys of its prefix; see ACL SETUSER"
 _ACCESS_ERRORS = ("NOAUTH", "WRONGPASS", "NOPERM")
 
 
@@ -40,13 +40,13 @@ def demoted(error: ResponseError) -> bool:
 
 
 def refusal(error: ResponseError, server: str) -> CoterieError:
-    """Return the error to raise for one that the server answered with."""
+    """Return the Coterie error for an error response of Redis."""
     text = str(error)
     if isinstance(error, NoPermissionError | AuthenticationError) or text.startswith(_ACCESS_ERRORS):
-        return PermissionDenied(f"{server} refuses this: {text}", hint=_RIGHTS)
+        return PermissionDenied(f"{server} refuses this: {text}", hint=_ACL_HINT)
     if text.startswith("ACL failure in script"):
         # The engine probes its rights when it opens. If they are taken away later, a script may end halfway.
-        return PermissionDenied(f"{server} refuses this: {text}", hint=_RIGHTS, outcome=Outcome.UNKNOWN)
+        return PermissionDenied(f"{server} refuses this: {text}", hint=_ACL_HINT, outcome=Outcome.UNKNOWN)
     if isinstance(error, OutOfMemoryError) or text.startswith("OOM"):
         return Overloaded(f"{server} is out of memory: {text}")
     if demoted(error):
@@ -55,7 +55,7 @@ def refusal(error: ResponseError, server: str) -> CoterieError:
             hint="name the primary: a replica may be late",
             outcome=Outcome.NOT_APPLIED,
         )
-    if text.startswith(_NOT_NOW) or type(error).__name__ == "BusyLoadingError":
+    if text.startswith(_TEMPORARY_ERRORS) or type(error).__name__ == "BusyLoadingError":
         return Unavailable(f"{server} takes no commands now: {text}", outcome=Outcome.NOT_APPLIED)
     if text.startswith(_CLUSTER_ERRORS):
         return InvalidConfiguration(f"{server} is part of a Redis Cluster", hint="name one server by itself")

@@ -1,4 +1,4 @@
-"""The Lua scripts that the server runs. Each operation is one, so that nothing happens between its steps.
+"""The Lua scripts that the server runs. Each operation is one script, which makes it atomic.
 
 Every script begins with `#!lua`, which has effects that the engine relies on: a server that has become a
 replica refuses the script before its first step (also reads, which could be stale there), and so does one
@@ -8,7 +8,7 @@ Times are microseconds of the server's clock. Numbers stay exact up to 2**53.
 
 Layout, all below one prefix:
 
-    epoch     when the store was made: another one if somebody has emptied the server
+    epoch     when the store was created, which changes if somebody erases the server's data
     server    the identity of the server that has last run with these data
     rev       the revision of the last commit
     kv        hash: key -> "<version> <lease> <value>"
@@ -56,7 +56,7 @@ __all__ = [
 _MAX_CHANGE_BYTES = 65_536
 """The largest commit that is kept for watches; after a larger one they read a snapshot."""
 _MAX_CHANGES = 1024
-"""The same in keys. The end of a lease may delete more."""
+"""The most keys in a commit that is kept for watches. An expiring lease may delete more than this."""
 _MAX_PAGE_BYTES = 16 * 1024 * 1024
 
 _PRELUDE = """#!lua
@@ -159,8 +159,11 @@ end
 return {{revision(), more, rows}}
 """
 )
-"""Takes the bounds of the keys, a limit, and 1 for a page, which has one key less than the limit so that the
-answer can say whether more follow, or 0 for the whole range."""
+"""Reads the entries in a range of keys.
+
+Its arguments are the bounds, a limit, and 1 for a page or 0 for the whole range. A page has at most
+`limit - 1` keys, so that the extra key shows whether more follow.
+"""
 
 COMMIT = Script(
     _STORE
@@ -265,7 +268,7 @@ for _, lease in ipairs(call('ZRANGEBYSCORE', ENDS, '-inf', text(time + grace))) 
 end
 """
 )
-"""Takes the server's identity. If that is new, it extends the leases, which nobody could renew meanwhile."""
+"""Extends the leases after a restart or failover of the server, since nobody could renew them meanwhile."""
 
 SWEEP = Script(
     _STORE
@@ -275,7 +278,7 @@ if call('EXISTS', p..'epoch') == 0 then call('SET', p..'epoch', text(now())) end
 return {revision(), first[2] and text(math.max(first[2] - now(), 0)) or '', call('GET', p..'epoch')}
 """
 )
-"""Ends the leases that are due.
+"""Revokes the leases that have expired.
 
 Returns the revision, in how many microseconds the next lease ends, and the epoch.
 """
@@ -389,4 +392,4 @@ call('XTRIM', probe, 'MINID', '1-0') call('UNLINK', probe)
 return 1
 """
 )
-"""Runs every command of the other scripts, so that a missing right is found when the engine opens."""
+"""Runs every command of the other scripts, so that a missing ACL permission is found on connecting."""

@@ -17,16 +17,16 @@ from .scripts import PROBE, RESUME
 
 __all__ = ["ServerFacts", "ServerInspector", "inspect"]
 
-_OLDEST = (7, 0)
+_MIN_VERSION = (7, 0)
 _SETTINGS = ("appendonly", "appendfsync", "no-appendfsync-on-rewrite", "maxmemory", "maxmemory-policy")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ServerFacts:
-    """What a connection found."""
+    """The identity, version and durability of a server, as inspected on connecting."""
 
     identity: str
-    """Changes when the server was restarted, or another took over: it may hold other data then."""
+    """The server's run id and replication id. They change on a restart or failover, which may lose data."""
     version: str
     durability: Durability
     notes: tuple[str, ...] = ()
@@ -37,7 +37,7 @@ class ServerInspector:
     """Inspects the server on each new connection, and refuses one that guarantees less than the first did."""
 
     first: ServerFacts
-    """What the first connection found."""
+    """The server's identity, version and durability when the engine first connected."""
 
     def __init__(self, config: RedisConfig) -> None:
         self._config = config
@@ -55,16 +55,16 @@ class ServerInspector:
 
 
 async def inspect(connection: Connection, config: RedisConfig) -> ServerFacts:
-    """Return what the server is and guarantees. If it was away, extend its leases before any is judged.
+    """Check the server, and return its identity and durability. After a restart, extend its leases.
 
     Raises:
-        InvalidConfiguration: it is too old, part of a cluster, or may evict entries.
+        InvalidConfiguration: the server is too old, part of a cluster, or may evict entries.
         PermissionDenied: a right is missing.
-        Unavailable: it is a replica.
+        Unavailable: the server is a replica.
     """
-    facts = _facts(await execute(connection, "INFO"))
+    facts = _parse_info(await execute(connection, "INFO"))
     version = facts.get("valkey_version") or facts.get("redis_version", "0")
-    if tuple(int(part) for part in version.split(".")[:2]) < _OLDEST:
+    if tuple(int(part) for part in version.split(".")[:2]) < _MIN_VERSION:
         raise InvalidConfiguration(
             f"{config.server_name} is version {version}; the engine needs 7.0 or newer"
         )
@@ -94,7 +94,7 @@ async def inspect(connection: Connection, config: RedisConfig) -> ServerFacts:
 
 
 async def _settings(connection: Connection) -> dict[str, str]:
-    """Return the settings that durability depends on; none if the server does not tell them."""
+    """Return the settings that durability depends on, or an empty dict if `CONFIG GET` is refused."""
     try:
         answer = await execute(connection, "CONFIG", "GET", *_SETTINGS)
     except ResponseError:
@@ -103,6 +103,6 @@ async def _settings(connection: Connection) -> dict[str, str]:
     return dict(zip(words[::2], words[1::2], strict=True))
 
 
-def _facts(info: bytes) -> dict[str, str]:
+def _parse_info(info: bytes) -> dict[str, str]:
     lines = (line.partition(":") for line in info.decode().splitlines())
     return {name: value for name, colon, value in lines if colon}

@@ -20,14 +20,14 @@ from .follower import RedisFollower
 __all__ = ["RedisStore"]
 
 _MAX_LEASE_US = 2**52
-"""The scripts add it to the time, and Lua's numbers are exact below 2**53."""
-_TOKENS = 2**63
-"""Added to a fencing token it makes a number that is never negative."""
+"""The limit of a lease's duration. Scripts add the duration to the time, and Lua is exact below 2**53."""
+_TOKEN_OFFSET = 2**63
+"""The offset that is added to each fencing token, so that the stored number is never negative."""
 _BEYOND_UTF8 = b"\xff"
 
 
 class RedisStore(BaseStore):
-    """Each call is one script, and the server runs one script after the other."""
+    """A Store on Redis. Each operation is one Lua script, and the server runs scripts one at a time."""
 
     def __init__(
         self, client: RedisClient, follower: RedisFollower, config: RedisConfig, guarantees: StoreGuarantees
@@ -86,8 +86,14 @@ class RedisStore(BaseStore):
 
 def _range(prefix: bytes, after: bytes) -> tuple[bytes, bytes]:
     """Return the bounds for ZRANGEBYLEX of the keys that start with `prefix` and come after `after`."""
-    low = b"(" + after if after >= prefix and after else b"[" + prefix if prefix else b"-"
-    return low, b"(" + prefix + _BEYOND_UTF8 if prefix else b"+"
+    low = b"-"
+    high = b"+"
+    if prefix:
+        low = b"[" + prefix
+        high = b"(" + prefix + _BEYOND_UTF8
+    if after and after >= prefix:
+        low = b"(" + after
+    return low, high
 
 
 def _entry(key: str, row: bytes) -> Entry:
@@ -108,7 +114,7 @@ def _arguments(commit: Commit) -> list[Word]:
         len(commit.ranges),
     ]
     for fence in commit.fences:
-        words += (fence.name, f"{fence.token + _TOKENS:020}")  # As texts these compare like the tokens.
+        words += (fence.name, f"{fence.token + _TOKEN_OFFSET:020}")  # As texts these compare like the tokens.
     for check in commit.checks:
         words += (check.key, check.version)
     for put in commit.puts:
@@ -116,7 +122,9 @@ def _arguments(commit: Commit) -> list[Word]:
     words += commit.deletes
     for read in commit.ranges:
         low, high = _range(read.prefix.encode(), b"")
-        words += (low, b"[" + read.last.encode() if read.last else high, read.count)
+        if read.last:
+            high = b"[" + read.last.encode()
+        words += (low, high, read.count)
     return words
 
 
@@ -130,7 +138,8 @@ def _refusal(commit: Commit, answer: list[bytes]) -> Conflict | LeaseLost:
         read = commit.ranges[int(answer[1]) - 1]
         return Conflict(f"{read.prefix!r} has {int(answer[2])} entries up to {read.last!r}, not {read.count}")
     if answer[0] == b"fenced":
-        name, latest = answer[1].decode(), int(answer[2]) - _TOKENS
+        name = answer[1].decode()
+        latest = int(answer[2]) - _TOKEN_OFFSET
         given = ", ".join(str(fence.token) for fence in commit.fences if fence.name == name)
         return Fenced(f"the fence {name!r} has seen token {latest}, later than {given}")
     return lease_lost(int(answer[1]))

@@ -1,7 +1,7 @@
-"""Calls to Spanner, each sent once.
+"""A gRPC client for Spanner that never retries a call.
 
-Of Google's library this takes only the messages and the login. Its client would repeat calls, and send
-metrics to another address.
+It uses only the message types and the authentication of Google's library, whose own client would retry calls
+and send metrics to another address.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .config import SpannerConfig
 __all__ = ["MissingTable", "Row", "SpannerClient"]
 
 Row = list[str | None]
-"""Spanner sends integers, bytes and timestamps as text."""
+"""The cells of a row. Spanner sends integers, bytes and timestamps as text."""
 
 _Code = grpc.StatusCode
 _SPANNER = "/google.spanner.v1.Spanner/"
@@ -62,9 +62,9 @@ class _Aborted(Unavailable):
 class SpannerClient:
     """A gRPC channel to one database, with a pool of sessions. Create it with `connect`."""
 
-    def __init__(self, config: SpannerConfig, channel: Any) -> None:
+    def __init__(self, config: SpannerConfig, channel: grpc.aio.Channel) -> None:
         self.expiries: int = 0
-        """How often a session was gone: it was idle for an hour, or the database is a new one."""
+        """How often Spanner did not find a session, because it had expired or the database was recreated."""
         self._config = config
         self._channel = channel
         self._metadata = (("google-cloud-resource-prefix", config.database),)
@@ -87,7 +87,7 @@ class SpannerClient:
     async def session(self) -> AsyncIterator[str]:
         """Lend a session, which runs one transaction at a time.
 
-        One whose transaction may still be open is left to expire. Deleting it can crash the emulator.
+        A session whose transaction may be open is left to expire, since deleting it can crash the emulator.
         """
         async with self._sessions:
             name = self._idle.pop() if self._idle else await self._create_session()
@@ -104,7 +104,7 @@ class SpannerClient:
         return name
 
     async def call(self, method: str, request: Any, *, service: str = _SPANNER) -> bytes:
-        """Return the encoded answer."""
+        """Call a unary gRPC method once, and return the serialized response."""
         send = self._channel.unary_unary(service + method)
         try:
             answer: bytes = await send(request.SerializeToString(), metadata=self._metadata)
@@ -117,7 +117,8 @@ class SpannerClient:
         request = types.ReadRequest.pb()(**fields).SerializeToString()
         send = self._channel.unary_stream(_SPANNER + "StreamingRead")
         cells: Row = []
-        transaction, is_cut = None, False
+        transaction = None
+        is_chunked = False
         try:
             async for message in send(request, metadata=self._metadata):
                 part = types.PartialResultSet.pb().FromString(message)
@@ -125,10 +126,10 @@ class SpannerClient:
                     transaction = part.metadata.transaction
                 new = [None if each.HasField("null_value") else each.string_value for each in part.values]
                 if new:
-                    if is_cut:
+                    if is_chunked:
                         new[0] = f"{cells.pop()}{new[0]}"
                     cells += new
-                    is_cut = part.chunked_value
+                    is_chunked = part.chunked_value
         except grpc.aio.AioRpcError as error:
             raise self._error(error, "StreamingRead") from error
         width = len(fields["columns"])
@@ -146,8 +147,9 @@ class SpannerClient:
         finally:
             await self._channel.close()
 
-    def _error(self, error: Any, method: str) -> CoterieError:
-        code, details = error.code(), (error.details() or error.code().name)[:500]
+    def _error(self, error: grpc.aio.AioRpcError, method: str) -> CoterieError:
+        code = error.code()
+        details = (error.details() or error.code().name)[:500]
         text = f"{self._config.server_name}: {details}"
         if code is _Code.ABORTED:
             return _Aborted(details, outcome=Outcome.NOT_APPLIED)

@@ -1,4 +1,4 @@
-"""Which database to use, from a URL."""
+"""The settings of the Spanner engine, parsed from its URL."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ _ON_THE_EMULATOR = f"spanner-emulator://HOST:9010/{_PATH}"
 
 @dataclass(frozen=True, kw_only=True)
 class SpannerConfig(RecordConfig):
-    """`spanner://projects/P/instances/I/databases/D?prefix=shop`, or `spanner-emulator://HOST:PORT/projects/...`."""
+    """The settings in a URL such as `spanner://projects/P/instances/I/databases/D?prefix=shop`.
+
+    The URL of an emulator begins with `spanner-emulator://HOST:PORT/projects/`.
+    """
 
     database: str
     """The database's full name, from `projects/` on."""

@@ -11,7 +11,7 @@ __all__ = ["CONFIGURATIONS", "EXPERIMENTAL", "MAX_COMMIT_BYTES", "guarantees"]
 
 EXPERIMENTAL = "Experimental: passes the suite on Google's emulator; never run on Spanner itself."
 MAX_COMMIT_BYTES = 32 * 2**20
-"""Spanner takes 100 MiB. Each value is sent twice, for watches, and in Base64."""
+"""The most bytes of values in a commit. Spanner allows 100 MiB, but each value is sent twice, in Base64."""
 
 
 def guarantees(*, emulator: bool) -> StoreGuarantees:

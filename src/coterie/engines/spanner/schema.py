@@ -1,4 +1,4 @@
-"""The tables. All prefixes share them, since a change of the schema can take minutes."""
+"""The engine's tables in Spanner. All prefixes share them, since a schema change can take minutes."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from .client import SpannerClient
 __all__ = ["ADMIN", "BY_LEASE", "CHANGES", "RECORDS", "SHARDS", "create_tables"]
 
 ADMIN = "/google.spanner.admin.database.v1.DatabaseAdmin/"
-RECORDS, BY_LEASE, CHANGES = "CoterieRecords", "CoterieRecordsByLease", "CoterieChanges"
+RECORDS = "CoterieRecords"
+BY_LEASE = "CoterieRecordsByLease"
+CHANGES = "CoterieChanges"
 SHARDS = 16
-"""Changes are ordered by time. Without shards, one server would have to write them all."""
+"""The number of shards of the table of changes. Its keys are timestamps, so one shard would be a hotspot."""
 
 _VERSION = "Version TIMESTAMP NOT NULL OPTIONS (allow_commit_timestamp = true)"
 _STATEMENTS = (
@@ -31,11 +33,11 @@ _STATEMENTS = (
     ) PRIMARY KEY (Prefix, Shard, Version, Name),
     ROW DELETION POLICY (OLDER_THAN(Version, INTERVAL 1 DAY))""",
 )
-"""Spanner applies them in order. So whoever finds the last table has everything."""
+"""The DDL statements. Spanner applies them in order, so the schema is complete if the last table exists."""
 
 
 async def create_tables(client: SpannerClient, database: str) -> None:
-    """Create what is missing. Raises `Unavailable` if that fails, as it may when two nodes do it at once."""
+    """Create the missing tables and index. Raises `Unavailable` on failure, as when two nodes race."""
     request = types.UpdateDatabaseDdlRequest.pb()(database=database, statements=_STATEMENTS)
     operation = Operation.FromString(await client.call("UpdateDatabaseDdl", request, service=ADMIN))
     while not operation.done:

@@ -1,4 +1,7 @@
-"""Records as rows. A commit reads what it checks, under locks, and its timestamp in µs is its revision."""
+"""Stores records as rows in Spanner.
+
+A transaction reads and locks the rows that it checks. Its commit timestamp, in microseconds, is its revision.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from coterie.engines.api import Change, Entropy
 from coterie.errors import TooLarge
 
 from ..records import KEY, ConditionFailed, StoredRecord, TransactionPlan
-from ..records.server import FORMAT
+from ..records.server import FORMAT, RecordWrite
 from .client import MissingTable, Row, SpannerClient
 from .config import SpannerConfig
 from .guarantees import MAX_COMMIT_BYTES
@@ -33,11 +36,12 @@ _STRONG = {"single_use": {"read_only": {"strong": True, "return_read_timestamp":
 _LOCKING: dict[str, Any] = {"begin": {"read_write": {}}}
 _COLUMNS = ("Name", "Value", "Version", "Lease")
 _CHANGE_COLUMNS = ("Shard", "Version", "Name", "Value")
-_EPOCH, _MICROSECOND = datetime.fromtimestamp(0, UTC), timedelta(microseconds=1)
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_MICROSECOND = timedelta(microseconds=1)
 
 
 class Spanner:
-    """The rows of one prefix; see `BaseServer`."""
+    """Implements `BaseServer` on the Spanner rows that belong to one prefix."""
 
     checks_ranges = True
 
@@ -49,7 +53,7 @@ class Spanner:
         self._entropy = entropy
         self._abandoned: set[asyncio.Task[int]] = set()
         # The emulator runs one transaction at a time, and aborts the others.
-        self._turn = asyncio.Lock() if config.emulator else nullcontext()
+        self._write_lock = asyncio.Lock() if config.emulator else nullcontext()
 
     async def has_tables(self) -> bool:
         """Return whether the database has Coterie's tables."""
@@ -77,20 +81,24 @@ class Spanner:
     async def changes(self, after: int, limit: int) -> tuple[list[Change], int]:
         """Return up to `limit` changes after a revision, in no order, and the revision of the read.
 
-        The read is strong, so all later commits get greater ones.
+        The read is strong, so all later commits get greater revisions.
         """
         moment = (_EPOCH + after * _MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         ranges = [{"start_open": self._row(n, moment), "end_closed": self._row(n)} for n in range(SHARDS)]
         rows, now = await self._read(CHANGES, _CHANGE_COLUMNS[1:], key_set={"ranges": ranges}, limit=limit)
-        return [
-            Change(_bytes(name)[1:].decode(), None if value is None else _bytes(value), _revision(version))
-            for version, name, value in rows
-        ], now
+        changes = []
+        for version, name, cell in rows:
+            key = _bytes(name)[1:].decode()
+            value = None if cell is None else _bytes(cell)
+            changes.append(Change(key, value, _revision(version)))
+        return changes, now
 
     async def apply(self, plan: TransactionPlan) -> int:
-        if (size := sum(len(write[0]) for write in plan.writes.values() if write)) > MAX_COMMIT_BYTES:
+        size = sum(len(write.value) for write in plan.writes.values() if write)
+        if size > MAX_COMMIT_BYTES:
             raise TooLarge(f"the values of a commit have {size} bytes; the limit is {MAX_COMMIT_BYTES}")
-        async with self._turn if plan.writes else nullcontext():
+        lock = self._write_lock if plan.writes else nullcontext()
+        async with lock:
             transaction = asyncio.create_task(self._transact(plan), name="a transaction of Spanner")
             transaction.add_done_callback(ignore_error)
             try:
@@ -122,7 +130,7 @@ class Spanner:
     async def _check(self, session: str, plan: TransactionPlan) -> tuple[dict[bytes, int], Any]:
         """Begin a transaction, and return it with the versions that it has read. Raises `ConditionFailed`."""
         deleted = (key for key, write in plan.writes.items() if write is None)
-        # Even with nothing to check it begins so: Spanner may apply a single-use transaction twice.
+        # Read a row even with nothing to check, because Spanner may apply a single-use transaction twice.
         keys = {*plan.guards, *plan.present, *deleted} or {FORMAT}
         too_many = len(keys) + sum(count for _, _, count in plan.ranges) + 1
         rows, transaction = await self.client.read(
@@ -145,16 +153,17 @@ class Spanner:
             await self.client.call("Rollback", request)
         raise ConditionFailed(failed)
 
-    def _mutations(self, writes: Mapping[bytes, tuple[bytes, int] | None]) -> list[dict[str, Any]]:
+    def _mutations(self, writes: Mapping[bytes, RecordWrite | None]) -> list[dict[str, Any]]:
         shard = self._entropy.randbelow(SHARDS)
         mutations: list[dict[str, Any]] = []
         for key, write in writes.items():
             if write is None:
                 mutations.append({"delete": {"table": RECORDS, "key_set": {"keys": [self._row(key)]}}})
             else:
-                mutations.append(self._put(RECORDS, _COLUMNS, key, write[0], _NOW, write[1] or None))
+                mutations.append(self._put(RECORDS, _COLUMNS, key, write.value, _NOW, write.lease or None))
             if key.startswith(KEY):
-                mutations.append(self._put(CHANGES, _CHANGE_COLUMNS, shard, _NOW, key, write and write[0]))
+                value = None if write is None else write.value
+                mutations.append(self._put(CHANGES, _CHANGE_COLUMNS, shard, _NOW, key, value))
         return mutations
 
     async def _read(self, table: str, columns: Sequence[str], **fields: Any) -> tuple[list[Row], int]:
@@ -172,20 +181,30 @@ class Spanner:
         return {"start_closed": self._row(start), "end_open": self._row(end)}
 
     def _row(self, *cells: _Cell) -> ListValue:
-        """Return a row or a key. Each begins with the prefix."""
+        """Encode `cells` as a row or a primary key, with the engine's prefix as the first column."""
         return ListValue(values=map(_value, (self._prefix, *cells)))
 
 
 def _failures(plan: TransactionPlan, found: Mapping[bytes, int]) -> Iterator[bytes]:
-    yield from (key for key, version in plan.guards.items() if found.get(key, 0) != version)
-    yield from (key for key in plan.present if key not in found)
-    yield from (KEY for start, end, count in plan.ranges if sum(start <= key < end for key in found) != count)
+    """Yield the key of each failed condition, or `KEY` for a range. `found` has the current versions."""
+    for key, version in plan.guards.items():
+        if found.get(key, 0) != version:
+            yield key
+    for key in plan.present:
+        if key not in found:
+            yield key
+    for start, end, count in plan.ranges:
+        in_range = [key for key in found if start <= key < end]
+        if len(in_range) != count:
+            yield KEY
 
 
 def _value(cell: _Cell) -> Value:
     if cell is None:
         return Value(null_value=NULL_VALUE)
-    return Value(string_value=b64encode(cell).decode() if isinstance(cell, bytes) else str(cell))
+    if isinstance(cell, bytes):
+        return Value(string_value=b64encode(cell).decode())
+    return Value(string_value=str(cell))
 
 
 def _record(row: Row) -> StoredRecord:

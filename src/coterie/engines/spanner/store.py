@@ -1,4 +1,4 @@
-"""Watches on the table of changes. One poll serves all watches of a client."""
+"""The Store on Spanner. Its watches poll the table of changes, and one poll serves all of them."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ from .server import Spanner
 
 __all__ = ["SpannerStore"]
 
-_QUICK_S, _IDLE_S = 0.025, 2.5
-"""The pause between polls after a change, and what it grows to while nothing happens."""
+_MIN_POLL_S = 0.025
+"""The pause between polls right after a change."""
+_MAX_POLL_S = 2.5
+"""The longest pause between polls, which is reached while nothing changes."""
 _GROWTH = 1.5
 _MAX_CHANGES = 10_000
 """If a poll finds this many changes, the watches start over with snapshots."""
 _MAX_GAP_US = 3600 * 10**6
-"""They also do if the last poll was this long ago. Spanner keeps changes for a day."""
+"""Watches restart from a snapshot after this long without a poll. Spanner keeps changes for a day."""
 
 
 class SpannerStore(BaseRecordStore):
@@ -39,7 +41,7 @@ class SpannerStore(BaseRecordStore):
         self._spanner = server
         self._feed = Feed(self, self._follow)
         self._after = 0
-        """All changes up to this revision were published. It is 0 while nobody watches."""
+        """The revision up to which changes were delivered to the watches, or 0 while there are no watches."""
         self._expiries = 0
 
     async def open(self) -> None:
@@ -64,37 +66,42 @@ class SpannerStore(BaseRecordStore):
         if not self._after:
             _, now = await self.requests.read(partial(self._spanner.scan, KEY, KEY + b"\0", 1))
             if not self._after:
-                self._after, self._expiries = now, self._spanner.client.expiries
+                self._after = now
+                self._expiries = self._spanner.client.expiries
         self._spanner.wrote.set()  # A new watch is often followed by a change.
 
     async def _poll(self) -> None:
-        wake, pause_s = self._spanner.wrote, _IDLE_S
+        wake = self._spanner.wrote
+        pause_s = _MAX_POLL_S
         while True:
-            await asyncio.sleep(_QUICK_S)
-            await wait_at_most(wake, pause_s - _QUICK_S)
-            pause_s = _QUICK_S if wake.is_set() else min(_IDLE_S, pause_s * _GROWTH)
+            await asyncio.sleep(_MIN_POLL_S)
+            await wait_at_most(wake, pause_s - _MIN_POLL_S)
+            pause_s = _MIN_POLL_S if wake.is_set() else min(_MAX_POLL_S, pause_s * _GROWTH)
             wake.clear()
             if not self._feed.watches:
-                self._after, pause_s = 0, _IDLE_S
+                self._after = 0
+                pause_s = _MAX_POLL_S
             elif self._after and await self._publish():
-                pause_s = _QUICK_S
+                pause_s = _MIN_POLL_S
 
     async def _publish(self) -> bool:
         """Publish new changes, and return whether there were any."""
         try:
             changes, now = await self.requests.read(partial(self._spanner.changes, self._after, _MAX_CHANGES))
         except CoterieError:  # With its next snapshot, each watch waits out an outage, or raises the error.
-            return self._start_over()
+            self._restart_watches()
+            return False
         is_same_database = self._expiries == self._spanner.client.expiries
         if len(changes) == _MAX_CHANGES or now - self._after > _MAX_GAP_US or not is_same_database:
-            return self._start_over()
-        self._after, version = now, attrgetter("version")
+            self._restart_watches()
+            return False
+        self._after = now
+        version = attrgetter("version")
         # Commits on different keys may have the same timestamp. They then share a batch.
         for revision, together in groupby(sorted(changes, key=version), version):
             self._feed.publish(revision, tuple(together))
         return bool(changes)
 
-    def _start_over(self) -> bool:
+    def _restart_watches(self) -> None:
         self._after = 0
         self._feed.reset_watch()
-        return False

@@ -22,16 +22,23 @@ from .messages import ErrorCode, Op, sized
 __all__ = ["MAX_REQUEST_BYTES", "ZooKeeperClient", "ZooKeeperConfig", "ZooKeeperConnection", "denied"]
 
 MAX_REQUEST_BYTES = 1_000_000
-"""At about this size a server drops the connection without a word."""
-_MAX_ANSWER_BYTES = 512 * 1024 * 1024
+"""The maximum size of a request. A server drops the connection without an error at about this size."""
+_MAX_RESPONSE_BYTES = 512 * 1024 * 1024
 _SESSION_MS = 30_000
-"""There are no pings: the Store looks at its leases far more often."""
-_NOTIFICATION, _LOGIN = -1, -4
+"""The session timeout. The client needs no pings, because the Store polls its leases far more often."""
+_NOTIFICATION_XID = -1
+_LOGIN_XID = -4
+
+_Response = tuple[int, int, bytes]
+"""The transaction id (zxid), the error code and the body of a response."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ZooKeeperConfig(MembersConfig):
-    """`zookeeper://user:password@host1:2181,host2:2181?prefix=shop`. The login is of the scheme `digest`."""
+    """The settings in a URL such as `zookeeper://user:password@host1:2181,host2:2181?prefix=shop`.
+
+    The login uses ZooKeeper's authentication scheme `digest`.
+    """
 
     scheme = "zookeeper"
     port = 2181
@@ -53,7 +60,10 @@ def denied(config: ZooKeeperConfig) -> PermissionDenied:
 
 
 class ZooKeeperConnection:
-    """Answers come in the order of requests. `notify` gets the path of each change, and None at the end."""
+    """A connection to one member, which responds to requests in order.
+
+    `notify` receives the path of each watched znode that changes, and None when the connection ends.
+    """
 
     def __init__(
         self,
@@ -65,13 +75,13 @@ class ZooKeeperConnection:
         self._config = config
         self._reader, self._writer = streams
         self._notify = notify
-        self._waiting: dict[int, asyncio.Future[tuple[int, int, bytes]]] = {}
+        self._waiting: dict[int, asyncio.Future[_Response]] = {}
         self._xid = 0
         self._listening: list[asyncio.Task[None]] = []
 
     @property
     def is_broken(self) -> bool:
-        """Whether it has ended. The loop closes the transport a moment before the listener notices."""
+        """Whether the connection has ended. The transport may close a moment before `_listen` notices."""
         return self._is_aborted or self._writer.transport.is_closing()
 
     async def begin(self) -> None:
@@ -82,13 +92,14 @@ class ZooKeeperConnection:
             raise ConnectionError("that is no answer of ZooKeeper")
         if self._config.user:
             login = sized("digest") + sized(f"{self._config.user}:{self._config.password}")
-            self._write(sized(pack(">iii", _LOGIN, Op.AUTH, 0) + login))
-            if unpack_from(">iqi", await self._receive())[2]:
+            self._write(sized(pack(">iii", _LOGIN_XID, Op.AUTH, 0) + login))
+            _, _, error_code = unpack_from(">iqi", await self._receive())
+            if error_code:
                 raise denied(self._config)
         self._listening.append(asyncio.create_task(self._listen(), name="answers of ZooKeeper"))
 
-    def send(self, op: Op, body: bytes) -> asyncio.Future[tuple[int, int, bytes]]:
-        """Send a request now. Give the result to `answer`."""
+    def send(self, op: Op, body: bytes) -> asyncio.Future[_Response]:
+        """Send a request at once, and return a future that `answer` turns into the response."""
         if len(body) > MAX_REQUEST_BYTES:
             raise TooLarge(f"a commit to ZooKeeper holds {MAX_REQUEST_BYTES:,} bytes, not {len(body):,}")
         if self.is_broken:
@@ -98,8 +109,8 @@ class ZooKeeperConnection:
         self._write(sized(pack(">ii", self._xid, op) + body))
         return future
 
-    async def answer(self, sent: asyncio.Future[tuple[int, int, bytes]]) -> tuple[int, bytes]:
-        """Return the member's latest transaction, and the body of the answer."""
+    async def answer(self, sent: asyncio.Future[_Response]) -> tuple[int, bytes]:
+        """Wait for a response, and return the member's latest transaction id (zxid) and the body."""
         try:
             async with asyncio.timeout(self._config.attempt_timeout_s):
                 zxid, code, body = await sent
@@ -133,7 +144,7 @@ class ZooKeeperConnection:
 
     async def _receive(self) -> bytes:
         size = int.from_bytes(await self._reader.readexactly(4))
-        if not 16 <= size <= _MAX_ANSWER_BYTES:
+        if not 16 <= size <= _MAX_RESPONSE_BYTES:
             raise ConnectionError("that is no answer of ZooKeeper")
         return await self._reader.readexactly(size)
 
@@ -142,9 +153,11 @@ class ZooKeeperConnection:
             while True:
                 body = await self._receive()
                 xid, zxid, code = unpack_from(">iqi", body)
-                if xid == _NOTIFICATION:
+                if xid == _NOTIFICATION_XID:
                     self._notify(body[28:].decode(errors="replace"))
-                elif (future := self._waiting.pop(xid, None)) is not None and not future.done():
+                    continue
+                future = self._waiting.pop(xid, None)
+                if future is not None and not future.done():
                     future.set_result((zxid, code, body[16:]))
         except (OSError, EOFError):
             pass
@@ -174,15 +187,16 @@ class ZooKeeperClient:
             return self._connection
 
     async def _connect(self, member: str) -> ZooKeeperConnection:
-        config, (host, _, port) = self._config, member.rpartition(":")
+        config = self._config
+        host, _, port = member.rpartition(":")
         try:
             async with asyncio.timeout(config.attempt_timeout_s / 2):
                 streams = await asyncio.open_connection(host.strip("[]"), port, ssl=config.tls_context())
-                made = ZooKeeperConnection(config, streams, self._notify)
+                connection = ZooKeeperConnection(config, streams, self._notify)
                 try:
-                    await made.begin()
+                    await connection.begin()
                 except BaseException:
-                    made.abort()
+                    connection.abort()
                     raise
         except ssl.SSLCertVerificationError as error:
             hint = "name the certificate of its authority with ca_file"
@@ -195,7 +209,7 @@ class ZooKeeperClient:
         except OSError as error:
             why = f"{member} cannot be reached: {str(error) or 'no answer'}"
             raise Unavailable(why, outcome=Outcome.NOT_APPLIED) from error
-        return made
+        return connection
 
     async def close(self) -> None:
         if self._connection is not None:

@@ -18,12 +18,13 @@ __all__ = ["describe", "open_engine"]
 async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> RecordEngine:
     """Open the engine at `url`; see `ZooKeeperConfig`.
 
-    Raises `InvalidConfiguration` for a URL or a certificate that cannot be right, `PermissionDenied` for a
+    Raises `InvalidConfiguration` for a URL or a certificate that is invalid, `PermissionDenied` for a
     wrong login, `CorruptData` if the prefix holds other data, and `Unavailable` if there is no quorum.
     """
-    config, (given, _) = ZooKeeperConfig.from_url(url), await describe(url, entropy=entropy)
+    config = ZooKeeperConfig.from_url(url)
+    store_guarantees, _ = await describe(url, entropy=entropy)
     server = ZooKeeper(config, entropy)
-    return await RecordEngine.open(RecordStore(server, config, given, entropy), server.prepare)
+    return await RecordEngine.open(RecordStore(server, config, store_guarantees, entropy), server.prepare)
 
 
 async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, None]:

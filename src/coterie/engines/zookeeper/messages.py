@@ -30,9 +30,9 @@ __all__ = [
 ]
 
 ANY = -1
-"""In place of a znode's count of writes."""
+"""The expected version that matches every version of a znode."""
 _ALL_PERMISSIONS = 31
-_HEAD = Struct(">i?i")
+_HEADER = Struct(">i?i")
 _STAT = Struct(">8xq16xi24xq")
 
 
@@ -69,15 +69,15 @@ Step = tuple[Op, bytes]
 class ZNode(NamedTuple):
     data: bytes
     mzxid: int
-    """The transaction that wrote it last."""
+    """The id of the transaction that last wrote the znode."""
     writes: int
-    """How often it was set since it was created. ZooKeeper calls this its version."""
+    """How often the znode was set since it was created. ZooKeeper calls this its version."""
     pzxid: int
-    """The transaction that last created or deleted a child."""
+    """The id of the transaction that last created or deleted a child."""
 
 
 class FailedStep(NamedTuple):
-    """A step of a `multi` that failed. Those before the culprit have the code 0."""
+    """The error code of a step in a `multi` request. Steps before the one that failed have the code 0."""
 
     code: int
 
@@ -93,7 +93,7 @@ _PRIVATE = pack(">i", _ALL_PERMISSIONS) + sized("auth") + sized("")
 
 
 def create(path: str, data: bytes = b"", *, private: bool) -> Step:
-    """If it is `private`, only those with the same login may use the znode."""
+    """Return a step that creates a znode. Only clients with the same login may use a `private` znode."""
     rights = pack(">i", 1) + (_PRIVATE if private else OPEN)
     return Op.CREATE, sized(path) + sized(data) + rights + pack(">i", 0)
 
@@ -119,37 +119,38 @@ def children(path: str) -> Step:
 
 
 def multi(steps: Iterable[Step]) -> bytes:
-    return b"".join(_HEAD.pack(op, False, -1) + body for op, body in steps) + _HEAD.pack(-1, True, -1)
+    return b"".join(_HEADER.pack(op, False, -1) + body for op, body in steps) + _HEADER.pack(-1, True, -1)
 
 
 def results(body: bytes) -> Iterator[ZNode | list[str] | FailedStep | None]:
     """Yield the result of each step of a `multi`."""
     at = 0
 
-    def number() -> int:
+    def read_int() -> int:
         nonlocal at
         at += 4
         return int(unpack_from(">i", body, at - 4)[0])
 
-    def take() -> bytes:
+    def read_bytes() -> bytes:
         nonlocal at
-        size = max(0, number())
+        size = max(0, read_int())
         at += size
         return body[at - size : at]
 
     while True:
-        op, done, _ = _HEAD.unpack_from(body, at)
+        op, done, _ = _HEADER.unpack_from(body, at)
         if done:
             return
-        at += _HEAD.size
+        at += _HEADER.size
         if op in {Op.GET, Op.SET}:
-            yield ZNode(take() if op == Op.GET else b"", *_STAT.unpack_from(body, at))
+            data = read_bytes() if op == Op.GET else b""
+            yield ZNode(data, *_STAT.unpack_from(body, at))
             at += _STAT.size
         elif op == Op.CHILDREN:
-            yield [take().decode() for _ in range(number())]
+            yield [read_bytes().decode() for _ in range(read_int())]
         elif op == Op.ERROR:
-            yield FailedStep(number())
+            yield FailedStep(read_int())
         else:
             if op == Op.CREATE:
-                take()
+                read_bytes()
             yield None

@@ -1,4 +1,4 @@
-"""Records in ZooKeeper: a znode each, with its `mzxid` as the version. A plan is one `multi`.
+"""Stores each record in a znode, whose `mzxid` is the record's version. A transaction is one `multi`.
 
 A `multi` can compare only how often a znode was written, and that count starts again after a delete. So each
 znode has a child with a random name, its mark, which is created and deleted with it. A guard requires both.
@@ -17,7 +17,7 @@ from coterie.errors import CorruptData, CoterieError, InvalidConfiguration, Outc
 
 from ..records import END, KEY, ConditionFailed, StoredRecord, TransactionPlan
 from ..records.server import KINDS
-from ..records.small import escaped, shared_start, unescaped
+from ..records.small import common_prefix, escaped, unescaped
 from .client import MAX_REQUEST_BYTES, ZooKeeperClient, ZooKeeperConfig, ZooKeeperConnection, denied
 from .messages import (
     ANY,
@@ -41,8 +41,10 @@ from .messages import (
 __all__ = ["ZooKeeper"]
 
 _Result = ZNode | list[str] | FailedStep | None
-_MARK, _HEAD = 8, 16
-"""The data of a znode is its mark, its lease, and the value."""
+_MARK_BYTES = 8
+"""The size of a mark, the random id that tells a znode from earlier znodes with the same path."""
+_HEADER_BYTES = 16
+"""The size of the header before the value in a znode's data: the random mark, and then the lease id."""
 _STALE = {ErrorCode.NO_NODE, ErrorCode.BAD_VERSION, ErrorCode.NODE_EXISTS, ErrorCode.NOT_EMPTY}
 _PERSISTENT_RECURSIVE = 1
 _MAX_REMEMBERED = 10_000
@@ -50,7 +52,7 @@ _READ_AT_ONCE = 512
 
 
 class ZooKeeper:
-    """`Server` on the znodes of ZooKeeper."""
+    """Implements `RecordServer` on ZooKeeper's znodes."""
 
     checks_ranges: bool = False
 
@@ -59,34 +61,35 @@ class ZooKeeper:
         self._entropy = entropy
         self._root = f"/{config.prefix}"
         self._create = partial(create, private=bool(config.user))
-        self._client = ZooKeeperClient(config, entropy, self._notice)
+        self._client = ZooKeeperClient(config, entropy, self._on_notification)
         self._watched: ZooKeeperConnection | None = None
         self._watches: dict[asyncio.Event, str] = {}
-        self._guesses: dict[bytes, ZNode | None] = {}
-        """Znodes as last seen, which save a read. The server checks them; only a new read refuses a plan."""
+        self._cache: dict[bytes, ZNode | None] = {}
+        """Cached znodes, which save a read. They may be stale, so a conflict is confirmed by a new read."""
         self._listed: dict[bytes, list[bytes]] = {}
-        """The keys that the latest scan from a start has found."""
+        """By start key, the keys that the last scan found. The next scan reads their values speculatively."""
 
     async def voters(self) -> int:
-        """Return how many members vote; 0 if there is one, or if that is not told."""
+        """Return the number of voting members, or 0 for a standalone server or if that cannot be read."""
         connection = await self._client.connection()
         _, body = await connection.answer(connection.send(Op.MULTI_READ, multi([get("/zookeeper/config")])))
         [found] = results(body)
         return found.data.count(b":participant") if isinstance(found, ZNode) else 0
 
     async def prepare(self) -> None:
-        """Create the folders if they are missing. Raises `CorruptData` if the place is another program's."""
-        paths = [self._root, *(f"{self._root}/{kind.decode()}" for kind in KINDS)]
-        if not isinstance((await self._read([get(self._root)], barrier=False))[0], ZNode):
+        """Create the parent znodes. Raises `CorruptData` if the prefix holds another program's data."""
+        paths = [self._root, *(self._folder(kind) for kind in KINDS)]
+        found = await self._read([get(self._root)], barrier=False)
+        if not isinstance(found[0], ZNode):
             await self._multi([self._create(path) for path in paths])
         if not all(isinstance(each, ZNode) for each in await self._read([get(path) for path in paths])):
             raise CorruptData(
                 f"{self._root} in {self._config.server_name} is not Coterie's", hint="use another prefix"
             )
-        await self._check_rights()
+        await self._check_acl()
 
-    async def _check_rights(self) -> None:
-        """Raise unless this client has a login exactly if the root was created with one.
+    async def _check_acl(self) -> None:
+        """Raise if the root znode was created with a login and this client has none, or the reverse.
 
         Each znode has its own ACL. A mix of clients would leave some znodes open to all, and others closed.
         """
@@ -101,12 +104,19 @@ class ZooKeeper:
             )
 
     async def get(self, keys: Sequence[bytes]) -> list[StoredRecord | None]:
-        return [node and _record(key, node) for key, node in (await self._nodes(keys)).items()]
+        nodes = await self._nodes(keys)
+        return [_record(key, node) if node else None for key, node in nodes.items()]
 
     async def scan(self, start: bytes, end: bytes, limit: int | None) -> tuple[list[StoredRecord], int]:
-        """Read the names and the values together, until the values are those that the names ask for."""
-        kind, folder, keys = start[:1], self._path(start[:1])[:-2], self._listed.pop(start, [])
-        shared = escaped(shared_start(start, end)[1:])
+        """Return a snapshot of the records in a range, and its revision.
+
+        One read lists the keys and fetches the values of the keys that were listed last time. It is repeated
+        until it has fetched a value for every key in the range, up to `limit`.
+        """
+        kind = start[:1]
+        folder = self._folder(start[:1])
+        keys = self._listed.pop(start, [])
+        shared = escaped(common_prefix(start, end)[1:])
         while True:
             steps = [get(folder), children(folder), *(get(self._path(key)) for key in keys)]
             parent, names, *found = await self._read(steps)
@@ -125,7 +135,8 @@ class ZooKeeper:
 
     async def owned(self, lease: int) -> list[StoredRecord]:
         """Return the records of a lease. Unlike a scan, this does not start over when a key is added."""
-        folder, owned = self._path(KEY)[:-2], list[StoredRecord]()
+        folder = self._folder(KEY)
+        owned = list[StoredRecord]()
         [names] = await self._read([children(folder)])
         if not isinstance(names, list):
             raise CorruptData(f"{folder} is gone from {self._config.server_name}")
@@ -135,7 +146,7 @@ class ZooKeeper:
             owned += [
                 _record(KEY + unescaped(name[1:]), node)
                 for name, node in zip(part, nodes, strict=True)
-                if isinstance(node, ZNode) and node.data[_MARK:_HEAD] == lease.to_bytes(8)
+                if isinstance(node, ZNode) and node.data[_MARK_BYTES:_HEADER_BYTES] == lease.to_bytes(8)
             ]
         return owned
 
@@ -144,8 +155,9 @@ class ZooKeeper:
         self._watches[changed] = self._path(prefix)
         try:
             while True:
-                if (connection := await self._client.connection()) is not self._watched:
-                    request = sized(self._path(KEY)[:-2]) + pack(">i", _PERSISTENT_RECURSIVE)
+                connection = await self._client.connection()
+                if connection is not self._watched:
+                    request = sized(self._folder(KEY)) + pack(">i", _PERSISTENT_RECURSIVE)
                     await connection.answer(connection.send(Op.ADD_WATCH, request))
                     self._watched = connection
                 changed.clear()
@@ -156,69 +168,81 @@ class ZooKeeper:
             del self._watches[changed]
 
     async def apply(self, plan: TransactionPlan) -> int:
-        nodes = await self._guess(plan)
+        nodes = await self._expected_nodes(plan)
         steps = [check(self._path(key)) for key in plan.present]
         marks: dict[bytes, tuple[bytes, int]] = {}
         for key, node in nodes.items():
-            mark = node.data if node else self._entropy.secret(_MARK)
+            mark = node.data if node else self._entropy.secret(_MARK_BYTES)
             steps += self._steps(plan, key, node, mark)
             marks[key] = mark, len(steps) - 1
         # The root's `mzxid` tells the revision, also of a plan that only deletes.
-        zxid, found = await self._multi([*steps, put(self._root, b"") if plan.writes else check(self._root)])
+        root_step = put(self._root, b"") if plan.writes else check(self._root)
+        zxid, found = await self._multi([*steps, root_step])
         for at, each in enumerate(found):
             if isinstance(each, FailedStep) and each.code:
                 if at < len(plan.present) and each.code == ErrorCode.NO_NODE:
                     raise ConditionFailed(plan.present[at])
                 for key in nodes:
-                    self._guesses.pop(key, None)
+                    self._cache.pop(key, None)
                 if each.code in _STALE:
-                    await self._guess(plan, afresh=True)
+                    await self._expected_nodes(plan, afresh=True)
                 raise self._failure(each.code)
-        revision = last.mzxid if isinstance(last := found[-1], ZNode) else zxid
+        root = found[-1]
+        revision = root.mzxid if isinstance(root, ZNode) else zxid
         for key, write in plan.writes.items():
             mark, at = marks[key]
-            writes = done.writes if isinstance(done := found[at], ZNode) else 0
-            self._remember({key: write and ZNode(mark, revision, writes, 0)})
+            result = found[at]
+            writes = result.writes if isinstance(result, ZNode) else 0
+            self._remember({key: ZNode(mark, revision, writes, 0) if write else None})
         return revision
 
     async def close(self) -> None:
         await self._client.close()
 
-    async def _guess(self, plan: TransactionPlan, *, afresh: bool = False) -> dict[bytes, ZNode | None]:
-        """Return znodes that satisfy the plan's guards, each with only its mark as data.
+    async def _expected_nodes(
+        self, plan: TransactionPlan, *, afresh: bool = False
+    ) -> dict[bytes, ZNode | None]:
+        """Return the znodes that a transaction checks or writes, without values, from the cache if possible.
 
-        Raises `ConditionFailed` if the current znodes do not satisfy the guards.
+        Raises `ConditionFailed` if the current znodes do not have the required versions.
         """
-        keys, guesses = list({**plan.guards, **plan.writes}), self._guesses
+        keys = list({**plan.guards, **plan.writes})
+        cache = self._cache
 
         def stale() -> list[bytes]:
             versions = {key: node.mzxid if node else 0 for key, node in nodes.items()}
             return [key for key, version in plan.guards.items() if versions[key] != version]
 
-        nodes = {key: guesses.get(key) for key in keys if key in guesses or plan.guards.get(key) == 0}
+        nodes = {key: cache.get(key) for key in keys if key in cache or plan.guards.get(key) == 0}
         if afresh or len(nodes) < len(keys) or stale():
             try:
                 nodes = _without_values(await self._nodes(keys))
             except Unavailable as error:
                 error.outcome = Outcome.NOT_APPLIED
                 raise
-            if failed := stale():
+            failed = stale()
+            if failed:
                 raise ConditionFailed(failed[0])
         return nodes
 
     def _steps(self, plan: TransactionPlan, key: bytes, node: ZNode | None, mark: bytes) -> list[Step]:
-        path, write = self._path(key), plan.writes.get(key)
-        marked, data = f"{path}/{mark.hex()}", mark + write[1].to_bytes(8) + write[0] if write else b""
-        if node is None:  # There is no step that requires a znode to be absent.
-            return [self._create(path, data), self._create(marked) if write else delete(path)]
+        path = self._path(key)
+        write = plan.writes.get(key)
+        mark_path = f"{path}/{mark.hex()}"
+        data = b""
+        if write:
+            data = mark + write.lease.to_bytes(8) + write.value
+        if node is None:
+            if write:
+                return [self._create(path, data), self._create(mark_path)]
+            # No step requires a znode to be absent, but creating and deleting it has that effect.
+            return [self._create(path, data), delete(path)]
         writes = node.writes if key in plan.guards else ANY  # Otherwise a busy client would starve others.
         if write:
-            return [check(marked), put(path, data, writes)]
-        return (
-            [delete(marked), delete(path, writes)]
-            if key in plan.writes
-            else [check(marked), check(path, writes)]
-        )
+            return [check(mark_path), put(path, data, writes)]
+        if key in plan.writes:
+            return [delete(mark_path), delete(path, writes)]
+        return [check(mark_path), check(path, writes)]
 
     async def _nodes(self, keys: Sequence[bytes]) -> dict[bytes, ZNode | None]:
         found = await self._read([get(self._path(key)) for key in keys])
@@ -229,26 +253,31 @@ class ZooKeeper:
         return nodes
 
     async def _read(self, steps: list[Step], *, barrier: bool = True) -> list[_Result]:
-        """Read at one moment, which is no older than the call.
+        """Run read steps on one snapshot. With `barrier`, the read is linearizable.
 
-        A member reads its own copy, and `sync` asks no quorum. So a write goes first on the same connection.
-        What does not fit into one request is read until it is the same twice.
+        A member reads its own copy, and `sync` asks no quorum, so the barrier is a write request that goes
+        first on the same connection. Steps that need several requests are repeated until two results agree.
         """
-        connection, before = await self._client.connection(), None
+        connection = await self._client.connection()
+        before = None
         size = MAX_REQUEST_BYTES // max((len(body) + 32 for _, body in steps), default=1)
         parts = [multi(steps[start : start + size]) for start in range(0, len(steps), size)]
         while True:
-            waited = [connection.send(Op.MULTI, multi([check(self._root)]))] if barrier else []
-            sent = [*waited, *(connection.send(Op.MULTI_READ, part) for part in parts)]
+            barriers = []
+            if barrier:
+                barriers.append(connection.send(Op.MULTI, multi([check(self._root)])))
+            sent = [*barriers, *(connection.send(Op.MULTI_READ, part) for part in parts)]
             bodies = [(await connection.answer(each))[1] for each in sent]
-            found = [each for body in bodies for each in results(body)]
+            found: list[_Result] = []
+            for body in bodies:
+                found.extend(results(body))
             for each in found:
                 if isinstance(each, FailedStep) and each.code != ErrorCode.NO_NODE:
                     raise self._failure(each.code)
             if barrier and found[0] is not None:  # Without the root, all keys would seem absent.
                 raise CorruptData(f"{self._root} is gone from {self._config.server_name}")
             if len(parts) <= 1 or found == before:
-                return found[len(waited) :]
+                return found[len(barriers) :]
             before = found
 
     async def _multi(self, steps: list[Step]) -> tuple[int, list[_Result]]:
@@ -262,22 +291,29 @@ class ZooKeeper:
     def _failure(self, code: int) -> CoterieError:
         if code == ErrorCode.NO_AUTH:
             return denied(self._config)
-        why = "other commits keep coming first" if code in _STALE else f"ZooKeeper has the error {code}"
-        return Unavailable(
-            "a quota is used up" if code == ErrorCode.QUOTA_EXCEEDED else why, outcome=Outcome.NOT_APPLIED
-        )
+        if code == ErrorCode.QUOTA_EXCEEDED:
+            why = "a quota is used up"
+        elif code in _STALE:
+            why = "other commits keep coming first"
+        else:
+            why = f"ZooKeeper has the error {code}"
+        return Unavailable(why, outcome=Outcome.NOT_APPLIED)
 
     def _remember(self, nodes: Mapping[bytes, ZNode | None]) -> None:
-        if len(self._guesses) > _MAX_REMEMBERED:
-            self._guesses.clear()
-        self._guesses.update(nodes)
+        if len(self._cache) > _MAX_REMEMBERED:
+            self._cache.clear()
+        self._cache.update(nodes)
 
-    def _notice(self, path: str | None) -> None:
+    def _on_notification(self, path: str | None) -> None:
         if path is None:  # The next server may have been restored from a backup, and count writes again.
-            self._guesses.clear()
+            self._cache.clear()
         for changed, prefix in self._watches.items():
             if path is None or path.startswith(prefix):
                 changed.set()
+
+    def _folder(self, kind: bytes) -> str:
+        """Return the path of the parent znode of all records of one kind."""
+        return f"{self._root}/{kind.decode()}"
 
     def _path(self, key: bytes) -> str:
         """Return the path of a record. Its name begins with `=`, since it must not be empty."""
@@ -285,10 +321,12 @@ class ZooKeeper:
 
 
 def _record(key: bytes, node: ZNode) -> StoredRecord:
-    if len(node.data) < _HEAD:
+    if len(node.data) < _HEADER_BYTES:
         raise CorruptData(f"the znode of {key[1:]!r:.100} was written by another program")
-    return StoredRecord(key, node.data[_HEAD:], node.mzxid, int.from_bytes(node.data[_MARK:_HEAD]))
+    return StoredRecord(
+        key, node.data[_HEADER_BYTES:], node.mzxid, int.from_bytes(node.data[_MARK_BYTES:_HEADER_BYTES])
+    )
 
 
 def _without_values(nodes: Mapping[bytes, ZNode | None]) -> dict[bytes, ZNode | None]:
-    return {key: node and node._replace(data=node.data[:_MARK]) for key, node in nodes.items()}
+    return {key: node._replace(data=node.data[:_MARK_BYTES]) if node else None for key, node in nodes.items()}

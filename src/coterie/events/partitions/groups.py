@@ -111,10 +111,11 @@ class Groups:
         self._pins: dict[str, str] = {}
         self._owners: dict[str, tuple[str, int]] = {}
         self._background = Background(runtime.ports.entropy.random)
-        self._to_plan, self._to_take = asyncio.Event(), asyncio.Event()
+        self._to_plan = asyncio.Event()
+        self._to_take = asyncio.Event()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._assigned: dict[str, frozenset[int]] = {}
-        self._assistants: dict[str, Sequence[str]] = {}
+        self._remote_workers: dict[str, Sequence[str]] = {}
 
     async def start(self) -> None:
         """Start taking partitions."""
@@ -165,20 +166,20 @@ class Groups:
         mine = self._assigned.get(unit.name, ())
         return [self.runtime.id if each in mine else "" for each in range(self._size(unit))]
 
-    def assistants(self, ownership: Ownership) -> Sequence[str]:
-        """Return the addresses of the members that should help with this partition.
+    def remote_workers(self, ownership: Ownership) -> Sequence[str]:
+        """Return the addresses of the idle members that may run handlers for this partition's owner.
 
-        These are chosen from the members that own no partition of the unit. Only peers can help each other.
+        These are chosen from the members that own no partition of the unit. This requires peer connections.
         """
         if not self.runtime.has_peers:
             return ()
-        if ownership.key not in self._assistants:
+        if ownership.key not in self._remote_workers:
             plan, _ = self._plans.get(ownership.unit, ((), ABSENT))
             owners = {*plan, self.runtime.id}
             peers = [each for each in self._members(ownership.unit) if each.address]
             idle = [each.address for each in peers if each.id not in owners]
-            self._assistants[ownership.key] = idle[ownership.partition :: len(plan)] if plan else ()
-        return self._assistants[ownership.key]
+            self._remote_workers[ownership.key] = idle[ownership.partition :: len(plan)] if plan else ()
+        return self._remote_workers[ownership.key]
 
     def is_member(self, address: str) -> bool:
         """Return whether the node at `address` is in the cluster."""
@@ -195,7 +196,7 @@ class Groups:
     # Tracking the state in the Store.
 
     def _changed(self) -> None:
-        self._assistants.clear()
+        self._remote_workers.clear()
         self._to_plan.set()
         self._to_take.set()
 
@@ -239,7 +240,8 @@ class Groups:
 
     def _rank(self, unit: str) -> int:
         """Return how many members are ahead of this node as planners of a unit, capped at `_PLANNERS`."""
-        return len([*islice((each for each in self._eligible(unit) if each.id < self.runtime.id), _PLANNERS)])
+        ahead = (each for each in self._eligible(unit) if each.id < self.runtime.id)
+        return len(list(islice(ahead, _PLANNERS)))
 
     def _new_plans(self) -> dict[str, tuple[str, ...]]:
         """Return the new plans of the units whose plan must change. Empty if this node is not a planner."""
@@ -256,14 +258,16 @@ class Groups:
         store = self.runtime.ports.store
         while True:
             self._to_plan.clear()
-            if (wanted := self._new_plans()) and not self.leaving:
+            wanted = self._new_plans()
+            if wanted and not self.leaving:
                 rank = min(map(self._rank, wanted))
                 await asyncio.sleep(_SETTLE_S + _NEXT_S * rank.bit_length())
                 for unit, plan in self._new_plans().items():
                     # The members ahead of this node have not had their turn to write this newer plan.
                     if rank and plan != wanted.get(unit):
                         continue
-                    key, version = self.keys.plans + unit, self._plans.get(unit, ((), ABSENT))[1]
+                    key = self.keys.plans + unit
+                    version = self._plans.get(unit, ((), ABSENT))[1]
                     try:
                         await store.commit(Commit((Put(key, _encode(plan)),), (), (Check(key, version),)))
                     except Conflict:  # Another member wrote a plan first.
@@ -280,7 +284,8 @@ class Groups:
 
     async def _take(self) -> None:
         """Take the partitions that the plans assign to this node, and give up the others."""
-        me, members = self.runtime.id, self._membership.membership.view.members
+        me = self.runtime.id
+        members = self._membership.membership.view.members
         while not self.leaving:
             self._to_take.clear()
             taking = []
@@ -291,7 +296,8 @@ class Groups:
                     holder, version = self._owners.get(key, ("", ABSENT))
                     free = holder != me and holder not in members
                     # If the entry names this node without an `Ownership`, the commit's response was lost.
-                    if mine is None and (member if free else holder) == me:
+                    taker = member if free else holder
+                    if mine is None and taker == me:
                         check = Check(key, version if holder else ABSENT)
                         taking.append(self._take_one(unit, partition, check, holder))
                     elif mine is not None and self._is_lost(mine, holder, version):
@@ -308,12 +314,16 @@ class Groups:
             await wait_at_most(self._to_take, _POLL_S)
 
     def _is_lost(self, mine: Ownership, holder: str, version: int) -> bool:
-        """Return whether a claim has ended. Versions alone do not show this after the Store was restored."""
+        """Return whether this node has lost a partition, to another owner or because its lease has ended.
+
+        The lease is checked too, because versions are not comparable after the Store was restored.
+        """
         is_replaced = holder != self.runtime.id and version > mine.version
         return is_replaced or self._membership.membership.lease not in {None, mine.lease}
 
     async def _take_one(self, unit: Unit, partition: int, check: Check, holder: str) -> None:
-        key, lease = check.key, self._membership.membership.lease
+        key = check.key
+        lease = self._membership.membership.lease
         if lease is None or not lease.valid:
             return
         if holder not in {"", self.runtime.id} and await self._membership.is_member(holder):

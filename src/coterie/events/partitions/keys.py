@@ -10,11 +10,11 @@ from __future__ import annotations
 __all__ = ["MOSTLY_IDLE", "GroupKeys"]
 
 MOSTLY_IDLE = "-"
-"""Units named `-/...` are internal, and balanced separately from the others."""
+"""The name prefix (`-/...`) of internal work such as outbox relays, which is balanced separately."""
 
 
 class GroupKeys:
-    """The keys of the units of one block."""
+    """Builds the Store keys for the partition plans and owners of one extension, such as topics."""
 
     def __init__(self, app: str, block: str) -> None:
         self.groups: str = f"{app}/{block}/group/"

@@ -25,7 +25,8 @@ def plans(
         loads[unit].update(plan)
     shares: dict[str, Counter[str]] = {}
     for unit in sorted(filter(members.get, partitions)):
-        had, load = Counter(before.get(unit, ())), loads[unit]
+        had = Counter(before.get(unit, ()))
+        load = loads[unit]
         load.subtract(had)
         shares[unit] = _divide(partitions[unit], members[unit], had, load)
         load.update(shares[unit])
@@ -38,13 +39,17 @@ def _divide(partitions: int, members: Sequence[str], had: Counter[str], load: Co
     """Divide partitions equally. The remainder stays where it was, or goes to the least loaded members."""
     share, remainder = divmod(partitions, len(members))
     ranked = sorted(members, key=lambda member: (had[member] <= share, load[member], member))
-    return Counter({member: share + (rank < remainder) for rank, member in enumerate(ranked)})
+    shares = Counter(dict.fromkeys(ranked, share))
+    for member in ranked[:remainder]:
+        shares[member] += 1
+    return shares
 
 
 def _move_one(shares: Counter[str], load: Counter[str]) -> bool:
-    """Move one partition of the remainder if that evens out `load`. Return whether a partition was moved."""
+    """Move one surplus partition to a less loaded member, if that evens out `load`. Return True if moved."""
     ranked = sorted(shares, key=lambda member: (shares[member], load[member], member))
-    taker, giver = ranked[0], ranked[-1]
+    taker = ranked[0]
+    giver = ranked[-1]
     if shares[giver] == shares[taker] or load[giver] - load[taker] < 2:
         return False
     for counts in (shares, load):
@@ -54,7 +59,8 @@ def _move_one(shares: Counter[str], load: Counter[str]) -> bool:
 
 def _assign(before: Sequence[str], shares: Counter[str]) -> tuple[str, ...]:
     """Return a member for each partition, keeping the member from `before` as far as its share allows."""
-    plan, room = [""] * shares.total(), shares.copy()
+    plan = [""] * shares.total()
+    room = shares.copy()
     for partition, member in enumerate(before[: len(plan)]):
         if room[member] > 0:
             plan[partition] = member

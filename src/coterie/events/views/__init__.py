@@ -4,7 +4,8 @@ The state of a view is in the Store, so a batch of events, the new results and t
 committed together, and each event counts exactly once.
 
 Start with `view`, which applies events. `operators` computes the results for one key, `windows` defines event
-time and the watermark, and `coordinator` closes windows and switches between versions.
+time and the watermark, `tables` holds the state, and `coordinator` closes windows and switches between
+versions. See docs/decisions 24 (state in the Store) and 55 (backlogs).
 """
 
 from .coordinator import check_version, coordinator_unit

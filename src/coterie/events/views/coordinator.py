@@ -32,16 +32,16 @@ from coterie._core.ports.log import Record
 from coterie._core.telemetry.logs import unexpected
 from coterie.errors import Conflict, InvalidConfiguration
 
-from ..dead_letter_format import CALL, letter_of
+from ..consuming.progress import read_cursor
 from ..events import ONLY, encode
-from ..keys import RELAY, TopicKeys
 from ..partitions.groups import Unit
-from ..positions import count_events
-from ..progress import read_cursor
+from ..storage.dead_letter_format import CALL, Origin, build_dead_letter
+from ..storage.keys import RELAY, TopicKeys
+from ..storage.positions import count_events
 from ..topic import Subscription
 from .operators import UserCall
 from .tables import CONTROL, Control, ViewTimer, due_of, earlier, versioned
-from .view import CALL_KEYS, CELL_KEYS, BaseView, room_in
+from .view import CALL_KEYS, CELL_KEYS, BaseView, keys_per_commit
 from .windows import Aligned, PartitionActivity, ViewPosition, Window
 
 __all__ = ["check_version", "coordinator_unit"]
@@ -49,30 +49,35 @@ __all__ = ["check_version", "coordinator_unit"]
 _log = logging.getLogger("coterie.topics")
 
 _POLL_S = 0.5
-_NEARLY = 1000
-"""A standby may stop the live version when it is at most so many events behind in each partition."""
+_MAX_TAKEOVER_LAG = 1000
+"""A view's new version may begin to take over once it lags by at most this many events per partition."""
 _MAX_TIMERS = 500
-"""How many timers fire before the coordinator looks at the versions again."""
+"""How many timers fire before the coordinator checks for a version change again."""
 _TIMEOUT_S = 10.0
-"""How long the functions of the program may take for the timers of one commit."""
+"""The timeout for one transaction that fires timers or runs the application's callbacks."""
 _SAMPLE_S = 5.0
-"""For how long a sample of the end of a partition may be used: see `_has_backlog`."""
+"""How long a sampled end offset stays valid for deciding whether a partition is idle."""
 _CALLS_S = 5.0
-"""How often it looks for calls that events have queued, or whose dead letters have been replayed."""
+"""How often the coordinator polls for callbacks that were queued, or replayed from dead letters."""
 
 _Timers: TypeAlias = Sequence[tuple[str, ViewTimer]]
 
 
 def coordinator_unit(runtime: Runtime, view: BaseView) -> Unit:
-    """Return the work that one of the nodes does for a version of a view."""
+    """Return the unit of work that runs the coordinator of a view's version on exactly one node."""
     return Unit(f"{_unit_prefix(view)}{view.version}", 1, lambda _owner: ViewCoordinator(runtime, view))
 
 
 async def check_version(runtime: Runtime, view: BaseView) -> None:
-    """Raise `InvalidConfiguration` if a version cannot run here, or would replace results by worse ones."""
-    window, tables = view.operator.window, view.tables
+    """Raise `InvalidConfiguration` if this version of a view cannot be deployed.
+
+    Its windows may exceed the engine's commit size, it may be of another kind than the live version, or
+    retention may have deleted events that its rebuild needs.
+    """
+    window = view.operator.window
+    tables = view.tables
     if isinstance(window, Aligned):
-        most = room_in(runtime.ports.store) // (CELL_KEYS + len(view.operator.timers(0)))
+        most = keys_per_commit(runtime.ports.store) // (CELL_KEYS + len(view.operator.timers(0)))
         if window.seconds > most * window.step_s:
             raise InvalidConfiguration(
                 f"on this engine, an event of {view!r} can be in up to {most} windows",
@@ -80,28 +85,36 @@ async def check_version(runtime: Runtime, view: BaseView) -> None:
             )
     live = (await tables.control.get(CONTROL, Control(view.version))).live
     async for item in tables.positions.scan(versioned(live), limit=1):
-        if (was := item.value.kind) not in {"", view.operator.kind}:
+        was = item.value.kind
+        if was not in {"", view.operator.kind}:
             raise InvalidConfiguration(
                 f"{view!r} cannot take over from {was}: calls would be lost, or made twice",
                 hint="give it another name. It then handles all events that its topics keep",
             )
-    for group in view.subscriptions if live != view.version else ():
-        if (retention_s := await _lacks_events(view, group, live)) is not None:
+    if live == view.version:
+        return
+    for group in view.subscriptions:
+        retention_s = await _lacks_events(view, group, live)
+        if retention_s is not None:
             lack = f"retention has deleted events of {group.topic!r} that version {live} has counted"
-            if not view.partial_rebuild and retention_s < view.operator.memory_s:
+            if not view.partial_rebuild and retention_s < view.operator.history_s:
                 hint = "keep the version, or pass partial_rebuild=True to replace the results all the same"
                 raise InvalidConfiguration(f"{view!r} cannot be rebuilt: {lack}", hint=hint)
             _log.warning("%r is rebuilt although %s: its oldest results will be incomplete", view, lack)
 
 
 async def _lacks_events(view: BaseView, group: Subscription[Any], live: int) -> float | None:
-    """If `group` cannot get all events that the live version has had, return that one's retention."""
+    """Check whether retention has deleted events that the live version applied and `group` still needs.
+
+    If so, return the retention in seconds that the live version declared. Otherwise return None.
+    """
     prefix = versioned(live, f"{group.topic.name}/")
     async for item in view.tables.positions.scan(prefix):
         cursor, bounds, _ = await group.topic.binding().backlog(
             group.name, int(item.key.removeprefix(prefix))
         )
-        if (cursor.committed if cursor.has_run else item.value.first) < min(bounds.first, item.value.offset):
+        needed = cursor.committed if cursor.has_run else item.value.first
+        if needed < min(bounds.first, item.value.offset):
             return item.value.retention_s
     return None
 
@@ -111,23 +124,26 @@ def _unit_prefix(view: BaseView) -> str:
 
 
 class ViewCoordinator:
-    """Coordinates one version of a view."""
+    """Fires the timers of one version of a view, retries its callbacks, and carries out its takeover."""
 
     def __init__(self, runtime: Runtime, view: BaseView) -> None:
         self._runtime = runtime
         self._store = runtime.ports.store
         self._clock = runtime.ports.clock
-        self._batch = room_in(runtime.ports.store) // (CELL_KEYS + 1 + CALL_KEYS * bool(view.operator.then))
+        keys_per_timer = CELL_KEYS + 1
+        if view.operator.then:
+            keys_per_timer += CALL_KEYS
+        self._batch = keys_per_commit(runtime.ports.store) // keys_per_timer
         self._extra = 0
-        """How many more timers than that it tries in one commit. Most need fewer keys than they may."""
+        """How many timers beyond `_batch` to try per commit. Most timers use fewer keys than estimated."""
         self._keys = TopicKeys(runtime.app.name)
         self._view = view
         self._tables = view.tables
         self._moved: dict[str, tuple[ViewPosition, float]] = {}
-        """The position of each partition, and since when it has had it, by the monotonic clock."""
+        """The view's position in each partition, and the monotonic time at which it last advanced."""
         self._calls_at = 0.0
         self._ends: dict[str, tuple[int, float]] = {}
-        """Where each silent partition with a backlog ended, and when that was."""
+        """For each inactive partition with a backlog: a sample of its end offset, and the sample's time."""
 
     @property
     def _partitions(self) -> dict[str, tuple[Subscription[Any], int]]:
@@ -139,21 +155,21 @@ class ViewCoordinator:
         }
 
     async def run(self) -> NoReturn:
-        """Work until cancelled."""
+        """Switch versions, run deferred callbacks and fire timers, until cancelled."""
         CURRENT.set(NodeCall(self._runtime.name, self._runtime.bindings))
-        self._moved.clear()  # An outage does not count as silence.
+        self._moved.clear()  # The duration of an outage must not count as idle time.
         window = self._view.operator.window
         while True:
             control = await self._tables.control.get(CONTROL)
             if control is not None and control.oldest <= self._view.version:
                 await self._switch_versions(control)
-                held = await self._call_apart()
+                held = await self._run_deferred_calls()
                 if window is not None and await self._fire_timers(window, held):
                     continue
             await asyncio.sleep(_CALLS_S if window is None and self._is_settled(control) else _POLL_S)
 
     def _is_settled(self, control: Control | None) -> bool:
-        """Return whether this is the only version, and no call waits."""
+        """Return whether this is the view's only running version, and no deferred callback is due."""
         if control is not None and (control.live != self._view.version or control.copying):
             return False
         has_calls = control is not None and self._calls_at <= self._clock.monotonic()
@@ -178,8 +194,9 @@ class ViewCoordinator:
     # Versions.
 
     async def _switch_versions(self, control: Control) -> None:
-        """Take the next step of a takeover, if one is due."""
-        version, running = self._view.version, self._running_versions()
+        """Take the next step in replacing the view's live version with the newest one, if a step is due."""
+        version = self._view.version
+        running = self._running_versions()
         change = Transactional(self._change)
         if control.live == version:
             if control.successor and control.successor != max(running):  # Its nodes are gone, or outdated.
@@ -192,7 +209,7 @@ class ViewCoordinator:
             positions = (await self._positions(control.live)).items()
             behind = max(await asyncio.gather(*(self._behind(name, each.offset) for name, each in positions)))
             if control.successor != version:
-                if behind <= _NEARLY:
+                if behind <= _MAX_TAKEOVER_LAG:
                     await change(control, replace(control, successor=version))
             elif behind <= 0:
                 _log.info("%r takes over from version %d", self._view, control.live)
@@ -200,9 +217,14 @@ class ViewCoordinator:
                 await change(control, Control(version, copying=True, oldest=oldest))
 
     def _running_versions(self) -> set[int]:
-        prefix, members = _unit_prefix(self._view), self._runtime.block(MembershipBlock).members
-        units = (unit for member in members for unit in member.units if unit.startswith(prefix))
-        return {self._view.version, *(int(unit.removeprefix(prefix)) for unit in units)}
+        prefix = _unit_prefix(self._view)
+        members = self._runtime.block(MembershipBlock).members
+        versions = {self._view.version}
+        for member in members:
+            versions.update(
+                int(unit.removeprefix(prefix)) for unit in member.units if unit.startswith(prefix)
+            )
+        return versions
 
     async def _change(self, txn: Transaction, before: Control, after: Control) -> None:
         if await txn.get(self._tables.control, CONTROL) != before:
@@ -212,14 +234,14 @@ class ViewCoordinator:
             await self._advance(txn, due_of(await txn.get(self._tables.fired, CONTROL, "")))
 
     async def _replace_results(self) -> None:
-        """Make the map show the results of this version, and no others."""
+        """Overwrite the view's output map with this version's results, and delete all other entries."""
         view = self._view
 
         @Transactional
         async def copy(txn: Transaction, keys: Sequence[str]) -> None:
             if (await txn.get(self._tables.control, CONTROL, Control(0))).live == view.version:
                 for key, cell in (await view.load(txn, keys)).items():
-                    view.show(txn, key, cell)
+                    view.write_result(txn, key, cell)
 
         if view.into is not None:
             for table, prefix in ((view.into, ""), (self._tables.cells, view.own())):
@@ -242,9 +264,13 @@ class ViewCoordinator:
 
     async def _fire_timers(self, window: Window, held: set[str]) -> bool:
         """Fire the timers that the watermark has passed; return whether more may be due."""
-        if len(held) >= _MAX_TIMERS or not (first := await self._timers(1)):
+        if len(held) >= _MAX_TIMERS:
             return False
-        due, watermark = due_of(first[0][0]), await self._tables.watermarks.get(self._view.own(), 0.0)
+        first = await self._timers(1)
+        if not first:
+            return False
+        due = due_of(first[0][0])
+        watermark = await self._tables.watermarks.get(self._view.own(), 0.0)
         if watermark < due:
             watermark = await self._watermark(window, due)
             if watermark < due:
@@ -260,26 +286,30 @@ class ViewCoordinator:
         return [(item.key.removeprefix(prefix), item.value) async for item in found]
 
     async def _fire_all(self, timers: _Timers, held: set[str]) -> bool:
-        """Fire timers in their order; return whether all could. The calls of one that fails are set apart."""
+        """Fire timers in order, in batches, and return whether all fired. Failing callbacks are deferred."""
         while timers:
             size = self._batch + self._extra
-            while isinstance(fired := await self._tried(self._fire, timers[:size], held), BaseException):
+            while True:
+                fired = await self._try_transaction(self._fire, timers[:size], held)
+                if not isinstance(fired, BaseException):
+                    break
                 self._extra //= 2
                 if min(size, len(timers)) == 1 or isinstance(fired, TimeoutError):
-                    fired = await self._fire_apart(timers[:size], held)
+                    fired = await self._fire_and_defer(timers[:size], held)
                     break
                 size = min(size, len(timers)) // 2
             if not fired:
                 return False
-            if timers := timers[size:]:
+            timers = timers[size:]
+            if timers:
                 self._extra += 1
         return True
 
-    async def _fire_apart(self, timers: _Timers, held: set[str]) -> bool:
-        """Fire timers without making their calls. One that fails even so is dropped, and reported."""
+    async def _fire_and_defer(self, timers: _Timers, held: set[str]) -> bool:
+        """Fire timers, and store their callbacks for later. A timer that still fails is dead-lettered."""
         self._calls_at = 0.0
         for each in timers:
-            fired = await self._tried(partial(self._fire, apart=True), [each], held)
+            fired = await self._try_transaction(partial(self._fire, defer=True), [each], held)
             if isinstance(fired, BaseException):
                 if is_outage(fired) or type(fired) in {Conflict, TimeoutError}:
                     raise fired
@@ -297,31 +327,44 @@ class ViewCoordinator:
         )
         return True
 
-    async def _call_apart(self) -> set[str]:
-        """Make the calls that were set apart, or give them up. Return the keys that wait for an outage."""
-        held, now = set[str](), self._clock.monotonic()
+    async def _run_deferred_calls(self) -> set[str]:
+        """Run the deferred callbacks, and dead-letter those that fail. Return the keys that stay blocked."""
+        held = set[str]()
+        now = self._clock.monotonic()
         if now < self._calls_at:
             return held
         waiting = [item async for item in self._tables.calls.scan(limit=_MAX_TIMERS)]
         self._calls_at = now if waiting else now + _CALLS_S
-        for name, call in ((item.key, call) for item in waiting for call in item.value):
-            if call.key in held or (error := await self._tried(self._call_first, name, None)) is True:
-                continue
-            if error is False or is_outage(error) or type(error) is Conflict:
-                held.add(call.key)
-            else:
-                await Transactional(self._call_first)(name, error)
-                text = "%r: a call for the key %r went to the dead letters: %r"
-                _log.error(text, self._view, call.key, error, exc_info=unexpected(error))
+        for item in waiting:
+            for call in item.value:
+                if call.key in held:
+                    continue
+                outcome = await self._try_transaction(self._call_first, item.key, None)
+                if outcome is True:
+                    continue
+                if outcome is False or is_outage(outcome) or type(outcome) is Conflict:
+                    held.add(call.key)
+                else:
+                    await Transactional(self._call_first)(item.key, outcome)
+                    text = "%r: a call for the key %r went to the dead letters: %r"
+                    _log.error(text, self._view, call.key, outcome, exc_info=unexpected(outcome))
         return held
 
     async def _call_first(self, txn: Transaction, name: str, error: BaseException | None) -> bool:
-        """Make the first call of a timer, or give it up for `error`. Return False in a standby."""
-        view, table = self._view, self._tables.calls
+        """Run the first deferred callback stored under `name`, or dead-letter it if `error` is given.
+
+        Returns False, and does nothing, if this version of the view is not live.
+        """
+        view = self._view
+        table = self._tables.calls
         if (await txn.get(self._tables.control, CONTROL, Control(0))).live != view.version:
             return False
-        if calls := await txn.get(table, name):
-            await (view.call(txn, calls[:1]) if error is None else self._give_up(txn, calls[0], error))
+        calls = await txn.get(table, name)
+        if calls:
+            if error is None:
+                await view.call(txn, calls[:1])
+            else:
+                await self._give_up(txn, calls[0], error)
             if calls[1:]:
                 txn.put(table, name, calls[1:])
             else:
@@ -329,19 +372,22 @@ class ViewCoordinator:
         return True
 
     async def _give_up(self, txn: Transaction, call: UserCall, error: BaseException) -> None:
-        group, now = self._view.subscriptions[0], self._clock.time()
-        place = group.topic.name, group.group, 0, int(now * 1e6)  # It has no offset, and needs an id.
-        # It holds no event, so it is for no subscriber of the dead letters.
+        group = self._view.subscriptions[0]
+        now = self._clock.time()
+        # A callback has no offset, so the time serves as the id of its dead letter.
+        origin = Origin(group.topic.name, group.group, 0, int(now * 1e6))
         record = Record(self._view.payload_hook.encode(encode(call)), call.key)
+        # The letter holds no event, so `ONLY` hides it from the subscribers of the dead letters.
         further = {CALL: self._view.name, ONLY: RELAY}
-        letter = letter_of(record, now, place, 1, error, store=txn.draft.store, **further)
+        letter = build_dead_letter(record, now, origin, 1, error, store=txn.draft.store, **further)
         publisher = (group.dead_letter or group.topic).binding()
         put, outbox = await publisher.stage(letter)
         txn.draft.outgoing.append((put, partial(publisher.wake, outbox)))
 
     async def _watermark(self, window: Window, due: float) -> float:
-        """Return the watermark, or any time before `due` if it has not reached that."""
-        now, partitions = self._clock.monotonic(), {}
+        """Compute the view's watermark. If it is clearly before `due`, return 0 to save further reads."""
+        now = self._clock.monotonic()
+        partitions = {}
         positions = await self._positions(self._view.version)
         paused = await self._paused(positions, window.idle_s)
         for name, position in positions.items():
@@ -359,11 +405,13 @@ class ViewCoordinator:
         return min(window.watermark(partitions.values()), real_time - window.late_s)
 
     async def _paused(self, positions: Mapping[str, ViewPosition], idle_s: float) -> set[str]:
-        """Return the partitions that were idle at the time that a standby has got to in the others.
+        """Return the partitions that a standby version of the view leaves out of its watermark.
 
-        It cannot apply their newer events before the live version has, so they must not count as stalled.
+        These were idle at the time that the standby has reached in the other partitions. A standby may not
+        apply their newer events before the live version does, so they must not count as stalled.
         """
-        if (live := (await self._tables.control.get(CONTROL, Control(0))).live) == self._view.version:
+        live = (await self._tables.control.get(CONTROL, Control(0))).live
+        if live == self._view.version:
             return set()
         limits = await self._positions(live)
         behind = {name for name, each in positions.items() if each.offset < limits.get(name, each).offset}
@@ -371,10 +419,13 @@ class ViewCoordinator:
         return {name for name in positions.keys() - behind if positions[name].published + idle_s < reached}
 
     async def _waits_for_parent(self, name: str, positions: Mapping[str, ViewPosition]) -> bool:
-        """Return whether a partition was added, and its parent has yet to get to the split."""
+        """Return whether a newly split partition is waiting for the view to catch up in its parent."""
         subscription, partition = self._partitions[name]
         routing = subscription.topic.binding().routing
-        if positions[name].offset or (parent := routing.layout.parent_of(partition)) is None:
+        if positions[name].offset:
+            return False
+        parent = routing.layout.parent_of(partition)
+        if parent is None:
             return False
         of_parent = f"{subscription.topic.name}/{parent}"
         split = await routing.split(partition) or 0
@@ -382,13 +433,13 @@ class ViewCoordinator:
         return is_before or await self._waits_for_parent(of_parent, positions)
 
     async def _has_backlog(self, name: str) -> bool:
-        """Return whether events wait in a partition or its outbox: then it is stalled, and not idle.
+        """Return whether events wait in a partition or its outbox, so that it is stalled rather than idle.
 
-        If the view has applied none of those that were there a moment ago, and is past them, it has given all
-        of them up. A source of nothing but such events holds no window open.
+        A partition whose recent events all became dead letters counts as idle, and so holds no window open.
         """
         subscription, partition = self._partitions[name]
-        publisher, now = subscription.topic.binding(), self._clock.monotonic()
+        publisher = subscription.topic.binding()
+        now = self._clock.monotonic()
         outbox = self._keys.outbox(subscription.topic.name, partition % publisher.routing.layout.base)
         is_in_outbox = bool((await self._store.scan(outbox, limit=1)).entries)
         end = (await publisher.log.bounds(publisher.name, partition)).next
@@ -406,38 +457,47 @@ class ViewCoordinator:
         if watermark > await txn.get(self._tables.watermarks, self._view.own(), 0.0):
             txn.put(self._tables.watermarks, self._view.own(), watermark)
 
-    async def _fire(self, txn: Transaction, timers: _Timers, held: set[str], *, apart: bool = False) -> bool:
+    async def _fire(self, txn: Transaction, timers: _Timers, held: set[str], *, defer: bool = False) -> bool:
         """Fire timers in their order; return whether all of them could fire."""
-        view, tables, operator = self._view, self._tables, self._view.operator
+        view = self._view
+        tables = self._tables
+        operator = self._view.operator
         live = (await txn.get(tables.control, CONTROL, Control(0))).live == view.version
-        fired = await (txn.get(tables.fired, CONTROL, "") if live else tables.fired.get(CONTROL, ""))
+        if live:
+            fired = await txn.get(tables.fired, CONTROL, "")
+        else:
+            fired = await tables.fired.get(CONTROL, "")
         cells = await view.load(txn, (each.key for _, each in timers))
         for name, each in timers:
-            key, event, cell = each.key, each.event, cells[each.key]
-            before, place = cell.result, earlier(name, operator.delay_s)
-            calls = (
-                operator.expire(cell, key, due_of(name)) if event is None else operator.meet(cell, key, event)
-            )
+            key = each.key
+            event = each.event
+            cell = cells[each.key]
+            before = cell.result
+            place = earlier(name, operator.delay_s)
+            if event is None:
+                calls = operator.expire(cell, key, due_of(name))
+            else:
+                calls = operator.apply_delayed(cell, key, event)
             if calls and place > fired and not live:
-                return False  # Nobody has made these calls, so a standby may yet have to.
+                return False  # No version has run these callbacks, so this one may have to once it is live.
             txn.delete(tables.timers, view.own(name))
             if event is None or cell.result:  # A session gets longer even if its result stays the same.
                 view.save(txn, key, cell)
             if live and cell.result != before:
-                view.show(txn, key, cell)
+                view.write_result(txn, key, cell)
             if live and place > fired:
                 txn.put(tables.fired, CONTROL, place)
-                if calls and (apart or calls[0].key in held):  # Behind the earlier ones of their key.
+                if calls and (defer or calls[0].key in held):  # Keep the order of a key's callbacks.
                     held.add(calls[0].key)
                     txn.put(tables.calls, name, calls)
                 else:
                     await view.call(txn, calls)
         return True
 
-    async def _tried(
+    async def _try_transaction(
         self, transaction: Callable[..., Awaitable[bool]], *arguments: object
     ) -> bool | BaseException:
-        """Run a transaction that calls the program; return its result, or its error."""
+        """Run a transaction that calls application code, with a timeout. Return its result or its error."""
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 with self._runtime.operations.begin("fire", self._view.name):

@@ -1,6 +1,7 @@
-"""What views and joins compute for one key. No I/O.
+"""The computations of views and joins for one key. No I/O.
 
-An operator changes a `Cell` when events arrive or a timer fires, and returns the calls that follow.
+An operator updates a key's state (its `Cell`) when events arrive or a timer fires, and returns the
+application callbacks to run.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ Then: TypeAlias = Callable[..., Awaitable[None] | None]
 
 
 class ViewSource(NamedTuple):
-    """A topic that a view reads, and how to find the key and the time of an event, if not the topic's own."""
+    """An input topic of a view, with optional functions that extract an event's key and event time."""
 
     topic: BaseTopic[Any]
     key: Callable[[Any], str] | None
@@ -53,22 +54,22 @@ class Input(msgspec.Struct, gc=False):
     key: str
     time: float
     published: float
-    value: Any
+    value: object
 
 
 class UserCall(msgspec.Struct, array_like=True):
-    """A call of one of the program's functions, with its encoded arguments. It can be stored."""
+    """A storable call of an application's `then` or `unmatched` callback, with encoded arguments."""
 
     key: str
     arguments: tuple[bytes, ...]
     error: str = ""
-    """If not empty, it only reports that a timer was dropped for this error."""
+    """If set, this is no real callback, but a report that a timer was dropped because of this error."""
     load: int = 0
-    """If it waits in the queue of its key: the size of all calls so far since that was empty."""
+    """For a queued callback: the total bytes added to its key's queue since the queue was last empty."""
 
 
 class Buffered(msgspec.Struct, array_like=True, gc=False):
-    """An event that waits in a window."""
+    """An encoded event that is stored in a window's buffer or in a timer."""
 
     time: float
     value: bytes
@@ -77,17 +78,17 @@ class Buffered(msgspec.Struct, array_like=True, gc=False):
 
 
 class Cell(msgspec.Struct, omit_defaults=True):
-    """The state of one key. A cell without a value is deleted."""
+    """A view's stored state for one key: its result and its buffered events. An empty cell is deleted."""
 
     result: bytes = b""
-    """What the view's map shows for the key, encoded."""
+    """The encoded value that the view's output map holds for this key."""
     events: list[Buffered] = []
     start: float = 0.0
     end: float = 0.0
     """When the window of `result` begins, and when it ends."""
     closed: bool = False
     settled: Buffered | None = None
-    """In a table: the latest event that has left the buffer."""
+    """In a stream-table join: the key's current table row, which is the last event to leave the buffer."""
 
 
 class Operator(abc.ABC):
@@ -99,61 +100,67 @@ class Operator(abc.ABC):
 
     @property
     def kind(self) -> str:
-        """What all versions must have in common. Only then can one tell which calls another has made."""
+        """The kind of view or join. Versions must agree on it, to know which callbacks have already run."""
         return "a view"
 
     @property
-    def reacts_at_once(self) -> bool:
-        """Whether `add` returns calls."""
+    def calls_per_event(self) -> bool:
+        """Whether callbacks run as each event arrives, rather than when a window closes."""
         return self.then is not None and isinstance(self.window, Sliding | None)
 
     @property
-    def memory_s(self) -> float:
-        """For how long an event matters."""
+    def history_s(self) -> float:
+        """How long an event affects the results, and so how much history a rebuild needs."""
         return math.inf
 
     @property
     def delay_s(self) -> int:
-        """For how long after an event its own call is due. Another version may wait longer, or less."""
+        """The delay from an event's time to its `unmatched` callback. It may differ between versions."""
         return 0
 
     def cells(self, event: Input) -> Sequence[tuple[str, float]]:
-        """Return the key of each cell that an event belongs to, and the time for its `timers`."""
+        """Return the key of each state cell that an event updates, with the time to pass to `timers`."""
         return ((event.key, event.time),)
 
     def timers(self, time: float) -> tuple[float, ...]:
-        """Return when to `expire` a cell. At the first of these times, an event leaves the buffer."""
+        """Return the times at which to call `expire` on a key's state, for an event or window at `time`.
+
+        A buffered event leaves its buffer at the first of these times.
+        """
         return ()
 
     def closes(self, time: float) -> tuple[float, ...]:
-        """Return when to `expire` the cell of an event that waits in a timer, because it has no `cells`."""
+        """Return when to call `expire` for an event that is held in a timer: the end of its session."""
         return ()
 
     def is_late(self, event: Input, watermark: float) -> bool:
-        """Return whether state that an event needs may be gone."""
+        """Return whether an event is behind the watermark, so that its window may have closed."""
         return self.window is not None and event.time < watermark
 
     @abc.abstractmethod
     def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
-        """Add events to a cell for which `cells` has returned `time`. A buffer gets one at a time."""
+        """Apply events to a key's state, and return the callbacks to run.
+
+        `time` comes from `cells`. A buffering window receives one event per call.
+        """
 
     def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
-        """Close and drop what has ended by `now`."""
+        """Close a key's windows and drop its events that have ended by `now`. Return the callbacks to run."""
         return []
 
-    def meet(self, cell: Cell, key: str, event: Buffered) -> list[UserCall]:
-        """Take an event that has waited in a timer. They come in the order of their times."""
+    def apply_delayed(self, cell: Cell, key: str, event: Buffered) -> list[UserCall]:
+        """Apply an event that a timer has held back to restore event-time order. Return the callbacks."""
         return []
 
     @abc.abstractmethod
     def run(self, txn: Transaction, call: UserCall) -> Awaitable[None] | None:
-        """Make a call."""
+        """Decode the arguments of `call`, and invoke the application's callback with them."""
 
     def is_ahead(self, cell: Cell, event: Input, max_value_bytes: int, stop: float = math.inf) -> bool:
-        """Return whether the buffer is full, and will have room when the watermark gets to an event.
+        """Return whether `event` must wait, because its key's buffer is full until the watermark advances.
 
-        So a backlog fills a buffer no more than its events would have done as they came. Timers from the
-        time `stop` on cannot fire, and make no room.
+        This backpressure keeps a backlog from filling a buffer more than live traffic would. Timers from the
+        time `stop` on cannot fire, and so free no room.
         """
         if not isinstance(self.window, Buffering):
             return False
@@ -162,10 +169,13 @@ class Operator(abc.ABC):
             return False
         # A quarter leaves room for the other inputs in one value of the Store.
         is_large = sum([len(each.value) for each in cell.events]) > max_value_bytes // 4
-        return is_large or len(cell.events) >= self.window.most <= len(self._held(cell, event))
+        if is_large:
+            return True
+        most = self.window.most
+        return len(cell.events) >= most and len(self._held(cell, event)) >= most
 
     def buffered(self, event: Input) -> Buffered:
-        """Return an event as it is stored."""
+        """Encode an event for storage in a window's buffer or in a timer."""
         return Buffered(event.time, self.sources[event.source].topic.codec.encode(event.value), event.source)
 
     def _has_ended(self, old: Buffered, event: Input, stop: float = math.inf) -> bool:
@@ -175,7 +185,7 @@ class Operator(abc.ABC):
         return due < stop and due <= min(event.time, event.published) - self.window.late_s
 
     def _held(self, cell: Cell, event: Input) -> list[Buffered]:
-        """Return the events that compete with `event` for room. Later ones are of an input that is ahead."""
+        """Return the buffered events that count toward the limit for `event`: same input, and not later."""
         return [each for each in cell.events if each.source == event.source and each.time <= event.time]
 
     def _buffer(self, cell: Cell, event: Input, most: int) -> Buffered:
@@ -185,10 +195,11 @@ class Operator(abc.ABC):
                 f"the window already holds {most} events with the key {event.key!r}",
                 hint="use a more specific key, a shorter window, or a larger most=",
             )
-        insort(cell.events, added := self.buffered(event), key=lambda each: each.time)
+        added = self.buffered(event)
+        insort(cell.events, added, key=lambda each: each.time)
         return added
 
-    def _value(self, event: Buffered) -> Any:
+    def _value(self, event: Buffered) -> object:
         return self.sources[event.source].topic.codec.decode(event.value)
 
 
@@ -200,7 +211,7 @@ class Fold(Operator):
     into: StrongMap[Any]
     fold: Callable[[Any, Any], Any]
     initial: bytes
-    """Encoded, so that each key starts with a copy of its own."""
+    """The fold's initial value. It is kept encoded, so that each key starts with its own copy."""
     then: Then | None
     window: Window | None
 
@@ -209,33 +220,34 @@ class Fold(Operator):
 
     def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         cell.result = self._folded([each.value for each in events], cell.result)
-        return self._announce(events[0].key, [cell.result])
+        return self._then_calls(events[0].key, [cell.result])
 
     def cells(self, event: Input) -> Sequence[tuple[str, float]]:
         return ((event.key, event.time if self.window else 0.0),)
 
     def run(self, txn: Transaction, call: UserCall) -> Awaitable[None] | None:
         key, result = call.arguments
-        return self.then(txn, key.decode(), self.into.codec.decode(result)) if self.then else None
+        if self.then is None:
+            return None
+        return self.then(txn, key.decode(), self.into.codec.decode(result))
 
-    def _folded(self, events: Iterable[Any], before: bytes = b"") -> bytes:
-        return self.into.encode_plain(
-            reduce(self.fold, events, self.into.codec.decode(before or self.initial))
-        )
+    def _folded(self, events: Iterable[object], before: bytes = b"") -> bytes:
+        start = self.into.codec.decode(before or self.initial)
+        return self.into.encode_plain(reduce(self.fold, events, start))
 
-    def _announce(self, key: str, results: Iterable[bytes], name: str = "") -> list[UserCall]:
-        return (
-            [] if self.then is None else [UserCall(key, ((name or key).encode(), each)) for each in results]
-        )
+    def _then_calls(self, key: str, results: Iterable[bytes], name: str = "") -> list[UserCall]:
+        if self.then is None:
+            return []
+        return [UserCall(key, ((name or key).encode(), each)) for each in results]
 
 
 class AlignedFold(Fold):
-    """Folds the events of a key in each tumbling or hopping window, and announces the result at its end."""
+    """Folds a key's events in each tumbling or hopping window, and calls `then` when the window closes."""
 
     window: Aligned
 
     @property
-    def memory_s(self) -> float:
+    def history_s(self) -> float:
         return max(self.window.seconds, self.window.keep_s)
 
     def cells(self, event: Input) -> Sequence[tuple[str, float]]:
@@ -248,12 +260,13 @@ class AlignedFold(Fold):
         return event.time < watermark and self.window.containing(event.time)[0][1] <= watermark
 
     def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
-        cell.result, cell.end = self._folded([each.value for each in events], cell.result), time
+        cell.result = self._folded([each.value for each in events], cell.result)
+        cell.end = time
         return []
 
     def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         is_new = cell.result and not cell.closed
-        calls = self._announce(key.rpartition("/")[0], [cell.result], key) if is_new else []
+        calls = self._then_calls(key.rpartition("/")[0], [cell.result], key) if is_new else []
         cell.closed = True
         if now >= cell.end + self.window.keep_s:
             cell.result = b""
@@ -266,7 +279,7 @@ class SlidingFold(Fold):
     window: Sliding
 
     @property
-    def memory_s(self) -> float:
+    def history_s(self) -> float:
         return self.window.seconds
 
     def timers(self, time: float) -> tuple[float, ...]:
@@ -274,14 +287,15 @@ class SlidingFold(Fold):
 
     def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         (event,) = events
-        if len(held := self._held(cell, event)) >= self.window.most:
+        held = self._held(cell, event)
+        if len(held) >= self.window.most:
             del cell.events[: len(held) - self.window.most + 1]
         self._buffer(cell, event, self.window.most)
         cell.end = max(cell.end, min(time, event.published + self.window.late_s))  # Not in the future.
         cell.result = self._until(cell, cell.end)
         # An event that arrives out of order also belongs to the windows of those that have overtaken it.
         ends = {each.time for each in cell.events if 0 <= each.time - time < self.window.seconds}
-        return self._announce(event.key, (self._until(cell, end) for end in sorted(ends)))
+        return self._then_calls(event.key, (self._until(cell, end) for end in sorted(ends)))
 
     def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         cell.events = [each for each in cell.events if each.time + self.window.seconds > now]
@@ -294,12 +308,12 @@ class SlidingFold(Fold):
 
 
 class SessionFold(Fold):
-    """Folds each burst of a key's events in the order of their times, and announces the result at its end."""
+    """Folds each session of a key's events in event-time order, and calls `then` when the session ends."""
 
     window: SessionWindow
 
     @property
-    def memory_s(self) -> float:
+    def history_s(self) -> float:
         return self.window.gap_s
 
     def cells(self, event: Input) -> Sequence[tuple[str, float]]:
@@ -308,22 +322,25 @@ class SessionFold(Fold):
     def closes(self, time: float) -> tuple[float, ...]:
         return (time + self.window.gap_s,)
 
-    def meet(self, cell: Cell, key: str, event: Buffered) -> list[UserCall]:
+    def apply_delayed(self, cell: Cell, key: str, event: Buffered) -> list[UserCall]:
         calls = self.expire(cell, key, event.time)
-        cell.start, cell.end = cell.start if cell.result else event.time, event.time + self.window.gap_s
+        if not cell.result:
+            cell.start = event.time
+        cell.end = event.time + self.window.gap_s
         cell.result = self._folded([self._value(event)], cell.result)
         return calls
 
     def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         if not cell.result or now < cell.end:
             return []
-        result, cell.result = cell.result, b""
-        return self._announce(key, [result], window_key(key, cell.start))
+        result = cell.result
+        cell.result = b""
+        return self._then_calls(key, [result], window_key(key, cell.start))
 
 
 @dataclass
 class JoinOperator(Operator):
-    """Calls `then` for pairs of a left and a right event, and `unmatched` for left ones that are in none."""
+    """The base of joins: calls `then` for each matching pair, and `unmatched` for unpaired left events."""
 
     sources: Sequence[ViewSource]
     window: Window
@@ -348,7 +365,7 @@ class JoinOperator(Operator):
         function = self.then if len(values) == 2 else self.unmatched
         return function(txn, *values) if function else None
 
-    def _alone(self, key: str, events: Iterable[Buffered]) -> list[UserCall]:
+    def _unmatched_calls(self, key: str, events: Iterable[Buffered]) -> list[UserCall]:
         return [] if self.unmatched is None else [UserCall(key, (each.value,)) for each in events]
 
 
@@ -358,7 +375,7 @@ class SlidingJoin(JoinOperator):
     window: Sliding
 
     @property
-    def memory_s(self) -> float:
+    def history_s(self) -> float:
         return self.window.seconds
 
     @property
@@ -370,7 +387,8 @@ class SlidingJoin(JoinOperator):
 
     def add(self, cell: Cell, events: Sequence[Input], time: float) -> list[UserCall]:
         (event,) = events
-        added, calls = self._buffer(cell, event, self.window.most), []
+        added = self._buffer(cell, event, self.window.most)
+        calls = []
         for other in cell.events:
             if other.source != event.source and abs(other.time - time) < self.window.seconds:
                 added.matched = other.matched = True
@@ -381,19 +399,19 @@ class SlidingJoin(JoinOperator):
     def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
         expired = [each for each in cell.events if each.time + self.delay_s <= now]
         del cell.events[: len(expired)]
-        return self._alone(key, (each for each in expired if each.source == 0 and not each.matched))
+        return self._unmatched_calls(key, (each for each in expired if each.source == 0 and not each.matched))
 
     def follow(self, cell: Cell, live: Cell) -> None:
-        """In a standby: count an event as matched only if the live version has called `then` for it."""
+        """Copy the `matched` flags of buffered events from the join's live version to a standby version."""
         called = {(each.source, each.time, each.value): each.matched for each in live.events}
         for each in cell.events:
             each.matched = called.get((each.source, each.time, each.value), each.matched)
 
 
 class TableJoin(JoinOperator):
-    """Pairs each left event with the right one that was the latest of its key then.
+    """A stream-table join: pairs each left event with the latest right event of its key at that time.
 
-    A cell has only the right events. A left one waits in a timer, so a busy key needs no buffer.
+    A cell holds only right events. A left event waits in a timer, so a busy key needs no buffer.
     """
 
     window: Latest
@@ -413,22 +431,23 @@ class TableJoin(JoinOperator):
         return []
 
     def expire(self, cell: Cell, key: str, now: float) -> list[UserCall]:
-        if passed := [each for each in cell.events if each.time < now - 1]:
+        passed = [each for each in cell.events if each.time < now - 1]
+        if passed:
             del cell.events[: len(passed)]
             last = passed[-1]
             cell.settled = None if self._value(last) is None else last
         return []
 
-    def meet(self, cell: Cell, key: str, event: Buffered) -> list[UserCall]:
+    def apply_delayed(self, cell: Cell, key: str, event: Buffered) -> list[UserCall]:
         rows = [cell.settled] if cell.settled else []
         rows += [each for each in cell.events if each.time <= event.time]
         if not rows or self._value(rows[-1]) is None:
-            return self._alone(key, [event])
+            return self._unmatched_calls(key, [event])
         return [UserCall(key, (event.value, rows[-1].value))]
 
 
 def fold_over(window: object) -> type[Fold]:
-    """Return the operator that folds in such a window, or without one."""
+    """Return the class of the fold operator for `window`, which may be None."""
     match window:
         case None:
             return Fold
@@ -444,7 +463,7 @@ def fold_over(window: object) -> type[Fold]:
 
 
 def join_over(window: object) -> type[JoinOperator]:
-    """Return the operator that joins in such a window."""
+    """Return the class of the join operator for `window`."""
     match window:
         case Sliding():
             return SlidingJoin

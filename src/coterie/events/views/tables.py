@@ -33,7 +33,7 @@ CONTROL = "control"
 """The only key of `ViewTables.control` and of `ViewTables.fired`."""
 
 QUEUE = "-"
-"""In `ViewTables.calls`, this and a key name the calls of its events that wait for an outage to end."""
+"""The key prefix, in `ViewTables.calls`, of the per-key queues of callbacks that an outage has delayed."""
 
 _decode_cell = record_decoder(Cell, "the state of a view")
 
@@ -44,17 +44,17 @@ class Control(msgspec.Struct, frozen=True):
     live: int
     """The version that writes the map and runs the callbacks."""
     successor: int = 0
-    """The version that is taking over, if any. The live one stands still meanwhile."""
+    """The version that is taking over, or 0. The live version is paused meanwhile."""
     copying: bool = False
     """Whether the map may still hold results of the previous version."""
     oldest: int = 0
-    """The state of lower versions is deleted."""
+    """The oldest version of the view whose state is kept."""
     epoch: int = 0
     """Counts the changes, so that a paused coordinator cannot mistake a later takeover for its own."""
 
 
 class ViewTimer(msgspec.Struct, array_like=True, omit_defaults=True):
-    """When it fires, the cell `key` meets `event`. Without one, the cell expires."""
+    """An event-time timer. Firing it applies `event` to the state of `key`, or else expires that state."""
 
     key: str
     event: Buffered | None = None
@@ -66,17 +66,17 @@ class ViewTables:
     def __init__(self, name: str, payload_hook: PayloadHook) -> None:
         self.control: StrongMap[Control] = StrongMap(f"{name}.control", Control)
         self.fired: StrongMap[str] = StrongMap(f"{name}.fired", str)
-        """The last timer whose calls any version has made, moved `earlier` by that version's `delay_s`."""
+        """The last timer whose callbacks have run. Its time excludes `delay_s`, which varies by version."""
         self.calls: StrongMap[list[UserCall]] = StrongMap(
             f"{name}.calls", list[UserCall], payload_hook=payload_hook
         )
-        """Calls that have failed, by timer or by `QUEUE` and key. The live version makes them one by one."""
+        """Deferred callbacks, by timer name or by `QUEUE` plus key. The live version runs them one by one."""
         # The keys of the others are `versioned`.
         self.cells: StrongMap[bytes] = StrongMap(f"{name}.cells", bytes, payload_hook=payload_hook)
-        """See `read_cell`. A map of `Cell` would go through a long buffer six times for each change."""
+        """The encoded `Cell` of each key. A typed map would traverse a long buffer six times per change."""
         self.timers: StrongMap[ViewTimer] = StrongMap(f"{name}.timers", ViewTimer, payload_hook=payload_hook)
         self.positions: StrongMap[ViewPosition] = StrongMap(f"{name}.positions", ViewPosition)
-        """By `topic/partition`."""
+        """Each version's progress in each input partition, by `version/topic/partition`."""
         self.watermarks: StrongMap[float] = StrongMap(f"{name}.watermarks", float)
 
     def bind(self, runtime: Runtime) -> None:
@@ -86,30 +86,30 @@ class ViewTables:
 
 
 def read_cell(stored: bytes | None) -> Cell:
-    """Return the cell that `ViewTables.cells` has for a key, or an empty one."""
+    """Decode the stored state of a view's key, or return an empty `Cell` if there is none."""
     return Cell() if stored is None else _decode_cell(stored)
 
 
 def versioned(version: int, key: str = "") -> str:
-    """Return `key` within the state of one version. Lower versions sort first."""
+    """Return `key` prefixed with a view's version number. Lower versions sort first."""
     return f"{version:06}/{key}"
 
 
 def timer(due: float, key: str) -> str:
-    """Return the timer of a cell. Timers sort by time, and those of a cell within one second are the same."""
+    """Return the name of the expiry timer for `key`. Names sort by due time, rounded up to a second."""
     return f"{math.ceil(due):012}/k{key}"
 
 
 def timer_of_event(time: float, partition: int, offset: int) -> str:
-    """Return the timer in which an event waits. It comes before those of cells that are due with it."""
+    """Return the name of a timer that holds an event. It sorts before expiry timers of the same second."""
     return f"{math.floor(time) + 1:012}/e{time % 1:.6f}/{partition}.{offset:016}"
 
 
 def earlier(timer: str, seconds: int) -> str:
-    """Return the name that a timer would have if it were due so many seconds earlier."""
+    """Return the name that a timer would have if it were due `seconds` earlier."""
     return f"{due_of(timer) - seconds:012}/{timer.partition('/')[2]}"
 
 
 def due_of(timer: str) -> int:
-    """Return when a timer is due. The empty timer comes before all others."""
+    """Return the due time in a timer's name, or 0 for the empty name."""
     return int(timer.partition("/")[0] or 0)

@@ -31,9 +31,9 @@ from coterie._core.ports.store import Put, Store
 from coterie._core.storage.commits import EXECUTION_KEYS, items_per_commit
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
+from ..consuming.handling import EventRange, SplitBatch
 from ..definition import check_plain_functions
 from ..events import ONLY, encode, header, time_of
-from ..handling import EventRange, SplitBatch
 from ..topic import Subscription
 from .operators import Cell, Input, JoinOperator, Operator, SlidingJoin, UserCall
 from .tables import (
@@ -50,26 +50,30 @@ from .tables import (
 )
 from .windows import Buffering, LateEvent, ViewPosition, timestamp
 
-__all__ = ["BaseView", "ViewStatus", "Views", "is_group_of_view", "room_in"]
+__all__ = ["BaseView", "ViewStatus", "Views", "is_group_of_view", "keys_per_commit"]
 
 _log = logging.getLogger("coterie.topics")
 
-_POLL_S, _POLLS = 0.25, 20
-"""The interval and number of polls while a batch is blocked. Then the consumer logs that and retries."""
+_POLL_S = 0.25
+_POLLS = 20
+"""How many times a blocked batch polls before the consumer logs the wait and retries it."""
 _MAX_VERSIONS = 999_999
 _MAX_EVENTS = 1000
-_MAX_QUEUES, _MAX_QUEUE_BYTES, _CALL_BYTES = 100, 256_000, 256
-"""Limits for queued callbacks: keys with a queue, bytes per queue, and the fixed overhead per call."""
+_MAX_QUEUES = 100
+"""How many keys may have a queue of callbacks that an outage has delayed."""
+_MAX_QUEUE_BYTES = 256_000
+_CALL_BYTES = 256
+"""The fixed overhead that each queued callback counts toward `_MAX_QUEUE_BYTES`."""
 _GROUP = "view-"
 _RESERVED_KEYS = EXECUTION_KEYS + 10
 """The keys of a commit that are reserved for a batch's own bookkeeping, such as its position."""
 CELL_KEYS = 3
-"""The keys of a commit that one cell uses: a check and a write of the cell, and a write to the map."""
+"""How many Store keys a commit needs per view key: a check and a write of its state, and a map write."""
 CALL_KEYS = 3
 """The keys of a commit that one user callback is expected to use. A batch that needs more is split."""
 
 
-def room_in(store: Store) -> int:
+def keys_per_commit(store: Store) -> int:
     """Return how many keys of a commit a view can use for its events or its timers."""
     return items_per_commit(store, reserve=_RESERVED_KEYS)
 
@@ -93,7 +97,7 @@ class ViewStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Part(NamedTuple):
-    """Events that are added to the cell `key` together."""
+    """The events of a batch that are applied together to the state (cell) of one key."""
 
     key: str
     time: float
@@ -140,7 +144,7 @@ class BaseView:
                 source.topic,
                 group=f"{_GROUP}{name}-v{version}",
                 handler=partial(self._apply, index),
-                gives="stretch",
+                gives="range",
                 most=_MAX_EVENTS,
                 retry=Retry(attempts=1),  # A fold is a pure function, so a retry would fail again.
                 start="earliest",
@@ -167,19 +171,20 @@ class BaseView:
         return versioned(self.version, key)
 
     async def load(self, txn: Transaction, keys: Iterable[str]) -> dict[str, Cell]:
-        """Read the cells with these keys concurrently."""
-        distinct, table = [*dict.fromkeys(keys)], self.tables.cells
+        """Read the stored state (cell) of each key, concurrently."""
+        distinct = [*dict.fromkeys(keys)]
+        table = self.tables.cells
         cells = await read_many(txn.draft.store, distinct, lambda key: txn.get(table, self.own(key)))
         return dict(zip(distinct, map(read_cell, cells), strict=True))
 
     def save(self, txn: Transaction, key: str, cell: Cell) -> None:
-        """Write a cell, or delete it if it is empty."""
+        """Write the state (cell) of a key, or delete it if it is empty."""
         if cell.result or cell.events or cell.settled:
             txn.put(self.tables.cells, self.own(key), encode(cell))
         else:
             txn.delete(self.tables.cells, self.own(key))
 
-    def show(self, txn: Transaction, key: str, cell: Cell) -> None:
+    def write_result(self, txn: Transaction, key: str, cell: Cell) -> None:
         """Write a cell's result to the view's map, or delete the key if the cell has no result."""
         if self.into is None:
             return
@@ -195,64 +200,69 @@ class BaseView:
                 raise InvalidArgument(
                     f"a timer of the key {each.key!r} was dropped for {each.error}", hint="drop the letter"
                 )
-            if inspect.isawaitable(result := self.operator.run(txn, each)):
+            result = self.operator.run(txn, each)
+            if inspect.isawaitable(result):
                 await result
 
     def retried(self, letter: Record) -> Put:
         """Return the write that queues a dead-lettered callback for another attempt."""
-        calls, call = (
-            self.tables.calls,
-            msgspec.msgpack.decode(self.payload_hook.decode(letter.value), type=UserCall),
-        )
+        calls = self.tables.calls
+        call = msgspec.msgpack.decode(self.payload_hook.decode(letter.value), type=UserCall)
         return Put(binding_of(calls).prefix + timer(0, header(letter, "offset")), calls.encode([call]))
 
-    async def _apply(self, source: int, stretch: EventRange, txn: Transaction) -> None:
+    async def _apply(self, source: int, batch: EventRange, txn: Transaction) -> None:
         """Apply consecutive events of one partition."""
-        operator, tables, events = self.operator, self.tables, stretch.events
-        partition = f"{operator.sources[source].topic.name}/{stretch.partition}"
-        live = await self._take_turn(txn, partition, events)
+        operator = self.operator
+        tables = self.tables
+        events = batch.events
+        partition = f"{operator.sources[source].topic.name}/{batch.partition}"
+        live = await self._wait_until_allowed(txn, partition, events)
         watermark = await txn.get(tables.watermarks, self.own(), 0.0) if operator.window else 0.0
-        inputs, parts = self._plan(source, stretch, watermark, room_in(txn.draft.store))
+        inputs, parts = self._plan(source, batch, watermark, keys_per_commit(txn.draft.store))
         cells = await self.load(txn, (part.key for part in parts))
         # Check for queues after reading the cells. Queueing a call also changes its cell, so the commit
         # conflicts if this check misses a new queue.
-        has_queues = live and operator.reacts_at_once and await self._count_queues(1) > 0
-        stop, max_bytes = math.inf, txn.draft.store.guarantees.max_value_bytes
-        if not live and isinstance(
-            operator, JoinOperator
-        ):  # A standby must not fire timers whose callbacks have not run yet.
+        has_queues = live and operator.calls_per_event and await self._count_queues(1) > 0
+        stop = math.inf
+        max_bytes = txn.draft.store.guarantees.max_value_bytes
+        if not live and isinstance(operator, JoinOperator):
+            # A standby must not fire timers whose callbacks have not run yet.
             stop = due_of(await tables.fired.get(CONTROL, "")) + operator.delay_s
         for done, (key, time, added, timers) in enumerate(parts):
             cell = cells[key]
             # Only buffers can fill up, and their parts hold a single event each.
             if operator.is_ahead(cell, added[0], max_bytes, stop):
-                raise (
-                    SplitBatch(done)
-                    if done
-                    else await self._wait_for_room(partition, key, stretch, added[0], max_bytes)
-                )
+                if done:
+                    raise SplitBatch(done)
+                raise await self._wait_for_room(partition, key, batch, added[0], max_bytes)
             if isinstance(operator.window, Buffering) or not cell.result:
                 for name in timers:
                     txn.put(tables.timers, self.own(name), ViewTimer(key))
-            if (calls := operator.add(cell, added, time)) and live:
-                self.show(txn, key, cell)
-                if not has_queues or (queue := await txn.get(tables.calls, QUEUE + key)) is None:
+            calls = operator.add(cell, added, time)
+            if calls and live:
+                self.write_result(txn, key, cell)
+                queue = await self._queue_of(txn, key) if has_queues else None
+                if queue is None:
                     await self._call_now(txn, calls, len(events))
                 elif not self._enqueue(txn, queue, calls):
                     full = f"{self!r} waits: too many calls for the key {key!r} wait for an outage to end"
                     raise SplitBatch(done) if done else Unavailable(full, outcome=Outcome.NOT_APPLIED)
         if not live:
             await self._copy_matches(txn, cells)
+        self._save_all(txn, cells, live=live)
+        await self._advance_position(txn, partition, batch, inputs, in_timers=not parts)
+
+    def _save_all(self, txn: Transaction, cells: dict[str, Cell], *, live: bool) -> None:
         for key, cell in cells.items():
             self.save(txn, key, cell)
             if live:
-                self.show(txn, key, cell)
-        await self._advance_position(txn, partition, stretch, inputs, in_timers=not parts)
+                self.write_result(txn, key, cell)
 
     async def _copy_matches(self, txn: Transaction, cells: dict[str, Cell]) -> None:
-        """In a standby, copy the `matched` flags of buffered events from the live version's cells."""
+        """In a standby version of a join, copy which buffered events have matched from the live version."""
         if isinstance(self.operator, SlidingJoin):
-            live, table = (await txn.get(self.tables.control, CONTROL, Control(0))).live, self.tables.cells
+            live = (await txn.get(self.tables.control, CONTROL, Control(0))).live
+            table = self.tables.cells
             # Read outside the transaction, because the live cells change constantly and would cause
             # conflicts.
             stored = await asyncio.gather(*(table.get(versioned(live, key)) for key in cells))
@@ -263,7 +273,7 @@ class BaseView:
         self,
         txn: Transaction,
         partition: str,
-        stretch: EventRange,
+        batch: EventRange,
         inputs: Sequence[Input],
         *,
         in_timers: bool,
@@ -272,13 +282,15 @@ class BaseView:
 
         With `in_timers`, the events belong to no cell yet, and are stored in timers until they do.
         """
-        operator, tables, events = self.operator, self.tables, stretch.events
+        operator = self.operator
+        tables = self.tables
+        events = batch.events
         position = await txn.get(tables.positions, self.own(partition), ViewPosition(events[0].offset))
         if operator.window is not None:
             for event, stored in zip(inputs, events, strict=True):
                 position = operator.window.seen(position, event.time, event.published)
                 if in_timers:
-                    name = timer_of_event(event.time, stretch.partition, stored.offset)
+                    name = timer_of_event(event.time, batch.partition, stored.offset)
                     txn.put(tables.timers, self.own(name), ViewTimer(event.key, operator.buffered(event)))
                     for due in operator.closes(event.time):
                         txn.put(tables.timers, self.own(timer(due, event.key)), ViewTimer(event.key))
@@ -287,6 +299,9 @@ class BaseView:
             position, offset=events[-1].offset + 1, retention_s=retention_s, kind=operator.kind
         )
         txn.put(tables.positions, self.own(partition), position)
+
+    async def _queue_of(self, txn: Transaction, key: str) -> list[UserCall] | None:
+        return await txn.get(self.tables.calls, QUEUE + key)
 
     async def _count_queues(self, most: int) -> int:
         return len([each async for each in self.tables.calls.scan(QUEUE, limit=most)])
@@ -310,8 +325,10 @@ class BaseView:
 
         A queue that has filled up accepts nothing until it is empty again.
         """
-        load = (queue[-1].load if queue else 0) + sum(_CALL_BYTES + len(encode(each)) for each in calls)
-        if has_room := not queue or load <= _MAX_QUEUE_BYTES:
+        load = queue[-1].load if queue else 0
+        load += sum(_CALL_BYTES + len(encode(each)) for each in calls)
+        has_room = not queue or load <= _MAX_QUEUE_BYTES
+        if has_room:
             txn.put(
                 self.tables.calls,
                 QUEUE + calls[0].key,
@@ -320,13 +337,14 @@ class BaseView:
         return has_room
 
     async def _wait_for_room(
-        self, partition: str, key: str, stretch: EventRange, event: Input, max_bytes: int
+        self, partition: str, key: str, batch: EventRange, event: Input, max_bytes: int
     ) -> Exception:
-        """Wait for the other inputs or the timers to catch up with an event.
+        """Wait for room in a key's full buffer, which frees up as the other inputs and timers catch up.
 
-        Return the exception to raise.
+        Returns the exception to raise: `SplitBatch` to retry at once, or `Unavailable` after a timeout.
         """
-        tables, window = self.tables, self.operator.window
+        tables = self.tables
+        window = self.operator.window
         assert window is not None  # noqa: S101 - it has a buffer
 
         def seen(position: ViewPosition) -> ViewPosition:
@@ -335,41 +353,49 @@ class BaseView:
         # The watermark must reflect this input's progress, even though the event is not applied yet.
         with within_scope(None):
             await tables.positions.update(
-                self.own(partition), seen, default=ViewPosition(stretch.events[0].offset)
+                self.own(partition), seen, default=ViewPosition(batch.events[0].offset)
             )
             for _ in range(_POLLS):
                 await asyncio.sleep(_POLL_S)
                 cell = read_cell(await tables.cells.get(self.own(key)))
                 if not self.operator.is_ahead(cell, event, max_bytes):
-                    return SplitBatch(len(stretch.events))
+                    return SplitBatch(len(batch.events))
         return Unavailable(
             f"{self!r} is ahead in {partition}, and waits for its other inputs", outcome=Outcome.NOT_APPLIED
         )
 
     def _plan(
-        self, source: int, stretch: EventRange, watermark: float, room: int
+        self, source: int, batch: EventRange, watermark: float, room: int
     ) -> tuple[list[Input], list[_Part]]:
-        """Return the events as inputs, and the parts to add to each cell.
+        """Convert a batch of events to `Input`s, and group them by the key state (cell) that they update.
 
         Raises `SplitBatch` if the batch needs more keys than one commit allows.
         """
-        operator, inputs, known, timers = self.operator, list[Input](), set[str](), set[str]()
-        one_by_one = operator.reacts_at_once or isinstance(operator.window, Buffering)
+        operator = self.operator
+        inputs = list[Input]()
+        known = set[str]()
+        timers = set[str]()
+        one_by_one = operator.calls_per_event or isinstance(operator.window, Buffering)
         parts: dict[object, _Part] = {}
-        for stored, value in zip(stretch.events, stretch.values, strict=True):
+        for stored, value in zip(batch.events, batch.values, strict=True):
             try:
                 event = self._input(source, stored, value, watermark)
             except Exception:
-                if len(stretch.events) > 1:  # Isolate the bad event, so that only it becomes a dead letter.
+                if len(batch.events) > 1:  # Isolate the bad event, so that only it becomes a dead letter.
                     raise SplitBatch(len(inputs) or 1) from None
                 raise
             cells = operator.cells(event)
-            room -= CALL_KEYS * operator.reacts_at_once + (not cells) * (1 + len(operator.closes(0)))
+            if operator.calls_per_event:
+                room -= CALL_KEYS
+            if not cells:
+                room -= 1 + len(operator.closes(0))
             for key, time in cells:
                 if one_by_one or key not in parts:
                     new = sorted({timer(due, key) for due in operator.timers(time)} - timers)
                     parts[len(parts) if one_by_one else key] = _Part(key, time, [event], new)
-                    room -= len(new) + CELL_KEYS * (key not in known)
+                    room -= len(new)
+                    if key not in known:
+                        room -= CELL_KEYS
                     timers.update(new)
                     known.add(key)
                 else:
@@ -379,8 +405,8 @@ class BaseView:
             inputs.append(event)
         return inputs, [*parts.values()]
 
-    async def _take_turn(self, txn: Transaction, partition: str, events: Sequence[Stored]) -> bool:
-        """Wait until the events may be applied, and return whether this version is live."""
+    async def _wait_until_allowed(self, txn: Transaction, partition: str, events: Sequence[Stored]) -> bool:
+        """Wait until this version of the view may apply the events, and return whether it is the live one."""
         control = await txn.get(self.tables.control, CONTROL)
         if control is None:
             control = Control(self.version)
@@ -405,13 +431,14 @@ class BaseView:
             why = f"is retired; to go back to it, deploy it with a version above {control.live}"
         raise Unavailable(f"{self!r} {why}", outcome=Outcome.NOT_APPLIED)
 
-    def _input(self, source: int, stored: Stored, value: Any, watermark: float) -> Input:
+    def _input(self, source: int, stored: Stored, value: object, watermark: float) -> Input:
         _, key_of, at = self.operator.sources[source]
         key = stored.record.key if key_of is None else key_of(value)
         if type(key) is not str or not key:
             raise InvalidArgument(f"a key of the view {self.name!r} must be a non-empty str, not {key!r:.60}")
         published = time_of(stored) if stored.record.headers else stored.time
-        event = Input(source, key, published if at is None else timestamp(at(value)), published, value)
+        time = published if at is None else timestamp(at(value))
+        event = Input(source, key, time, published, value)
         if at is None and self.operator.is_late(event, watermark) and not header(stored.record, ONLY):
             # The event is late only because the outbox was slow, so use the time at which it reached the Log.
             event.time = event.published = stored.time

@@ -61,7 +61,7 @@ class ViewPosition(msgspec.Struct, frozen=True):
     retention_s: float = 0.0
     """The topic's retention, as declared by this version of the application."""
     kind: str = ""
-    """The `Operator.kind` of the version."""
+    """The kind of view or join that this version is. A new version must be of the same kind."""
 
 
 class PartitionActivity(NamedTuple):
@@ -95,7 +95,9 @@ class Window:
             return before
         since, until = before.punctual
         if published - time <= _PUNCTUAL_S:
-            since, until = since if published - until <= self.idle_s else published, published
+            if published - until > self.idle_s:
+                since = published
+            until = published
         newest = max(before.newest, min(time, published))
         return ViewPosition(before.first, before.offset, newest, published, (since, until))
 
@@ -139,7 +141,8 @@ class Aligned(Window):
     def containing(self, time: float) -> Sequence[tuple[str, float]]:
         """Return the key suffix and the end time of each window that contains `time`, in order."""
         step_s = self.step_s
-        first, last = math.floor((time - self.seconds) / step_s) + 1, math.floor(time / step_s)
+        first = math.floor((time - self.seconds) / step_s) + 1
+        last = math.floor(time / step_s)
         return _windows(first, last, step_s, self.seconds)
 
     def key(self, key: str, time: datetime) -> str:
@@ -217,9 +220,11 @@ def timestamp(time: object) -> float:
 
     Raises `InvalidArgument` unless `time` is a timezone-aware `datetime` from 1970 or later.
     """
-    if not isinstance(time, datetime) or time.tzinfo is None or (seconds := time.timestamp()) < 0:
-        raise InvalidArgument(
-            f"an event time must be a datetime with a time zone, from 1970 on, not {time!r:.80}",
-            hint="datetime.now(UTC) is one",
-        )
-    return seconds
+    if isinstance(time, datetime) and time.tzinfo is not None:
+        seconds = time.timestamp()
+        if seconds >= 0:
+            return seconds
+    raise InvalidArgument(
+        f"an event time must be a datetime with a time zone, from 1970 on, not {time!r:.80}",
+        hint="datetime.now(UTC) is one",
+    )

@@ -26,22 +26,25 @@ __all__ = ["Anchor", "Ethereum"]
 
 
 class Anchor(msgspec.Struct, frozen=True):
-    """A checkpoint, and the transaction whose data is the SHA-256 of its lines before the signatures."""
+    """A ledger's checkpoint, and the Ethereum transaction whose data is the SHA-256 of `Checkpoint.body`."""
 
     checkpoint: str
     mined: Mined
 
 
 class Ethereum:
-    """The chain `chain_id`, whose JSON-RPC server is at `url`. A node does not start if that is another one.
+    """Connects an app to the chain `chain_id`, through the JSON-RPC server at `url`.
 
-    Logs and errors do not show the URL, since providers put API keys in it. To send, give the file `key_file`
-    or the environment variable `key_env` with the private key of an account that nothing else uses. To change
-    the key, put the new one in a line before it, and restart the nodes.
+    A node does not start if the server belongs to another chain. Logs and errors do not show the URL, since
+    providers put API keys in it.
 
-    No transaction offers more than `max_fee_gwei` for a unit of gas. A chain that does not
-    finalize its blocks needs `confirmations`: below how many others a block is taken for final.
-    `poll_s` is how often the server is asked for news.
+    To send, give the file `key_file` or the environment variable `key_env` with the private key of an account
+    that nothing else uses. To change the key, put the new key on a line before the old one, and restart the
+    nodes.
+
+    No transaction offers more than `max_fee_gwei` per unit of gas. A chain that does not finalize its blocks
+    needs `confirmations`: a block counts as final once this many blocks follow it. The server is polled every
+    `poll_s` seconds.
     """
 
     def __init__(
@@ -85,12 +88,13 @@ class Ethereum:
 
     @property
     def send(self) -> Workflow[[ChainCall], Mined]:
-        """Sends a transaction exactly once, and ends when it is final: `await step(chain.send, call)`.
+        """The workflow that sends a transaction exactly once: `await step(chain.send, call)`.
 
-        Raises `Rejected` if the call would fail. Once it has begun, it cannot be cancelled. It raises its fee
-        while it waits, and is parked if another program has used its nonce.
+        A run ends when its transaction is final, and raises `Rejected` if the call would fail. Once a run has
+        reserved its nonce, it cannot be cancelled. It raises its fee while it waits, and is parked if another
+        program has used the nonce.
         """
-        return self._signing().send
+        return self._require_sender().send
 
     def events(self, name: str, *, address: str, start: int) -> Topic[ChainLog]:
         """Declare the topic `name`, with each event of the contract at `address` from the block `start` on.
@@ -107,11 +111,13 @@ class Ethereum:
         return topic
 
     def anchor(self, ledger: Ledger[Any], *, every_s: float = 3600.0) -> StrongMap[Anchor]:
-        """Send the digest of each new checkpoint to the account itself, at most every `every_s` seconds.
+        """Record the hash of the ledger's latest checkpoint on the chain, at most every `every_s` seconds.
 
-        Returns the map of anchors, by the size of the ledger in 16 digits.
+        The hash is the data of a transaction from the account to itself. Returns the map of anchors, whose
+        keys are the ledger's sizes, padded with zeros to 16 digits.
         """
-        sender, name = self._signing(), f"{self._name}-anchor-{ledger.name}"
+        sender = self._require_sender()
+        name = f"{self._name}-anchor-{ledger.name}"
         anchors = self._app.map(name, Anchor)
 
         async def anchor(text: str, account: str) -> None:
@@ -123,14 +129,17 @@ class Ethereum:
 
         async def start() -> None:
             checkpoint = await ledger.checkpoint()
-            if checkpoint and checkpoint.size and not await anchors.get(key := f"{checkpoint.size:016}"):
+            if checkpoint is None or not checkpoint.size:
+                return
+            key = f"{checkpoint.size:016}"
+            if not await anchors.get(key):
                 with suppress(AlreadyExists):
                     await workflow.options(id=key).start(checkpoint.text, (await sender.account()).address)
 
         self._app.every(every_s, name=name)(start)
         return anchors
 
-    def _signing(self) -> Sender:
+    def _require_sender(self) -> Sender:
         if self._sender is None:
             raise InvalidConfiguration(
                 f"{self._rpc.name} has no key to send with", hint="declare it with key_file= or key_env="

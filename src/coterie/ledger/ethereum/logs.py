@@ -1,4 +1,7 @@
-"""Publishes the events of final blocks, in the commit that moves a cursor."""
+"""Publishes a contract's events from finalized blocks to a topic.
+
+Events and the cursor are written in one transaction, so each event is published exactly once.
+"""
 
 from __future__ import annotations
 
@@ -28,14 +31,14 @@ _SAVE_BLOCKS = 100
 
 
 class ChainLog(msgspec.Struct, frozen=True):
-    """An event of a contract, as the chain has it. Decode `topics` and `data` with its ABI."""
+    """A raw event of a contract. Decode `topics` and `data` with the contract's ABI."""
 
     address: str
     topics: tuple[str, ...]
     data: bytes
     block: int
     position: int
-    """Among all events of its block."""
+    """The event's index among all events of its block (`logIndex`)."""
     transaction: str
 
 
@@ -48,17 +51,20 @@ class _Log(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class _Cursor(msgspec.Struct, frozen=True):
-    """The next event is that at `position` or later, in the block whose parent has the hash `parent`."""
+    """The block number and log index at which publishing continues.
+
+    `parent` is the expected hash of the previous block, which reveals a reorganisation of the chain.
+    """
 
     block: int
     position: int = 0
     parent: str = ""
     hash: str = ""
-    """That of the block itself, once some of its events are published."""
+    """The hash of the cursor's block if some of its events are already published, and otherwise empty."""
 
 
 class ContractFollower:
-    """Follows the contract at `address` from the block `start` on, on one node at a time."""
+    """Publishes the events of the contract at `address` from the block `start` on. Runs on one leader."""
 
     def __init__(
         self, app: App, rpc: EthereumRpc, topic: Topic[ChainLog], *, address: str, start: int, poll_s: float
@@ -67,7 +73,8 @@ class ContractFollower:
         self._address = address
         self._start = start
         self._poll_s = poll_s
-        self._cursors = cursors = declare_map(app, StrongMap(f"{topic.name}.cursor", _Cursor))
+        cursors = declare_map(app, StrongMap(f"{topic.name}.cursor", _Cursor))
+        self._cursors = cursors
 
         @app.transactional
         async def publish(
@@ -93,7 +100,8 @@ class ContractFollower:
             await asyncio.sleep(self._poll_s)
 
     async def _catch_up(self) -> None:
-        saved, final = await self._cursors.get(_CURSOR), await self._rpc.final_height()
+        saved = await self._cursors.get(_CURSOR)
+        final = await self._rpc.final_height()
         cursor = saved or _Cursor(self._start)
         while cursor.block <= final:
             block = await self._rpc.block(cursor.block)
@@ -104,37 +112,41 @@ class ContractFollower:
                     "and with more confirmations",
                 )
             logs = [each for each in await self._logs(block) if each.position >= cursor.position]
-            while len(logs) > (most := self._fitting(logs)):
-                after = _Cursor(cursor.block, logs[most].position, block.parent_hash, block.hash)
-                await self._publish(saved, after, logs[:most])
-                saved, logs = after, logs[most:]
+            while len(logs) > (count := self._batch_size(logs)):
+                after = _Cursor(cursor.block, logs[count].position, block.parent_hash, block.hash)
+                await self._publish(saved, after, logs[:count])
+                saved = after
+                logs = logs[count:]
             cursor = _Cursor(cursor.block + 1, 0, block.hash)
             if logs or cursor.block > final or cursor.block % _SAVE_BLOCKS == 0:
                 await self._publish(saved, cursor, logs)
                 saved = cursor
 
-    def _fitting(self, logs: Sequence[ChainLog]) -> int:
-        """Return how many of the first events one commit takes; at least one."""
+    def _batch_size(self, logs: Sequence[ChainLog]) -> int:
+        """Return how many events from the start of `logs` fit in one commit, but at least one."""
         store = binding_of(self._cursors).store
-        sizes = accumulate(
-            len(each.data) for each in logs[: items_per_commit(store, reserve=EXECUTION_KEYS + 2)]
-        )
-        return max(1, sum(size <= piece_bytes(store) for size in sizes))
+        max_events = items_per_commit(store, reserve=EXECUTION_KEYS + 2)
+        totals = accumulate(len(each.data) for each in logs[:max_events])
+        fitting = [total for total in totals if total <= piece_bytes(store)]
+        return max(1, len(fitting))
 
     async def _logs(self, block: ChainBlock) -> list[ChainLog]:
-        """Ask by hash. For a height, a server that lags would answer that there are none."""
-        found = await self._rpc.ask(
+        """Fetch the contract's events in `block`, in order.
+
+        The request names the block's hash. Given a height, a server that lags would return no events.
+        """
+        found = await self._rpc.request(
             list[_Log], "eth_getLogs", {"blockHash": block.hash, "address": self._address}
         )
         logs = [
             ChainLog(
-                e.address,
-                e.topics,
-                bytes.fromhex(e.data[2:]),
+                each.address,
+                each.topics,
+                bytes.fromhex(each.data[2:]),
                 block.height,
-                int(e.log_index, 16),
-                e.transaction_hash,
+                int(each.log_index, 16),
+                each.transaction_hash,
             )
-            for e in found
+            for each in found
         ]
         return sorted(logs, key=lambda each: each.position)

@@ -1,6 +1,6 @@
-"""A client of one chain. Source: "Ethereum JSON-RPC Specification".
+"""A JSON-RPC client for one Ethereum chain. Source: "Ethereum JSON-RPC Specification".
 
-Providers put an API key into the URL, so no message has it, nor the text of an error that might quote it.
+Providers put an API key into the URL, so errors and logs must never quote the URL.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ T = TypeVar("T")
 
 ADDRESS = re.compile(r"0x[0-9a-fA-F]{40}")
 Quantity = Annotated[str, msgspec.Meta(pattern="^0x[0-9a-fA-F]{1,64}$")]
-"""A number as the server writes it."""
-_TIMEOUT_S, _CONNECT_S = 30, 5
-_MAX_ANSWER_BYTES = 64 * 1024 * 1024
+"""An integer in Ethereum's JSON-RPC encoding: a hexadecimal string such as `0x1a`."""
+_TIMEOUT_S = 30
+_CONNECT_S = 5
+_MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 
 
 class RpcRefused(Unavailable):
-    """The server has answered with an error. Unless the caller knows better, that is an outage."""
+    """The server has returned a JSON-RPC error. Unless the caller handles it, it counts as an outage."""
 
 
 class ChainBlock(msgspec.Struct, frozen=True, rename="camel"):
@@ -46,13 +47,16 @@ class _Error(msgspec.Struct):
     message: str = ""
 
 
-class _Answer(msgspec.Struct):
+class _Response(msgspec.Struct):
     result: msgspec.Raw = msgspec.Raw(b"null")
     error: _Error | None = None
 
 
 class EthereumRpc:
-    """With `confirmations`, a block is final below so many others. Otherwise the chain says when it is."""
+    """Sends JSON-RPC requests to the server of one chain.
+
+    A block is final once `confirmations` blocks follow it or, if that is None, once the chain finalizes it.
+    """
 
     def __init__(self, name: str, url: str, chain_id: int, confirmations: int | None) -> None:
         self.name: str = f"the chain {name!r}"
@@ -65,7 +69,10 @@ class EthereumRpc:
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[None]:
-        """Keep connections while a node runs. It starts during an outage, but not on another chain."""
+        """Keep an HTTP session open while a node runs.
+
+        Raises `InvalidConfiguration` if the URL leads to the wrong chain, but tolerates an outage.
+        """
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(total=_TIMEOUT_S, connect=_CONNECT_S)
@@ -75,19 +82,18 @@ class EthereumRpc:
                 await self._check_url()
             yield
 
-    async def ask(self, result: type[T], method: str, *parameters: object) -> T:
-        """Return the result of a method. Raises `RpcRefused` or `Unavailable`."""
+    async def request(self, result: type[T], method: str, *parameters: object) -> T:
+        """Call a JSON-RPC method, and decode its result. Raises `RpcRefused` or `Unavailable`."""
         await self._check_url()
-        return await self._ask(result, method, parameters)
+        return await self._post(result, method, parameters)
 
     async def number(self, method: str, *parameters: object) -> int:
-        return int(await self.ask(Quantity, method, *parameters), 16)
+        return int(await self.request(Quantity, method, *parameters), 16)
 
     async def block(self, which: int | str) -> ChainBlock:
         """Return a block by its height, or by a tag such as `latest`."""
-        return await self.ask(
-            ChainBlock, "eth_getBlockByNumber", hex(which) if isinstance(which, int) else which, False
-        )
+        tag = hex(which) if isinstance(which, int) else which
+        return await self.request(ChainBlock, "eth_getBlockByNumber", tag, False)
 
     async def final_height(self) -> int:
         """Return the height of the latest block that no reorganisation will replace."""
@@ -100,33 +106,39 @@ class EthereumRpc:
             return
         if not re.match(r"https?://[^/]", self._url):
             raise InvalidConfiguration(f"the URL of {self.name} must begin with https:// or http://")
-        if (found := int(await self._ask(Quantity, "eth_chainId", ()), 16)) != self.chain_id:
+        found = int(await self._post(Quantity, "eth_chainId", ()), 16)
+        if found != self.chain_id:
             raise InvalidConfiguration(f"the URL of {self.name} leads to chain {found}, not {self.chain_id}")
         self._is_checked = True
 
-    async def _ask(self, result: type[T], method: str, parameters: tuple[object, ...]) -> T:
+    async def _post(self, result: type[T], method: str, parameters: tuple[object, ...]) -> T:
         import aiohttp
 
         http: aiohttp.ClientSession = current().bindings[aiohttp.ClientSession, self]
-        request, body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}, bytearray()
+        request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}
+        body = bytearray()
         problem = "an answer that cannot be read"
         try:
             async with http.post(self._url, json=request, allow_redirects=False) as reply:
-                problem = problem if reply.ok else f"the status {reply.status}"
-                while piece := await reply.content.read(_MAX_ANSWER_BYTES - len(body)):
+                if not reply.ok:
+                    problem = f"the status {reply.status}"
+                while piece := await reply.content.read(_MAX_RESPONSE_BYTES - len(body)):
                     body += piece
-            if (answer := msgspec.json.decode(body, type=_Answer)).error is None:
-                return msgspec.json.decode(answer.result, type=result)
+            response = msgspec.json.decode(body, type=_Response)
+            if response.error is None:
+                return msgspec.json.decode(response.result, type=result)
         except (aiohttp.ClientError, TimeoutError, RuntimeError) as error:  # The last: the node is closing.
             problem = type(error).__name__
         except (msgspec.DecodeError, ValueError):  # Also `null` for a block: a server may lag behind others.
             pass
         else:
-            raise RpcRefused(f"{self.name} refuses {method}: {_without(self._url, answer.error.message)}")
+            raise RpcRefused(
+                f"{self.name} refuses {method}: {_redact_url(self._url, response.error.message)}"
+            )
         raise Unavailable(f"{method} at {self.name} has ended with {problem}")
 
 
-def _without(url: str, message: str) -> str:
+def _redact_url(url: str, message: str) -> str:
     for part in (url, *re.findall(r"[\w-]{8,}", url), *re.findall(r"//[^/:]*:([^/]+)@", url)):
         message = message.replace(part, "(secret)")
     return redact(message, 300)

@@ -1,8 +1,9 @@
-"""The workflow that sends a transaction once.
+"""The workflow that sends an Ethereum transaction exactly once.
 
-A chain takes one transaction for each nonce of an account. So a run reserves its nonce in the engine, records
-all that it signs before anybody sees it, and never signs with another nonce. It cannot ask the chain alone:
-equal payments would get one nonce and one hash, and each would take the other's success for its own.
+A chain accepts one transaction for each nonce of an account. A run therefore reserves its nonce in the
+engine, records each signed transaction before broadcasting it, and never signs with another nonce. Reading
+the nonce from the chain would not be enough: two equal payments would get the same nonce and hash, and both
+would report success for one transfer.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ __all__ = ["ChainCall", "Mined", "Rejected", "Sender"]
 
 _log = logging.getLogger("coterie.ethereum")
 
-_PATIENCE = 10
-"""After so many looks without a receipt, a transaction offers a higher fee."""
+_POLLS_PER_FEE = 10
+"""After this many polls without a receipt, a transaction is replaced by one with a higher fee."""
 _TRANSFER_GAS = 21_000
 _FAILS = re.compile(
     r"revert|insufficient funds|gas required exceeds|out of ?(gas|funds)|invalid opcode|evm error",
     re.IGNORECASE,
 )
-"""How servers say that a call cannot succeed. They share no code for it."""
+"""Matches the error messages of servers for a call that cannot succeed. There is no standard error code."""
 
 
 class Rejected(Exception):
@@ -86,11 +87,12 @@ class _Order(msgspec.Struct, frozen=True):
 
 
 class _Signed(msgspec.Struct, frozen=True):
+    """A signed transaction. `fee` and `tip` are the maximum total and priority fees, in wei per gas."""
+
     hash: str
     raw: str
     fee: int
     tip: int
-    """Both in wei for each unit of gas."""
 
 
 class _Receipt(msgspec.Struct, frozen=True, rename="camel"):
@@ -102,16 +104,18 @@ class _Receipt(msgspec.Struct, frozen=True, rename="camel"):
 _MAYBE_RECEIPT = cast("type[_Receipt | None]", _Receipt | None)
 
 
-class _Look(NamedTuple):
+class _Status(NamedTuple):
+    """The status of a sent transaction, according to one poll of the chain."""
+
     mined: Mined | None = None
     is_in_a_block: bool = False
     is_taken: bool = False
-    """Whether another transaction has its nonce for good."""
+    """Whether another transaction has used the same nonce in a final block."""
     needs_signing: bool = False
 
 
 class Sender:
-    """Declares the workflows of one chain. `max_fee` is in wei for each unit of gas."""
+    """Declares the workflows that send transactions and fill nonce gaps. `max_fee` is in wei per gas."""
 
     def __init__(
         self, app: App, name: str, rpc: EthereumRpc, key: KeyReader, *, max_fee: int, poll_s: float
@@ -120,16 +124,16 @@ class Sender:
         self._key = key
         self._max_fee = max_fee
         self._poll_s = poll_s
-        self._next: StrongMap[int] = declare_map(
+        self._next_nonces: StrongMap[int] = declare_map(
             app, StrongMap(f"{name}.nonces", int, durability=Durability.POWER_LOSS)
         )
         self._holders: StrongMap[str] = declare_map(app, StrongMap(f"{name}.holders", str))
-        """The run that has each nonce which is not final yet."""
+        """The run that has reserved each pending nonce, by `<account>/<nonce>`."""
 
         @app.transactional
         async def reserve(txn: Transaction, order: _Order, run: str) -> _Order:
-            nonce = max(order.nonce, await txn.get(self._next, order.account, 0))
-            txn.put(self._next, order.account, nonce + 1)
+            nonce = max(order.nonce, await txn.get(self._next_nonces, order.account, 0))
+            txn.put(self._next_nonces, order.account, nonce + 1)
             txn.put(self._holders, f"{order.account}/{nonce}", run)
             return replace(order, nonce=nonce)
 
@@ -137,7 +141,7 @@ class Sender:
             order, run = await step(self._estimate, call, interruptible=True)
             order = await step(reserve, order, run, pivot=True)
             mined = await self._deliver(order, is_filler=False)
-            assert mined is not None  # noqa: S101 - only a filler gives way
+            assert mined is not None  # noqa: S101 - only a filler returns None
             return mined
 
         async def fill(account: str, nonce: int) -> None:
@@ -147,58 +151,80 @@ class Sender:
         self._fill = app.workflow(name=f"{name}-fill")(fill)
 
     async def account(self, address: str = "") -> LocalAccount:
-        """Return the account of the first key, or that of an earlier key with this address."""
+        """Return the account with `address` among the configured keys. The default is the first key."""
         accounts = await run_in_own_thread(_accounts, self._key())  # The library takes a second to load.
-        if found := [each for each in accounts if address in {"", each.address}]:
+        found = [each for each in accounts if address in {"", each.address}]
+        if found:
             return found[0]
         raise InvalidConfiguration(
             f"{self._rpc.name} has lost the key of {address}", hint="add it as a line, and restart the nodes"
         )
 
     async def _deliver(self, order: _Order, *, is_filler: bool) -> Mined | None:
-        """Sign and follow an order until its nonce is used for good. Part of the body of both workflows."""
-        signed, look = list[_Signed](), _Look(needs_signing=True)
-        while look.mined is None and not look.is_taken:
-            if look.needs_signing:
+        """Sign and broadcast a transaction until a final block has used its nonce. Runs in a workflow body.
+
+        A filler is an empty transaction that closes a gap in the nonces. It returns None if another
+        transaction has used the nonce.
+        """
+        signed: list[_Signed] = []
+        status = _Status(needs_signing=True)
+        while status.mined is None and not status.is_taken:
+            if status.needs_signing:
                 signed.append(await step(self._sign, order, signed[-1:], repeatable=True))
-            look = await step(self._follow, order, signed, is_filler, repeatable=True, interruptible=True)
+            status = await step(self._follow, order, signed, is_filler, repeatable=True, interruptible=True)
         await step(self._release, order)
-        return look.mined
+        return status.mined
 
     async def _estimate(self, call: ChainCall) -> tuple[_Order, str]:
-        """Return an order with the least nonce that it could have, and the name of the run."""
+        """Estimate the gas of `call`, and raise `Rejected` if the call would fail.
+
+        Returns the unsigned transaction with the lowest possible nonce, and the key of the current run.
+        """
         from eth_utils.address import is_checksum_address, is_checksum_formatted_address
 
         account = (await self.account()).address
         if is_checksum_formatted_address(call.to) and not is_checksum_address(call.to):
             raise Rejected(f"{call.to} has a typing error: its capitals do not fit (EIP-55)")
-        asked = {"from": account, "to": call.to, "value": hex(int(call.wei)), "data": f"0x{call.data.hex()}"}
+        parameters = {
+            "from": account,
+            "to": call.to,
+            "value": hex(int(call.wei)),
+            "data": f"0x{call.data.hex()}",
+        }
         try:
-            gas = await self._rpc.number("eth_estimateGas", asked)
+            gas = await self._rpc.number("eth_estimateGas", parameters)
         except RpcRefused as refusal:
             if _FAILS.search(refusal.message):
                 raise Rejected(refusal.message) from None
             raise
-        gas = gas if gas == _TRANSFER_GAS else gas * 5 // 4  # A contract may change before it is called.
-        cost = int(call.wei) + gas * (await self._offer([]))[0]
+        if gas != _TRANSFER_GAS:
+            gas = gas * 5 // 4  # A contract's state may change before it is called.
+        fee, _ = await self._offer([])
+        cost = int(call.wei) + gas * fee
         if await self._rpc.number("eth_getBalance", account, "latest") < cost:
             raise Rejected(f"{account} has less than {cost} wei, which the call may cost with its fee")
         run = step_here("send").run.record.path
-        return _Order(call, account, await self._count(account, "latest"), gas), run
+        return _Order(call, account, await self._transaction_count(account, "latest"), gas), run
 
     async def _offer(self, earlier: Sequence[_Signed]) -> tuple[int, int]:
-        """Return a fee and a tip. A fee too near the cap to be raised again could never get there."""
+        """Return the fee and the tip to offer, in wei per gas, outbidding the `earlier` transactions.
+
+        A fee that is too close to the cap for another raise is set to the cap at once.
+        """
         tip = await self._rpc.number("eth_maxPriorityFeePerGas")
         fee = 2 * int((await self._rpc.block("latest")).base_fee_per_gas, 16) + tip
         for each in earlier:
-            fee, tip = max(fee, _raised(each.fee)), max(tip, _raised(each.tip))
-        fee = fee if _raised(fee) <= self._max_fee else self._max_fee
+            fee = max(fee, _raised(each.fee))
+            tip = max(tip, _raised(each.tip))
+        if _raised(fee) > self._max_fee:
+            fee = self._max_fee
         return fee, min(tip, fee)
 
     async def _sign(self, order: _Order, earlier: Sequence[_Signed]) -> _Signed:
         from eth_utils.address import to_checksum_address
 
-        (fee, tip), call = await self._offer(earlier), order.call
+        fee, tip = await self._offer(earlier)
+        call = order.call
         signed = (await self.account(order.account)).sign_transaction(
             {
                 "chainId": self._rpc.chain_id,
@@ -213,62 +239,73 @@ class Sender:
         )
         return _Signed(signed.hash.to_0x_hex(), signed.raw_transaction.to_0x_hex(), fee, tip)
 
-    async def _follow(self, order: _Order, signed: list[_Signed], is_filler: bool) -> _Look:
-        """Broadcast until one of the transactions is final, or a higher fee is due.
+    async def _follow(self, order: _Order, signed: list[_Signed], is_filler: bool) -> _Status:
+        """Broadcast and poll until one of the `signed` transactions is final, or a higher fee is due.
 
-        It ends early if a node has died in it. After two deaths, steps are suspects and run one at a time.
+        If a node has died during this step, it returns early and the workflow starts a new step. After two
+        deaths, a step would be suspected of causing them, and such steps run one at a time.
         """
-        looks, can_raise = 0, _raised(signed[-1].fee) <= self._max_fee
-        while (look := await self._look(order, signed)).mined is None:
-            if look.is_taken and is_filler:
+        polls = 0
+        can_raise = _raised(signed[-1].fee) <= self._max_fee
+        while (status := await self._poll(order, signed)).mined is None:
+            if status.is_taken and is_filler:
                 break
-            if look.is_taken:  # A server that lags looks the same, so this only parks the run.
+            if status.is_taken:  # A server that lags looks the same, so this only parks the run.
                 raise Conflict(
                     f"another transaction of {order.account} seems to have used the nonce {order.nonce}",
                     hint=f"if the chain has none of {', '.join(each.hash for each in signed)}, terminate "
                     "this run and send again; otherwise retry it. Let no other program use this account",
                 )
-            if not look.is_in_a_block:
-                looks += 1
-                is_due = looks % _PATIENCE == 0
-                can_pay = await self._broadcast(signed[-1], complains=is_due)
-                if is_due and await self._clear_the_way(order) and can_raise and can_pay:
-                    return _Look(needs_signing=True)
+            if not status.is_in_a_block:
+                polls += 1
+                is_due = polls % _POLLS_PER_FEE == 0
+                can_pay = await self._broadcast(signed[-1], logs_errors=is_due)
+                if is_due:
+                    is_next = await self._fill_nonce_gap(order)
+                    if is_next and can_raise and can_pay:
+                        return _Status(needs_signing=True)
             if cast("Execution", current().execution).pages.tries.deaths:
                 break
             if step_here("send").run.is_leaving:
                 raise Unavailable("the node leaves the transaction to another", outcome=Outcome.UNKNOWN)
             await asyncio.sleep(self._poll_s)
-        return look
+        return status
 
-    async def _look(self, order: _Order, signed: list[_Signed]) -> _Look:
-        rpc, final = self._rpc, await self._rpc.final_height()
-        is_used = await self._count(order.account, hex(final)) > order.nonce  # Before the receipts.
+    async def _poll(self, order: _Order, signed: list[_Signed]) -> _Status:
+        rpc = self._rpc
+        final = await self._rpc.final_height()
+        is_used = (
+            await self._transaction_count(order.account, hex(final)) > order.nonce
+        )  # Before the receipts.
         for each in reversed(signed):
-            if (receipt := await rpc.ask(_MAYBE_RECEIPT, "eth_getTransactionReceipt", each.hash)) is not None:
+            receipt = await rpc.request(_MAYBE_RECEIPT, "eth_getTransactionReceipt", each.hash)
+            if receipt is not None:
                 height = int(receipt.block_number, 16)
                 if height > final:
-                    return _Look(is_in_a_block=True)
+                    return _Status(is_in_a_block=True)
                 if (await rpc.block(height)).hash == receipt.block_hash:
-                    return _Look(Mined(each.hash, height, int(receipt.status, 16) == 1))
-        return _Look(is_taken=is_used)
+                    return _Status(Mined(each.hash, height, int(receipt.status, 16) == 1))
+        return _Status(is_taken=is_used)
 
-    async def _broadcast(self, signed: _Signed, *, complains: bool) -> bool:
-        """Return false if the account lacks the money, which a higher fee would only make worse.
+    async def _broadcast(self, signed: _Signed, *, logs_errors: bool) -> bool:
+        """Send a signed transaction. Return False if the account lacks funds, so a higher fee cannot help.
 
-        A refusal decides nothing else: the transaction may be known already, or mined. Only a receipt does.
+        Other errors of the server are ignored, because the transaction may already be known or mined.
         """
         try:
-            await self._rpc.ask(str, "eth_sendRawTransaction", signed.raw)
+            await self._rpc.request(str, "eth_sendRawTransaction", signed.raw)
         except RpcRefused as refusal:
-            if complains and "already" not in refusal.message:
+            if logs_errors and "already" not in refusal.message:
                 _log.warning("%s waits: %s", step_here("send").run.record.path, refusal.message)
             return "insufficient funds" not in refusal.message.lower()
         return True
 
-    async def _clear_the_way(self, order: _Order) -> bool:
-        """Return whether all earlier nonces are used. If nobody will use the next, send nothing with it."""
-        nonce = await self._count(order.account, "latest")
+    async def _fill_nonce_gap(self, order: _Order) -> bool:
+        """Return whether the chain has used all nonces before the nonce of `order`.
+
+        If no live run holds the first unused nonce, start an empty transaction that fills the gap.
+        """
+        nonce = await self._transaction_count(order.account, "latest")
         if nonce < order.nonce and not await self._is_held(f"{order.account}/{nonce}"):
             await self._fill.options(id=f"{order.account}-{nonce}").start(order.account, nonce)
         return nonce >= order.nonce
@@ -282,7 +319,7 @@ class Sender:
     async def _release(self, order: _Order) -> None:
         await self._holders.delete(f"{order.account}/{order.nonce}")
 
-    async def _count(self, account: str, block: str) -> int:
+    async def _transaction_count(self, account: str, block: str) -> int:
         return await self._rpc.number("eth_getTransactionCount", account, block)
 
 

@@ -48,13 +48,14 @@ class DetectionBlock(Block):
             self._background.run("asking nodes whom they suspect", self._poll_suspects)
 
     async def run(self) -> None:
-        runtime, membership = self.runtime, self._membership
+        runtime = self.runtime
+        membership = self._membership
         if not runtime.config.gossip_s:
             return
         assert membership.membership.me is not None  # noqa: S101 - it joins before this block runs
         failover = Failover(runtime, membership, self._background)
         detector = self.detector = Detector(
-            _known(membership.membership.me),
+            _as_peer(membership.membership.me),
             runtime.ports.wire,
             entropy=runtime.ports.entropy,
             connect=_ping,
@@ -64,7 +65,7 @@ class DetectionBlock(Block):
             config=DetectionConfig.every(runtime.config.gossip_s),
         )
         membership.followers.append(self._sync)
-        detector.sync({each.id: _known(each) for each in membership.members if each.address})
+        detector.sync({each.id: _as_peer(each) for each in membership.members if each.address})
         detector.start()
 
     def datagram(self, body: bytes, peer: str) -> None:
@@ -74,7 +75,7 @@ class DetectionBlock(Block):
 
     def _sync(self, event: MemberEvent) -> None:
         if self.detector is not None and event.member.address:
-            known = None if event.kind is EventKind.LEFT else _known(event.member)
+            known = None if event.kind is EventKind.LEFT else _as_peer(event.member)
             self.detector.sync({event.member.id: known})
 
     async def leave(self) -> None:
@@ -93,14 +94,16 @@ class DetectionBlock(Block):
         """Return the fields of `DetectionStatus`, or an empty mapping if gossip is turned off."""
         if self.detector is None:
             return {}
-        gossip, now = self.detector.gossip, asyncio.get_running_loop().time()
+        gossip = self.detector.gossip
+        now = asyncio.get_running_loop().time()
         nodes = gossip.table.members
         registered = {member.id for member in self._membership.members}
         phis = {id_: gossip.phi(id_, now) for id_ in gossip.watched}
+        loads = {id_: gossip.loads.get(id_) for id_ in nodes}
         status = DetectionStatus(
             suspects={id_: nodes[id_].state.name.lower() for id_ in sorted(self.detector.suspected)},
             phis={id_: round(phi, 2) for id_, phi in phis.items() if phi is not None},
-            loads={id_: load for id_ in nodes if (load := gossip.loads.get(id_)) is not None},
+            loads={id_: load for id_, load in loads.items() if load is not None},
             health=gossip.health.score,
             strangers={
                 known.id: f"{known.name} at {known.address}"
@@ -115,24 +118,25 @@ class DetectionBlock(Block):
 
     async def _poll_suspects(self) -> None:
         """Periodically ask a random node for its suspects. A client does not detect failures itself."""
-        period_s, silent = 2 * self.runtime.config.gossip_s, ""
+        period_s = 2 * self.runtime.config.gossip_s
+        unresponsive_id = ""
         while True:
             await asyncio.sleep(period_s)
             serving = [m for m in self._membership.members if m.address and m.state is MemberState.SERVING]
             if len(serving) < 2:
                 self._membership.suspect(frozenset())
                 continue
-            others = [member for member in serving if member.id != silent]
+            others = [member for member in serving if member.id != unresponsive_id]
             asked = others[self.runtime.ports.entropy.randbelow(len(others))]
-            silent = asked.id
+            unresponsive_id = asked.id
             with suppress(CoterieError):
                 channel = self.runtime.channels[asked.address]
                 suspects = await _SUSPECTS.ask(channel, None, timeout_s=period_s / 2)
                 self._membership.suspect(frozenset(suspects))
-                silent = ""
+                unresponsive_id = ""
 
 
-def _known(member: Member) -> Peer:
+def _as_peer(member: Member) -> Peer:
     return Peer(member.id, member.name, member.address)
 
 

@@ -45,7 +45,7 @@ class DetectionConfig(msgspec.Struct, frozen=True, kw_only=True):
     suspicion: Annotated[float, Range(1)] = 4.0
     """A suspicion with enough confirmations lasts `suspicion * max(1, log10(members))` periods."""
     patience: Annotated[float, Range(1)] = 6.0
-    """A suspicion without a confirmation lasts this many times longer."""
+    """A suspicion that no other node confirms lasts this many times longer than a fully confirmed one."""
     confirmations: Annotated[int, Range(0, 16)] = 3
     """The number of confirmations that reduces a suspicion to its minimum duration."""
     max_health: Annotated[int, Range(0, 64)] = 8

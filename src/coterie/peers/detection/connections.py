@@ -33,7 +33,7 @@ class _PeerLink:
 
 
 class ConnectionCache:
-    """An LRU cache of at most `most` connections, keyed by address.
+    """An LRU cache of at most `capacity` connections, keyed by address.
 
     These are separate from the connections for calls, where a large body would delay the heartbeats behind
     it. A datagram sent on an unconnected channel is lost, so messages are buffered until `connect` returns.
@@ -47,14 +47,14 @@ class ConnectionCache:
         connect: Connect,
         *,
         entropy: Entropy,
-        most: int,
+        capacity: int,
         timeout_s: float,
         on_lost: Callable[[str], None],
     ) -> None:
         self._channels = Channels(wire)
         self._connect = connect
         self._on_lost = on_lost
-        self._most = most
+        self._capacity = capacity
         self._timeout_s = timeout_s
         self._background = Background(entropy.random)
         self._connections: OrderedDict[str, _PeerLink] = OrderedDict()
@@ -67,7 +67,7 @@ class ConnectionCache:
         connection = self._connections.get(address)
         if connection is None:
             connection = self._connections[address] = _PeerLink(self._channels[address])
-            if len(self._connections) > self._most:
+            if len(self._connections) > self._capacity:
                 self._drop(next(iter(self._connections)))
         else:
             self._connections.move_to_end(address)
@@ -99,7 +99,8 @@ class ConnectionCache:
             self._drop(address)
 
     def _drop(self, address: str) -> None:
-        if (task := self._connections.pop(address).task) is not None:
+        task = self._connections.pop(address).task
+        if task is not None:
             task.cancel()
         self._channels.drop(address)
 

@@ -54,7 +54,7 @@ class Detector:
             wire,
             connect,
             entropy=entropy,
-            most=_MAX_CONNECTIONS,
+            capacity=_MAX_CONNECTIONS,
             timeout_s=2 * config.period_s,
             on_lost=on_lost,
         )
@@ -70,7 +70,7 @@ class Detector:
         )
 
     def start(self) -> None:
-        """Start sending messages."""
+        """Start the timer that sends heartbeats and probes."""
         self._schedule()
 
     def sync(self, members: Mapping[str, Peer | None]) -> None:
@@ -151,7 +151,7 @@ class Detector:
             _log.info("%s (%s) is %s", known.name, known.address, known.state.name.lower())
 
     def collect(self) -> Iterable[Family]:
-        """Return the metrics."""
+        """Yield the metrics of failure detection."""
         gossip = self.gossip
         yield self._messages.family()
         yield self._changes.family()

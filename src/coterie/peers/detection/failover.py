@@ -38,7 +38,8 @@ class Failover:
 
         Draining members are skipped, because they refuse calls anyway.
         """
-        member, me = self._membership.view.members.get(id_), self._membership.me
+        member = self._membership.view.members.get(id_)
+        me = self._membership.me
         if member and member != me and member.state is MemberState.SERVING and id_ not in self._checking:
             self._checking.add(id_)
             self._background.run(f"checking whether {member.name} has crashed", partial(self._check, member))

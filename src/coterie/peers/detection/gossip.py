@@ -85,7 +85,7 @@ class _Probe(msgspec.Struct):
 
 
 class _Relay(NamedTuple):
-    asker: str
+    requester: str
     number: int
     until: float
 
@@ -126,7 +126,7 @@ class Gossip:
         self._replan = False
         """Whether `next_at` must be recomputed, because a deadline was added or moved."""
         self._changes: list[StateChange] = []
-        self._reply: dict[type[Message], Callable[..., list[OutgoingMessage]]] = {
+        self._handlers: dict[type[Message], Callable[..., list[OutgoingMessage]]] = {
             Heartbeat: self._on_heartbeat,
             Ping: self._on_ping,
             Ack: self._on_ack,
@@ -156,7 +156,8 @@ class Gossip:
 
     def take_changes(self) -> list[StateChange]:
         """Return the changes since the last call, in order."""
-        changes, self._changes = self._changes, []
+        changes = self._changes
+        self._changes = []
         return changes
 
     def sync(self, members: Mapping[str, Peer | None]) -> None:
@@ -186,7 +187,8 @@ class Gossip:
         out: list[OutgoingMessage] = []
         self._end_relays(now, out)
         self._end_probes(now, out)
-        for id_ in [id_ for id_, suspicion in self._suspicions.items() if suspicion.until <= now]:
+        expired = [id_ for id_, suspicion in self._suspicions.items() if suspicion.until <= now]
+        for id_ in expired:
             self.statistics.died += 1
             self._apply(self._rumor(id_, NodeHealth.DEAD), now)
         if now >= self._period_at:
@@ -247,7 +249,8 @@ class Gossip:
         """Probe the nodes whose heartbeats are overdue, and those whose last probe got no message at all."""
         self._checked_at = now
         overdue = [id_ for id_, phi in self._phis.items() if phi.reaches(self._deviations) <= now]
-        for id_ in (*overdue, *(each for each in self._silent if each not in overdue)):
+        silent = [id_ for id_ in self._silent if id_ not in overdue]
+        for id_ in (*overdue, *silent):
             if self.state(id_) is NodeHealth.ALIVE:
                 self._probe(id_, now, out)
 
@@ -276,7 +279,8 @@ class Gossip:
     def _probe(self, target: str, now: float, out: list[OutgoingMessage]) -> None:
         if any(probe.target == target for probe in self._probes.values()):
             return
-        config, factor = self.config, self.health.factor
+        config = self.config
+        factor = self.health.factor
         self.statistics.probes += 1
         self._number += 1
         self._probes[self._number] = _Probe(
@@ -307,7 +311,8 @@ class Gossip:
         if not probe.nacks and known.state is NodeHealth.ALIVE:
             # Neither the target nor a helper has sent anything, so the fault may be on this node.
             silent = self._silent.get(probe.target, 0) + 1
-            if silent <= (self.config.silent_probes if probe.asked else 1):
+            allowed = self.config.silent_probes if probe.asked else 1
+            if silent <= allowed:
                 self._silent[probe.target] = silent
                 self._late[number] = probe.target
                 if len(self._late) > _MAX_LATE:
@@ -322,8 +327,8 @@ class Gossip:
         for number, relay in list(self._relays.items()):
             if relay.until <= now:
                 del self._relays[number]
-                if relay.asker in self._members:
-                    out.append(self._send(relay.asker, Nack, relay.number))
+                if relay.requester in self._members:
+                    out.append(self._send(relay.requester, Nack, relay.number))
 
     # Messages.
 
@@ -337,24 +342,30 @@ class Gossip:
             if report.id in self._members:
                 self.loads.update(report)
         known = self._members.get(message.sender)
-        out = [] if known is None else self._reply[type(message)](message, known, now)
+        out = []
+        if known is not None:
+            out = self._handlers[type(message)](message, known, now)
         if self._replan:
             self._plan()
         return out
 
     def _on_heartbeat(self, heartbeat: Heartbeat, known: Peer, now: float) -> list[OutgoingMessage]:
-        self._note_heartbeat(heartbeat.sender, now)
+        self._record_heartbeat(heartbeat.sender, now)
+        if known.state is NodeHealth.ALIVE:
+            return []
         # A sender that is suspected or declared dead must learn of that in order to refute it.
-        return [] if known.state is NodeHealth.ALIVE else [self._send(heartbeat.sender, Heartbeat)]
+        return [self._send(heartbeat.sender, Heartbeat)]
 
-    def _note_heartbeat(self, sender: str, now: float) -> None:
+    def _record_heartbeat(self, sender: str, now: float) -> None:
         phi = self._phis.get(sender)
         if phi is not None:
             phi.heartbeat(now)
 
     def _on_ping(self, ping: Ping, known: Peer, now: float) -> list[OutgoingMessage]:
-        self._note_heartbeat(ping.sender, now)
-        return [self._send(ping.sender, Ack, ping.number)] if ping.to == self.me.id else []
+        self._record_heartbeat(ping.sender, now)
+        if ping.to != self.me.id:
+            return []
+        return [self._send(ping.sender, Ack, ping.number)]
 
     def _on_ack(self, ack: Ack, known: Peer, now: float) -> list[OutgoingMessage]:
         probe = self._probes.pop(ack.number, None)
@@ -362,10 +373,11 @@ class Gossip:
             self.health.better()
             self._silent.pop(probe.target, None)
             return []
-        self._silent.pop(self._late.pop(ack.number, ""), None)
+        late_target = self._late.pop(ack.number, "")
+        self._silent.pop(late_target, None)
         relay = self._relays.pop(ack.number, None)
-        if relay is not None and relay.asker in self._members:
-            return [self._send(relay.asker, Ack, relay.number)]
+        if relay is not None and relay.requester in self._members:
+            return [self._send(relay.requester, Ack, relay.number)]
         return []
 
     def _on_ping_request(self, request: PingRequest, known: Peer, now: float) -> list[OutgoingMessage]:
@@ -461,7 +473,7 @@ class Gossip:
     def leave(self) -> list[OutgoingMessage]:
         """Announce to a few nodes, which pass it on, that this node is leaving.
 
-        It sends nothing afterwards.
+        This node sends nothing afterwards.
         """
         if self.me.state is NodeHealth.LEFT:
             return []

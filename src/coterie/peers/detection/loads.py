@@ -13,11 +13,11 @@ _MAX_FRESH = 64
 class LoadTable:
     """The newest load report of each node. Each report is passed on once, newest first."""
 
-    def __init__(self, me: str, most: int) -> None:
+    def __init__(self, me: str, max_reports: int) -> None:
         self.mine: LoadReport = LoadReport(me, 0, 0)
         self.load: int = 0
         """The load of this node, which the messages of the next period will carry."""
-        self._most = most
+        self._max_reports = max_reports
         self._reports: dict[str, LoadReport] = {}
         self._fresh: dict[str, LoadReport] = {}
 
@@ -50,4 +50,4 @@ class LoadTable:
     def take(self) -> tuple[LoadReport, ...]:
         """Return the reports for the next message: this node's own, and the newest from other nodes."""
         fresh = self._fresh
-        return (self.mine, *(fresh.popitem()[1] for _ in range(min(self._most, len(fresh)))))
+        return (self.mine, *(fresh.popitem()[1] for _ in range(min(self._max_reports, len(fresh)))))

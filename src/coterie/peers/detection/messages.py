@@ -74,7 +74,7 @@ Loads = Annotated[tuple[LoadReport, ...], msgspec.Meta(max_length=40)]
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=0):
-    """A heartbeat."""
+    """A sign of life, which a node sends to its successors on the ring in each period."""
 
     sender: Id
     loads: Loads

@@ -18,7 +18,7 @@ from coterie._core.ranges import Range, check_fields
 
 __all__ = ["PhiAccrual", "PhiConfig", "deviations_of"]
 
-_FAR = 20.0
+_ASYMPTOTIC_FROM = 20.0
 """Beyond this argument, `erfc` is close to underflow and its asymptotic expansion is accurate enough."""
 
 
@@ -32,9 +32,9 @@ class PhiConfig(msgspec.Struct, frozen=True, kw_only=True):
     least_deviation_s: Annotated[float, Range(above=0)] = 0.1
     """The minimum standard deviation, which allows for pauses of the event loop and the garbage collector."""
     longest_s: Annotated[float, Range(above=0, most=math.inf)] = 4.0
-    """A longer interval was an outage.
+    """The longest interval between heartbeats that counts for the statistics.
 
-    It is left out of the statistics, or the next outage would look normal.
+    A longer interval was an outage, and counting it would make the next outage look normal.
     """
 
     def __post_init__(self) -> None:
@@ -49,7 +49,8 @@ class PhiAccrual:
     def __init__(self, config: PhiConfig, now: float) -> None:
         self._config = config
         # Begin as if two heartbeats had come, with the deviation that Akka's detector begins with.
-        early, late = config.expected_s * 0.75, config.expected_s * 1.25
+        early = config.expected_s * 0.75
+        late = config.expected_s * 1.25
         self._gaps: deque[float] = deque((early, late), maxlen=config.window)
         self._sum = early + late
         self._squares = early * early + late * late
@@ -92,7 +93,7 @@ class PhiAccrual:
     def phi(self, now: float) -> float:
         """Return φ at `now`. It is 0 after a heartbeat and rises until the next one."""
         x = (now - self._last - self.mean_s) / (self.deviation_s * math.sqrt(2))
-        if x < _FAR:
+        if x < _ASYMPTOTIC_FROM:
             return max(0.0, -math.log10(0.5 * math.erfc(x)))
         tail = 1 - 1 / (2 * x * x)
         return x * x / math.log(10) + math.log10(2 * x * math.sqrt(math.pi) / tail)

@@ -30,8 +30,8 @@ _sent = attrgetter("sent")
 class Rumors:
     """The rumors that a node passes on."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_rumors: int) -> None:
+        self._max_rumors = max_rumors
         self._pending: dict[str, _Pending] = {}
 
     def add(self, rumor: Rumor) -> None:
@@ -52,8 +52,8 @@ class Rumors:
         if not pending:
             return tuple(first)
         chosen: Iterable[_Pending] = pending.values()
-        if len(pending) > self._most:
-            chosen = heapq.nsmallest(self._most, chosen, key=_sent)
+        if len(pending) > self._max_rumors:
+            chosen = heapq.nsmallest(self._max_rumors, chosen, key=_sent)
         rumors = list(first)
         for each in tuple(chosen):
             each.sent += 1

@@ -83,7 +83,8 @@ class PeerTable:
         """Remove a node."""
         if self.members.pop(id_).state < NodeHealth.DEAD:
             self._leave(id_)
-        order, at = self._order, self._order.index(id_)
+        order = self._order
+        at = self._order.index(id_)
         if at < self._next:  # Keep the nodes that were already probed in this round in front of `_next`.
             self._next -= 1
             order[at] = order[self._next]
@@ -101,12 +102,14 @@ class PeerTable:
 
     def after(self, count: int) -> tuple[str, ...]:
         """Return up to `count` live nodes that follow the local node on the ring."""
-        ring, start = self._ring, bisect_left(self._ring, self._me)
+        ring = self._ring
+        start = bisect_left(self._ring, self._me)
         return tuple(ring[(start + step) % len(ring)][1] for step in range(min(count, len(ring))))
 
     def before(self, count: int) -> tuple[str, ...]:
         """Return up to `count` live nodes that precede the local node on the ring."""
-        ring, start = self._ring, bisect_left(self._ring, self._me)
+        ring = self._ring
+        start = bisect_left(self._ring, self._me)
         return tuple(ring[(start - step) % len(ring)][1] for step in range(1, min(count, len(ring)) + 1))
 
     def next(self) -> str | None:
@@ -121,23 +124,27 @@ class PeerTable:
             # One step of a Fisher-Yates shuffle, so that no round begins by shuffling all nodes.
             at = self._next + self._chance(len(order) - self._next)
             id_ = order[at]
-            order[at], order[self._next] = order[self._next], id_
+            order[at] = order[self._next]
+            order[self._next] = id_
             self._next += 1
             if self.members[id_].state < NodeHealth.DEAD:
                 return id_
         return None
 
-    def some(self, count: int, but: Container[str]) -> list[str]:
-        """Return up to `count` different random nodes that are alive and not in `but`."""
-        ring, found = self._ring, list[str]()
+    def some(self, count: int, excluded: Container[str]) -> list[str]:
+        """Return up to `count` different random nodes that are alive and not in `excluded`."""
+        ring = self._ring
+        found = list[str]()
         if len(ring) <= 4 * count:
-            left = [id_ for _, id_ in ring if id_ not in but and self.members[id_].state is NodeHealth.ALIVE]
+            left = [
+                id_ for _, id_ in ring if id_ not in excluded and self.members[id_].state is NodeHealth.ALIVE
+            ]
             while left and len(found) < count:
                 found.append(left.pop(self._chance(len(left))))
             return found
         for _ in range(4 * count):
             id_ = ring[self._chance(len(ring))][1]
-            if id_ not in but and id_ not in found and self.members[id_].state is NodeHealth.ALIVE:
+            if id_ not in excluded and id_ not in found and self.members[id_].state is NodeHealth.ALIVE:
                 found.append(id_)
                 if len(found) == count:
                     break

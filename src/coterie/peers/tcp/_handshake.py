@@ -34,7 +34,8 @@ def _prove(key: str, role: str, a: bytes, b: bytes, ends: str) -> bytes:
 
 
 def _as_keys(key: str | tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(filter(None, (key,) if isinstance(key, str) else key))
+    keys = (key,) if isinstance(key, str) else key
+    return tuple(filter(None, keys))
 
 
 def _is_among(proof: bytes, proofs: bytes) -> bool:
@@ -64,10 +65,12 @@ class CallerHandshake:
         Raises `PermissionDenied` or `ProtocolError`, or `Unavailable` if the listener is draining.
         """
         if isinstance(message, Reject):
-            said = f"the peer refused the connection: {printable(message.message)}"
+            reason = f"the peer refused the connection: {printable(message.message)}"
             if message.code == Unavailable.code:  # The listener is draining.
-                raise Unavailable(said, outcome=Outcome.NOT_APPLIED)
-            raise (PermissionDenied if message.code == PermissionDenied.code else ProtocolError)(said)
+                raise Unavailable(reason, outcome=Outcome.NOT_APPLIED)
+            if message.code == PermissionDenied.code:
+                raise PermissionDenied(reason)
+            raise ProtocolError(reason)
         if not isinstance(message, Welcome):
             raise ProtocolError(f"the peer began with {type(message).__name__} and not with a welcome")
         if message.version != VERSION:

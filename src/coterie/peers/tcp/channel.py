@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable
 from contextlib import suppress
 from math import inf
-from typing import Any
 
 from coterie._core.concurrency.background import cancel_and_wait, ignore_error
 from coterie._core.engines.common.calls import (
@@ -91,7 +90,8 @@ class CallingConnection(TcpConnection):
     def before_greeting(self, data: bytes) -> bytes:
         if self.tls is None:
             return data
-        before, data = self.tls.peer, self.tls.receive(data)
+        before = self.tls.peer
+        data = self.tls.receive(data)
         if self.tls.peer is not before:
             self._say_hello(())
         return data
@@ -112,7 +112,7 @@ class CallingConnection(TcpConnection):
         if not self.ready.done():  # The attempt to connect may just have been cancelled.
             self.ready.set_result(None)
 
-    def received(self, message: Any) -> None:
+    def received(self, message: object) -> None:
         if isinstance(message, CallReply):
             try:  # noqa: SIM105 - this runs for each call, and `suppress` would cost more than all of it
                 self.pending[message.id][0].set_result(message.body)
@@ -123,7 +123,8 @@ class CallingConnection(TcpConnection):
         elif isinstance(message, Refusal):
             self._end_call(message.id, refused(message))
         elif isinstance(message, StreamItem):
-            if (stream := self.streams.get(message.id)) is not None:
+            stream = self.streams.get(message.id)
+            if stream is not None:
                 if len(stream.items) >= self.limits.credit_items:
                     raise ProtocolError("the peer sent more items than it had credit for")
                 stream.items.append(message.body)
@@ -136,7 +137,7 @@ class CallingConnection(TcpConnection):
         else:
             self.received_other(message)
 
-    def received_other(self, message: Any) -> None:
+    def received_other(self, message: object) -> None:
         if isinstance(message, Reconnect) and self.tls is not None:
             self.rotate(outdated=True)
         elif isinstance(message, Extend) and self.tls is not None:
@@ -144,7 +145,7 @@ class CallingConnection(TcpConnection):
         else:
             super().received_other(message)
 
-    def unsent(self, message: Any, error: Exception) -> None:
+    def unsent(self, message: object, error: Exception) -> None:
         if isinstance(message, CallRequest):
             self._end_call(message.id, error)
 
@@ -188,7 +189,8 @@ class CallingConnection(TcpConnection):
     def discard(self) -> None:
         """Close a connection whose opening has failed or was cancelled."""
         self.ready.cancel()
-        if (transport := self._transport) is not None:
+        transport = self._transport
+        if transport is not None:
             transport.abort()
             if not transport.is_closing():  # uvloop closed it on cancellation, without a callback.
                 self.connection_lost(None)
@@ -241,7 +243,9 @@ class TcpChannel:
     ) -> bytes:
         # This is the hot path. Callable attributes that are not methods are called through local variables,
         # for which CPython 3.11 has a fast path.
-        size, time, create_future = len(body), self._time, self._create_future
+        size = len(body)
+        time = self._time
+        create_future = self._create_future
         if size > self._max_body_bytes or timeout_s <= 0:
             self._reject(target, size)
         deadline = time() + timeout_s
@@ -249,7 +253,8 @@ class TcpChannel:
         if connection is None or connection.congested or connection.draining or connection.reason is not None:
             connection = await self._connected(deadline)
             timeout_s = deadline - time()
-        id_ = connection.last_id = connection.last_id + 1
+        id_ = connection.last_id + 1
+        connection.last_id = id_
         connection.send(CallRequest(id_, target, timeout_s, body, metadata), size)
         future: asyncio.Future[bytes] = create_future()
         connection.pending[id_] = future, deadline
@@ -268,17 +273,20 @@ class TcpChannel:
     async def stream(
         self, target: str, body: bytes, *, timeout_s: float | None, metadata: Metadata | None = None
     ) -> AsyncGenerator[bytes, None]:
-        size, credit = len(body), self._config.credit_items
+        size = len(body)
+        credit = self._config.credit_items
         if size > self._max_body_bytes or (timeout_s is not None and timeout_s <= 0):
             self._reject(target, size)
         began = self._time()
         deadline = inf if timeout_s is None else began + timeout_s
-        connection = await self._connected(
-            began + self._config.connect_timeout_s if timeout_s is None else deadline
-        )
+        connect_by = deadline
+        if timeout_s is None:
+            connect_by = began + self._config.connect_timeout_s
+        connection = await self._connected(connect_by)
         if timeout_s is not None:
             timeout_s = deadline - self._time()
-        id_ = connection.last_id = connection.last_id + 1
+        id_ = connection.last_id + 1
+        connection.last_id = id_
         incoming = connection.streams[id_] = IncomingStream(deadline)
         if deadline < connection.deadlines.next:
             connection.deadlines.watch(deadline)
@@ -354,7 +362,7 @@ class TcpChannel:
                     raise Unavailable(f"{self.address} is draining", outcome=Outcome.NOT_APPLIED)
                 if not connection.congested:
                     return connection
-                waiting: Any = connection.writable()
+                waiting: Awaitable[object] = connection.writable()
             else:
                 waiting = asyncio.shield(self._connecting or self._begin_to_connect())
             try:
@@ -379,7 +387,8 @@ class TcpChannel:
 
     def may_warn(self) -> bool:
         """Return whether to log a warning, which is allowed once after each successful connection."""
-        warned, self._warned = self._warned, True
+        warned = self._warned
+        self._warned = True
         return not warned
 
     def _begin_to_connect(self) -> asyncio.Task[CallingConnection]:
@@ -399,7 +408,9 @@ class TcpChannel:
     async def _connect(self) -> CallingConnection:
         """Open a connection, store it in `_connection` and return it. Raises as `_connected` does."""
         try:
-            connection = await self._resume_quickly() or await self._open_connection()
+            connection = await self._resume_quickly()
+            if connection is None:
+                connection = await self._open_connection()
         except (OSError, ProtocolError, PermissionDenied, Unavailable, TimeoutError) as error:
             self._failures += 1
             wait_s = min(self._config.longest_backoff_s, 0.01 * 2.0 ** min(self._failures, 20))
@@ -412,10 +423,13 @@ class TcpChannel:
             raise Unavailable(
                 f"{self.address} cannot be reached: {self._last_failure}", outcome=Outcome.NOT_APPLIED
             ) from error
-        self._failures, self._not_before, self._warned = 0, 0.0, False
+        self._failures = 0
+        self._not_before = 0.0
+        self._warned = False
         if connection.tls is not None:
             self._sessions = {connection.tls.contexts: connection.tls.ssl.session}
-        old, self._connection = self._connection, connection
+        old = self._connection
+        self._connection = connection
         if old is not None and old.open:
             self.replaced[old] = None
             old.review()
@@ -445,7 +459,8 @@ class TcpChannel:
         return None
 
     async def _open_connection(self) -> CallingConnection:
-        config, where = self._config, self._where
+        config = self._config
+        where = self._where
         if self._credentials is not None:
             self._credentials.check(self._credentials.contexts().certificate)  # Clearer than a TLS alert.
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from typing import Any, cast
+from typing import cast
 
 import msgspec
 
@@ -82,11 +82,11 @@ class TcpConnection(asyncio.Protocol):
         """Handle a handshake message. May raise the same errors as `received`."""
         raise NotImplementedError
 
-    def received(self, message: Any) -> None:
+    def received(self, message: object) -> None:
         """Handle a message after the handshake. Raises `ProtocolError` to close the connection."""
         raise NotImplementedError
 
-    def unsent(self, message: Any, error: Exception) -> None:
+    def unsent(self, message: object, error: Exception) -> None:
         """Fail the call that `message` belongs to, because `error` prevents sending the message."""
         raise NotImplementedError
 
@@ -134,7 +134,8 @@ class TcpConnection(asyncio.Protocol):
         self._descriptor = own_descriptor(transport)
         peer = transport.get_extra_info("peername")
         if isinstance(peer, tuple):
-            self.host, self.peer = peer[0], f"{peer[0]}:{peer[1]}"
+            self.host = peer[0]
+            self.peer = f"{peer[0]}:{peer[1]}"
         else:
             self.peer = printable(str(peer or "unix"))
         self._watchdog = self.loop.call_later(self.limits.hello_timeout_s, self._on_no_hello)
@@ -162,16 +163,24 @@ class TcpConnection(asyncio.Protocol):
         if messages is None or self.reason is not None or self._paused:
             return
         self._flushing = True
-        take, most = (self.received, self.portion) if self.greeted else (self.greet, 1)
+        handle: Callable[[Message], None]
+        if self.greeted:
+            handle = self.received
+            limit = self.portion
+        else:
+            handle = self.greet
+            limit = 1
         try:
-            for message in islice(messages, most):
-                take(message)
+            for message in islice(messages, limit):
+                handle(message)
                 if self._paused:
                     break
             else:
                 following = next(messages, None)
-                self._messages = None if following is None else chain((following,), messages)
-                if following is not None:
+                if following is None:
+                    self._messages = None
+                else:
+                    self._messages = chain((following,), messages)
                     self.loop.call_soon(self._process)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             self.abort(ProtocolError(f"a malformed frame: {error}"))
@@ -238,7 +247,7 @@ class TcpConnection(asyncio.Protocol):
         """Return when the connection is not congested any more, or is lost."""
         await self._writable.wait()
 
-    def send(self, message: Any, body_bytes: int = 0) -> None:
+    def send(self, message: Message, body_bytes: int = 0) -> None:
         """Queue `message` to be sent with the others of this event loop iteration.
 
         `body_bytes` is the size of its body. The message is lost if the connection is lost. If it cannot be
@@ -255,7 +264,8 @@ class TcpConnection(asyncio.Protocol):
         """Write the queued messages."""
         self._flushing = False
         if self._out:
-            out, self._out = self._out, []
+            out = self._out
+            self._out = []
             if self._transport is not None and not self._transport.is_closing():
                 self._write(self._transport, out)
 
@@ -323,7 +333,7 @@ class TcpConnection(asyncio.Protocol):
         tls = self.tls
         return tls is not None and any(old.tls is not None and old.tls.extend(name, tls) for old in others)
 
-    def received_other(self, message: Any) -> None:
+    def received_other(self, message: object) -> None:
         """Handle a message that does not belong to a call. Raises as `received` does."""
         if isinstance(message, Ping):
             self.send(Pong())

@@ -49,7 +49,8 @@ class EagerStarter:
 
     def start_by_hand(self, work: Coroutine[Any, Any, T]) -> T | asyncio.Task[T]:
         """Implement `start` on Python 3.11, with the spare task."""
-        loop, spare = self._loop, self._spare
+        loop = self._loop
+        spare = self._spare
         if spare is None:
             spare = self._spare = _Spare(loop)
         task = spare.task
@@ -81,7 +82,9 @@ class EagerStarter:
 
         This is rare, because transports run their callbacks outside of any task.
         """
-        loop, spare, outer = self._loop, self._spare, asyncio.current_task()
+        loop = self._loop
+        spare = self._spare
+        outer = asyncio.current_task()
         assert outer is not None  # noqa: S101 - the caller has found one
         nested = spare is not None and spare.task is outer
         if nested:  # The spare task is busy with the first step of the coroutine that starts `work`.
@@ -98,7 +101,8 @@ class EagerStarter:
 
     async def close(self) -> None:
         """Cancel the spare task and wait for it to finish."""
-        spare, self._spare = self._spare, None
+        spare = self._spare
+        self._spare = None
         if spare is not None:
             spare.task.cancel()
             await asyncio.wait([spare.task])
@@ -145,7 +149,8 @@ class _Spare(Coroutine[Any, Any, Any]):
             self._blocking = False
             return self._wait_for(self._awaited)
         if self._awaited is not None:  # Not a future. Let the task handle or reject it.
-            awaited, self._awaited = self._awaited, None
+            awaited = self._awaited
+            self._awaited = None
             return awaited
         assert self._context is not None  # noqa: S101 - comes with the work
         return self._context.run(self._work.send, value)

@@ -59,7 +59,7 @@ class TcpLinks:
             yield asyncio.shield(connection.closed)
         finally:
             await listener.close()
-            await listener.steps.close()
+            await listener.starter.close()
 
 
 class _LinkChannel(TcpChannel):
@@ -85,9 +85,12 @@ class _LinkTransport(asyncio.Transport):
 
     def __init__(self, link: Link, connection: TcpConnection) -> None:
         super().__init__({"peername": "a link"})
-        self._link, self._connection = link, connection
-        self._frames, self._bytes = deque[bytes](), 0
-        self._has_frames, self._is_reading = asyncio.Event(), asyncio.Event()
+        self._link = link
+        self._connection = connection
+        self._frames = deque[bytes]()
+        self._bytes = 0
+        self._has_frames = asyncio.Event()
+        self._is_reading = asyncio.Event()
         self._is_reading.set()
         self._is_closing = False
         self._tasks = [asyncio.create_task(self._read()), asyncio.create_task(self._write())]

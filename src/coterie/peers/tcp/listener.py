@@ -95,25 +95,27 @@ class AcceptedConnection(TcpConnection):
         self.served: dict[int, ServedCall] = {}
         """The calls in progress, except those whose handlers finished without suspending."""
         self._handler = listener.handlers.request
-        self._start = listener.steps.start
+        self._start = listener.starter.start
         self._deadlines = Deadlines(self.loop, self._sweep)
         self._max_body_bytes = self.limits.max_body_bytes
         self._nonce = nonce
         self._handshake: ListenerHandshake
-        self._silent = True
+        self._awaits_first_byte = True
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         if self.listener.closed:
             self.listener.connections[self] = None
             self.close(Unavailable("the listener was closed", outcome=Outcome.NOT_APPLIED))
-        elif (refusal := self.listener.admit(self)) is not None:
+            return
+        refusal = self.listener.admit(self)
+        if refusal is not None:
             self.abort(refusal)
 
     def before_greeting(self, data: bytes) -> bytes:
-        if self._silent:
+        if self._awaits_first_byte:
             self._choose_handshake(tls=data[0] == HANDSHAKE_RECORD)
-            self._silent = False
+            self._awaits_first_byte = False
         return data if self.tls is None else self.tls.receive(data)
 
     def _choose_handshake(self, *, tls: bool) -> None:
@@ -139,7 +141,7 @@ class AcceptedConnection(TcpConnection):
         if outdated:
             self.send(Reconnect())
 
-    def received_other(self, message: Any) -> None:
+    def received_other(self, message: object) -> None:
         if not isinstance(message, Extend) or self.tls is None:
             super().received_other(message)
         elif self.vouch_for(message.connection, self.listener.connections):
@@ -192,13 +194,17 @@ class AcceptedConnection(TcpConnection):
 
     # Calls
 
-    def received(self, message: Any) -> None:
+    def received(self, message: object) -> None:
         if not isinstance(message, ReceivedRequest):
             self._handle_other(message)
             return
         # This is the hot path. Callable attributes that are not methods are called through local variables,
         # for which CPython 3.11 has a fast path.
-        id_, served, time, start, handler = message.id, self.served, self._time, self._start, self._handler
+        id_ = message.id
+        served = self.served
+        time = self._time
+        start = self._start
+        handler = self._handler
         timeout_s = message.timeout_s
         deadline = None if timeout_s is None else self.arrived + timeout_s
         if (
@@ -208,7 +214,9 @@ class AcceptedConnection(TcpConnection):
         ):
             self._refuse(message)
             return
-        message.deadline, message.peer, message.identity = deadline, self.peer, self.identity
+        message.deadline = deadline
+        message.peer = self.peer
+        message.identity = self.identity
         stream: ServedCall | None = None
         answer: Any
         try:
@@ -229,13 +237,15 @@ class AcceptedConnection(TcpConnection):
         else:
             self._reply_when_done(id_, stream or ServedCall(deadline), answer)
 
-    def _handle_other(self, message: Any) -> None:
+    def _handle_other(self, message: object) -> None:
         """Handle any message other than a new call."""
         if isinstance(message, Cancel):
-            if (served := self.served.get(message.id)) is not None:
+            served = self.served.get(message.id)
+            if served is not None:
                 served.cancel()
         elif isinstance(message, Credit):
-            if (served := self.served.get(message.id)) is not None:
+            served = self.served.get(message.id)
+            if served is not None:
                 served.credit = min(served.credit + message.items, self.limits.credit_items)
                 if served.refilled is not None and not served.refilled.done():
                     served.refilled.set_result(None)
@@ -317,7 +327,7 @@ class AcceptedConnection(TcpConnection):
         failure = failed(id_, self.listener.handlers.failure(error))
         self.send(brief(failure) if self._overfull else failure)
 
-    def unsent(self, message: Any, error: Exception) -> None:
+    def unsent(self, message: object, error: Exception) -> None:
         if isinstance(message, ErrorReply | Refusal):
             self.send(brief(message))
         elif isinstance(message, CallReply | StreamItem):
@@ -359,9 +369,9 @@ class AcceptedConnection(TcpConnection):
 class TcpListener:
     """Accepts connections and serves calls at one address."""
 
-    def __init__(self, config: WireConfig, handlers: Handlers, steps: EagerStarter) -> None:
+    def __init__(self, config: WireConfig, handlers: Handlers, starter: EagerStarter) -> None:
         self.handlers = handlers
-        self.steps = steps
+        self.starter = starter
         self.connections: dict[AcceptedConnection, None] = {}
         """The open connections, oldest first. They are closed in this order."""
         self.draining: bool = False
@@ -400,7 +410,8 @@ class TcpListener:
 
     def admit(self, connection: AcceptedConnection) -> Overloaded | None:
         """Register a new connection. Return the error to reject it with, or None to accept it."""
-        known, handshakes = len(self.connections), self.handshakes[connection.host]
+        known = len(self.connections)
+        handshakes = self.handshakes[connection.host]
         self.connections[connection] = None
         if len(handshakes) >= self.config.max_handshakes:
             return Overloaded(
@@ -410,10 +421,10 @@ class TcpListener:
             full = Overloaded(f"the listener has {known} connections, the most it may")
             # Idle unauthenticated connections must not lock cluster members out. So drop the oldest handshake
             # of the host that has the most.
-            most = max(self.handshakes.values(), key=len)
-            if len(most) <= len(handshakes):
+            busiest = max(self.handshakes.values(), key=len)
+            if len(busiest) <= len(handshakes):
                 return full
-            oldest = next(iter(most))
+            oldest = next(iter(busiest))
             self.end_handshake(oldest)
             oldest.abort(full)
         handshakes[connection] = None

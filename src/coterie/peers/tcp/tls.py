@@ -63,7 +63,8 @@ class TlsStream:
         self.name: bytes = b""
         """The name by which both ends identify this connection in an `Extend` message."""
         self._write = write
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._address = address
         self._trusted_until = inf
         context = self.contexts.client if address else self.contexts.server
@@ -76,7 +77,9 @@ class TlsStream:
 
     def receive(self, data: bytes) -> bytes:
         """Feed in encrypted `data`, and return any complete plaintext. Raises `PermissionDenied`."""
-        incoming, read, records = self._incoming, self.ssl.read, []
+        incoming = self._incoming
+        read = self.ssl.read
+        records = []
         incoming.write(data)
         try:
             if self.peer is None:
@@ -151,7 +154,8 @@ class TlsStream:
             or self.peer.identity != newer.peer.identity
         ):
             return False
-        self.peer, self.contexts = newer.peer, newer.contexts
+        self.peer = newer.peer
+        self.contexts = newer.contexts
         self._trusted_until = newer._trusted_until
         return True
 

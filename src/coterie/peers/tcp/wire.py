@@ -26,7 +26,7 @@ class TcpWire:
         self._config = config or WireConfig()
         self._entropy = entropy
         self._loop = asyncio.get_running_loop()
-        self._steps = EagerStarter(self._loop)
+        self._starter = EagerStarter(self._loop)
         self._closed = False
         self._listeners: list[TcpListener] = []
         self._channels: dict[TcpChannel, None] = {}  # In the order in which they were opened.
@@ -44,7 +44,7 @@ class TcpWire:
             raise Unavailable("this wire is closed", outcome=Outcome.NOT_APPLIED)
         if not where.loopback:
             self._require_protection(address)
-        listener = TcpListener(self._config, handlers, self._steps)
+        listener = TcpListener(self._config, handlers, self._starter)
 
         def protocol() -> AcceptedConnection:
             return AcceptedConnection(listener, self._entropy.secret(16))
@@ -104,7 +104,7 @@ class TcpWire:
             await listener.close()
         self._channels.clear()
         self._listeners.clear()
-        await self._steps.close()
+        await self._starter.close()
 
 
 def _reason(error: OSError) -> str:
@@ -115,7 +115,10 @@ def _reason(error: OSError) -> str:
 
 def _hint(error: OSError, where: Address) -> str | None:
     if error.errno == errno.EADDRINUSE:
-        return "stop what runs there, or take any free port" + ("" if where.path else f": {where.host}:0")
+        hint = "stop what runs there, or take any free port"
+        if not where.path:
+            hint += f": {where.host}:0"
+        return hint
     if error.errno == errno.EACCES and where.port and where.port < 1024:
         return "ports below 1024 are for root"
     return None

@@ -42,7 +42,7 @@ def utc(seconds: float) -> str:
 
 
 class NodeCredentials:
-    """Implements the port `Credentials`.
+    """Implements the port `Credentials`: holds a node's TLS contexts, and checks its peers' certificates.
 
     `members` are shell-style patterns of further identities that belong to this app.
     """
@@ -81,8 +81,10 @@ class NodeCredentials:
 
     def check(self, certificate: Certificate, address: str = "", *, dates: bool = True) -> None:
         name = certificate.identity
-        if dates and (why := self.out_of_date(certificate)):
-            raise PermissionDenied(why)
+        if dates:
+            why = self.out_of_date(certificate)
+            if why:
+                raise PermissionDenied(why)
         if not name or not any(fnmatchcase(name, pattern) for pattern in (*self.members, *self.peers)):
             raise PermissionDenied(f"{name} is not among the members or peers of {self.identity}")
         expected = self.registered_at(address) if address else ()
@@ -95,7 +97,11 @@ class NodeCredentials:
 
     def registered_at(self, address: str) -> Collection[str]:
         """Return the identities allowed at an address, from the first directory that has any."""
-        return next(filter(None, (directory(address) for directory in self._directories.values())), ())
+        for directory in self._directories.values():
+            identities = directory(address)
+            if identities:
+                return identities
+        return ()
 
     def out_of_date(self, certificate: Certificate) -> str:
         """Return why a certificate is not valid at this time; empty if it is."""
@@ -116,8 +122,10 @@ class NodeCredentials:
     def _build(self, chain: bytes, key: bytes, roots: bytes) -> Contexts:
         from .certificates import parse_pem, roots_of
 
-        certificate, trusted = parse_pem(chain), roots_of(roots)
-        server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        certificate = parse_pem(chain)
+        trusted = roots_of(roots)
+        server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         server.num_tickets = 1
         resuming = _with_x25519() if _prefers_slow_curve() else None
         with _as_file(chain + b"\n" + key) as path:
@@ -150,7 +158,8 @@ class KeyCredentials(NodeCredentials):
         from .certificates import Key, Root
 
         roots = [Root.derive(each) for each in self.keys]
-        root, key = roots[0], Key(self._entropy.secret(32))
+        root = roots[0]
+        key = Key(self._entropy.secret(32))
         chain = root.issue(self.identity, key.public, root.not_before, root.not_after)
         return self._build(chain, key.pem, b"".join(each.pem for each in roots))
 
@@ -188,10 +197,12 @@ class FileCredentials(NodeCredentials):
             new = self._build(*files)
             if new.certificate.identity != self.identity:
                 raise ValueError(f"the new identity {new.certificate.identity} needs a restart")
-            if why := self.out_of_date(new.certificate):
+            why = self.out_of_date(new.certificate)
+            if why:
                 raise ValueError(why)
             _self_test(new)
-        self.current, (self.chain, self._key, self.roots) = new, files
+        self.current = new
+        self.chain, self._key, self.roots = files
         self.notify()
 
     def _read(self) -> tuple[bytes, ...]:
@@ -248,8 +259,10 @@ def _accepts(server: ssl.SSLContext, client: ssl.SSLContext) -> bool:
 
 def _self_test(contexts: Contexts) -> None:
     """Raise `ssl.SSLError` unless a peer with the same roots would accept the certificate in both roles."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = contexts.client.wrap_bio(back, there), contexts.server.wrap_bio(there, back, True)
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    client = contexts.client.wrap_bio(to_client, to_server)
+    server = contexts.server.wrap_bio(to_server, to_client, True)
     for end in (client, server, client, server):
         with suppress(ssl.SSLWantReadError):
             end.do_handshake()

@@ -39,7 +39,8 @@ class CertificateBlock(TlsBlock):
 
     async def open(self) -> None:
         offline = self.runtime.ports.connected is not None
-        if self.runtime.serves and (reasons := list(self._problems(offline=offline))):
+        reasons = list(self._problems(offline=offline)) if self.runtime.serves else []
+        if reasons:
             raise InvalidConfiguration(
                 "; ".join(reasons),
                 hint=f"check the clock, or put a new certificate into {self.credentials.directory}",
@@ -54,7 +55,8 @@ class CertificateBlock(TlsBlock):
             self.credentials.reload()
         if self._works_offline:
             with self._reported("expiry"):
-                if why := self.credentials.out_of_date(self.credentials.contexts().certificate):
+                why = self.credentials.out_of_date(self.credentials.contexts().certificate)
+                if why:
                     raise PermissionDenied(f"{why}; this node works alone until it has a new one")
 
     @contextmanager
@@ -74,9 +76,8 @@ class CertificateBlock(TlsBlock):
     def _age(self) -> float:
         """The fraction of the certificate's lifetime that has passed."""
         certificate = self.credentials.contexts().certificate
-        return (self._time() - certificate.not_before) / max(
-            1.0, certificate.not_after - certificate.not_before
-        )
+        lifetime_s = max(1.0, certificate.not_after - certificate.not_before)
+        return (self._time() - certificate.not_before) / lifetime_s
 
     def _warnings(self) -> Iterator[str]:
         yield from self._failures.values()

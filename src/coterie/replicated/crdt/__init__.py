@@ -5,7 +5,8 @@ and a dot, which identifies the update that wrote it. All types share this repre
 function, so a node can merge a key without knowing its declared type. Nothing here does I/O.
 
 Start with `entries`, which has the state and the merge, and then `kinds`, which binds a declared type to
-entries. The types themselves are in `counters`, `registers` and `sets`.
+entries. The types themselves are in `counters`, `registers` and `sets`. An update edits a `CrdtDraft`, which
+yields a `Delta` that the other replicas apply. See docs/decisions 44 (one merge) and 49 (expiry).
 """
 
 from .counters import PNCounter

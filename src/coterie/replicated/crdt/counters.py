@@ -50,19 +50,25 @@ class PNCounter(Mergeable):
     @property
     def value(self) -> int:
         """The sum of all additions that no reset has seen."""
-        entries, path = self._entries, self._kind.path
+        entries = self._entries
+        path = self._kind.path
         return sum(_amount(entries, path, each) for each in totals(entries, path))
 
     def add(self, amount: int = 1) -> None:
         """Add `amount`, which may be negative. Raise `InvalidArgument` if the value would exceed 64 bits."""
-        draft, path = self._draft(), self._kind.path
+        draft = self._draft()
+        path = self._kind.path
         if type(amount) is not int:
             raise InvalidArgument(
                 f"a PNCounter adds integers, not {amount!r}", hint="count in a smaller unit, such as cents"
             )
         writer, number = draft.dot
         own = tree.between(draft.entries.root, (path, writer), (path, writer + 1))
-        first, total = read_total(own[0][3]) if own else (number, 0)
+        if own:
+            first, total = read_total(own[0][3])
+        else:
+            first = number
+            total = 0
         # Summing all totals is slow, so check for overflow only if this writer's total is large.
         if abs(total + amount) > _LARGE and (total + amount not in _RANGE or self._overflows(amount)):
             raise InvalidArgument(
@@ -78,7 +84,8 @@ class PNCounter(Mergeable):
 
     def reset(self) -> None:
         """Subtract the additions that this node has seen. Concurrent additions still count."""
-        draft, path = self._draft(), self._kind.path
+        draft = self._draft()
+        path = self._kind.path
         for entry in totals(draft.entries, path) + draft.entries.at(path + CLAIM):
             at, writer, number, content = entry
             draft.drop([entry])
@@ -102,7 +109,7 @@ class PNCounter(Mergeable):
 
 
 def totals(entries: CrdtEntries, path: bytes) -> tuple[Entry, ...]:
-    """Return the totals of the counter at `path`, including the folded ones."""
+    """Return the entries with the per-writer totals of the counter at `path`, and with sums of them."""
     return entries.at(path) + entries.at(path + FOLDED)
 
 
@@ -112,28 +119,31 @@ def is_total(path: bytes) -> bool:
 
 
 def tombstone(path: bytes, writer: int, first: int) -> bytes:
-    """Return the path of a run's tombstone."""
+    """Return the path of the tombstone that resets `writer`'s additions from update `first` on."""
     return path + RESET + paths.DOT.pack(writer, first)
 
 
 def run_of(path: bytes) -> Dot | None:
-    """Return the run that a tombstone's path identifies, or None if the path is not a tombstone's."""
+    """Return the dot of the first addition that a counter's tombstone resets, or None for other paths."""
     head = paths.head(path)
     is_tombstone = head.endswith(paths.COUNTER) and path.startswith(head + RESET)
     return paths.DOT.unpack(path[len(head) + 1 :]) if is_tombstone else None
 
 
 def _amount(entries: CrdtEntries, path: bytes, entry: Entry) -> int:
-    """Return how much of a total still counts."""
+    """Return the amount that one writer's total contributes to a counter, after subtracting resets."""
     first, total = read_total(entry[3])
     resets = entries.at(tombstone(path, entry[1], first))
     if not resets:
         return total
-    return total - max(read_total(each[3]) for each in resets)[1] if entry[0] == path else 0
+    if entry[0] != path:  # A reset cancels a folded total as a whole.
+        return 0
+    _, reset_amount = max(read_total(each[3]) for each in resets)
+    return total - reset_amount
 
 
 def spent_resets(entries: CrdtEntries, path: bytes) -> list[Entry]:
-    """Return the tombstones that are no longer needed, because `entries` has no total for their run."""
+    """Return a counter's reset tombstones that are obsolete, because the totals they cancel are gone."""
     needed = {tombstone(path, entry[1], read_total(entry[3])[0]) for entry in totals(entries, path)}
     return [entry for entry in entries.under(path + RESET) if entry[0] not in needed]
 
@@ -160,9 +170,10 @@ def fold(draft: CrdtDraft, path: bytes, stable: VersionVector, ended: Container[
             if amount in _RANGE:
                 draft.drop([claim, *won])
                 draft.put(path + FOLDED, ENCODER.encode((claim[2], amount)) if won else None, ())
-                for _, writer, number, content in (each for each in won if each[0] == path):
-                    first, total = read_total(content)
-                    draft.put(tombstone(path, writer, first), ENCODER.encode((number, total)))
+                for at, writer, number, content in won:
+                    if at == path:
+                        first, total = read_total(content)
+                        draft.put(tombstone(path, writer, first), ENCODER.encode((number, total)))
             return
     dots = [dot for dot, entry in free.items() if dot[0] in ended or entry[0] != path]
     if len(dots) > 1:
@@ -172,11 +183,11 @@ def fold(draft: CrdtDraft, path: bytes, stable: VersionVector, ended: Container[
 def missed_resets(
     gone: Iterable[Entry], unsent: Iterable[Entry], theirs: Iterable[Entry], dot: Dot
 ) -> Iterator[Entry]:
-    """Yield tombstones for the runs that an edge node has continued while the centre reset them.
+    """Yield tombstones for the counter totals that an edge kept adding to while the centre reset them.
 
     The centre garbage-collects its own tombstones without waiting for edges. But only a reset removes an
-    edge's total without replacing it. So a run was reset if its total is in `gone`, `theirs` has no newer
-    total for it, and the edge's newer total is still `unsent`.
+    edge's total without replacing it. So a total was reset if it is in `gone`, the centre's entries
+    (`theirs`) have no successor of it, and the edge's successor is still `unsent`.
     """
 
     def runs(entries: Iterable[Entry]) -> dict[tuple[bytes, int, int], Entry]:
@@ -184,7 +195,9 @@ def missed_resets(
         return {(each[0], each[1], read_total(each[3])[0]): each for each in found}
 
     ended = runs(gone)
-    for run in (ended.keys() & runs(unsent)) - runs(theirs).keys() if ended else ():
+    if not ended:
+        return
+    for run in (ended.keys() & runs(unsent)) - runs(theirs).keys():
         path, writer, number, content = ended[run]
         first, total = read_total(content)
         yield tombstone(path, writer, first), *dot, ENCODER.encode((number, total))

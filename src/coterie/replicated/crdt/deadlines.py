@@ -1,4 +1,4 @@
-"""When a key expires: an entry that no type shows. Of concurrent deadlines, the latest holds."""
+"""The expiry time of a key, stored as a hidden CRDT entry. Of concurrent deadlines, the latest wins."""
 
 from __future__ import annotations
 
@@ -19,6 +19,6 @@ def drop_deadline(draft: CrdtDraft) -> None:
 
 
 def has_expired(entries: CrdtEntries, now_s: float) -> bool:
-    """Return whether the key has a deadline, and that has come."""
+    """Return whether the key has an expiry time that has passed."""
     deadlines = entries.at(DEADLINE)
     return bool(deadlines) and max(int.from_bytes(each[3]) for each in deadlines) <= now_s * 1000

@@ -8,7 +8,7 @@ types", 2018).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, pairwise
 from typing import NamedTuple, TypeAlias
 
@@ -39,10 +39,13 @@ Change: TypeAlias = tuple[bytes, tuple[Dot, ...], bytes | None]
 """A path, the dots of the entries that are removed there, and the content of the new entry, if any."""
 
 CLEAR = b"*"
-"""A change whose path starts with this removes, under the rest of its path, every entry up to its dots,
-except tombstones. So the delta that clears a large set is small."""
+"""The path prefix of a bulk removal, which keeps the delta that clears a large set small.
+
+Such a change removes every entry under the rest of its path that its dots cover, except tombstones.
+"""
 
 _MAX_LISTED = 64
+"""Clearing more entries than this is encoded as one bulk removal (`CLEAR`)."""
 _MAX_PACKED_ENTRIES = 8
 _MAX_PACKED_BYTES = 1024
 
@@ -54,26 +57,31 @@ _read_changes = record_decoder(
 
 
 class Delta(NamedTuple):
-    """What one update did to one key."""
+    """The entries that one update removed from a key and added to it."""
 
     dot: Dot
     changes: tuple[Change, ...]
 
     def ready(self, seen: VersionVector) -> bool:
-        """Return whether it is its writer's next update, and everything that it replaces was seen."""
+        """Return whether this delta is causally ready at a replica with the version vector `seen`.
+
+        The delta must be its writer's next update, and the replica must have seen every entry that it
+        replaces.
+        """
         return self.dot == seen.next(self.dot[0]) and all(
             seen.covers(dot) for _, replaced, _ in self.changes for dot in replaced
         )
 
     def encode(self) -> bytes:
-        """Return the changes, without the dot. The writer's own earlier dots are written as distances."""
+        """Encode the changes without the delta's dot. Earlier dots of the same writer become offsets."""
         writer, number = self.dot
-        return ENCODER.encode(
-            [
-                (path, dots and [number - dot[1] if dot[0] == writer else dot for dot in dots], content)
-                for path, dots, content in self.changes
-            ]
-        )
+        changes = []
+        for path, dots, content in self.changes:
+            replaced: Sequence[int | Dot] = ()
+            if dots:
+                replaced = [number - dot[1] if dot[0] == writer else dot for dot in dots]
+            changes.append((path, replaced, content))
+        return ENCODER.encode(changes)
 
     @staticmethod
     def decode(dot: Dot, data: bytes) -> Delta:
@@ -101,7 +109,7 @@ class CrdtEntries(msgspec.Struct, eq=False, gc=False):
 
     @staticmethod
     def of(entries: Iterable[Entry]) -> CrdtEntries:
-        """Return distinct `entries`, given in any order."""
+        """Build a `CrdtEntries` from distinct entries in any order."""
         return CrdtEntries(tree.build(tuple(sorted(entries))))
 
     def __len__(self) -> int:
@@ -132,14 +140,15 @@ class CrdtEntries(msgspec.Struct, eq=False, gc=False):
         return tree.between(self.root, (prefix,), (paths.after(prefix),))
 
     def heads(self) -> Iterator[bytes]:
-        """Yield the distinct heads of the paths, each in O(log n)."""
+        """Yield the path prefix (field names and type tag) of each field with entries, in O(log n) each."""
         low = b""
         while entry := tree.first(self.root, (low,)):
-            yield (head := paths.head(entry[0]))
+            head = paths.head(entry[0])
+            yield head
             low = paths.after(head)
 
     def apply(self, delta: Delta) -> CrdtEntries:
-        """Return the entries after `delta`, which must be `ready`. It is `merge` with a very small state."""
+        """Return the entries after applying `delta`, which must be causally ready (`Delta.ready`)."""
         root = self.root
         (writer, number), changes = delta
         for path, replaced, content in changes:
@@ -187,7 +196,7 @@ def pack(entries: CrdtEntries) -> bytes | CrdtEntries:
 
 
 def pack_encoded(encoded: bytes) -> bytes | CrdtEntries:
-    """Return `pack(Entries.decode(encoded))` without validation, for bytes that were validated before."""
+    """Like `pack(CrdtEntries.decode(encoded))`, but skip validation, for bytes that were validated before."""
     few = encoded[0] <= 0x90 + _MAX_PACKED_ENTRIES  # MessagePack's header of a short array.
     return encoded if few and len(encoded) <= _MAX_PACKED_BYTES else unpack(encoded)
 
@@ -213,16 +222,20 @@ class CrdtDraft(msgspec.Struct, eq=False):
         return any(path.removeprefix(CLEAR).startswith(prefix) for path in self._changes)
 
     def put(self, path: bytes, content: bytes | None, over: Iterable[Entry] | None = None) -> None:
-        """Replace entries at `path`, by default all, with one that has `content`, or with none.
+        """Replace the entries `over` at `path` with a new entry, or remove them if `content` is None.
 
-        `over` must include what this draft has already put there.
+        `over` defaults to all entries at `path`. It must include any entry that this draft has put there.
         """
-        root, dot = self.entries.root, self.dot
+        root = self.entries.root
+        dot = self.dot
         earlier = self._changes.pop(path, None)
         replaced = [*earlier[1]] if earlier else []
-        for entry in self.entries.at(path) if over is None else over:
+        if over is None:
+            over = self.entries.at(path)
+        for entry in over:
             root = tree.remove(root, entry[:3])
-            if (old := entry[1:3]) != dot:
+            old = entry[1:3]
+            if old != dot:
                 replaced.append(old)
         if content is not None:
             root = tree.insert(root, (path, dot[0], dot[1], content))
@@ -236,7 +249,10 @@ class CrdtDraft(msgspec.Struct, eq=False):
             self.put(path, None, group)
 
     def clear(self, prefix: bytes, where: Callable[[Entry], bool] = bool) -> None:
-        """Remove the entries under `prefix`, except tombstones. `where` may spare a writer's later ones."""
+        """Remove the entries under `prefix` that match `where`, except tombstones.
+
+        If `where` matches an entry, it must also match the earlier entries of the same writer.
+        """
         doomed = [each for each in self.entries.under(prefix) if each[3] != paths.TOMBSTONE and where(each)]
         seen = VersionVector(sorted(entry[1:3] for entry in doomed if entry[1:3] != self.dot))
         if seen and len(doomed) > _MAX_LISTED:
@@ -247,4 +263,6 @@ class CrdtDraft(msgspec.Struct, eq=False):
 
     def finish(self) -> tuple[Delta | None, CrdtEntries]:
         """Return the delta, or None if nothing changed, and the new entries."""
-        return Delta(self.dot, tuple(self._changes.values())) if self._changes else None, self.entries
+        if not self._changes:
+            return None, self.entries
+        return Delta(self.dot, tuple(self._changes.values())), self.entries

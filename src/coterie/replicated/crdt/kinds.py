@@ -93,7 +93,8 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
 
         A draft tracks the copy, to detect in-place changes that would be lost.
         """
-        kind, source = self._kind, self._source
+        kind = self._kind
+        source = self._source
         element = kind.decode(data)
         if isinstance(source, CrdtDraft) and source.open and type(element) not in _IMMUTABLE:
             source.copies.setdefault(kind.path, []).append(functools.partial(kind.differs, element, data))
@@ -225,7 +226,9 @@ class Kind(Generic[M]):
         self.codec: Codec[Any] = codec
         """The codec of the elements."""
         self.fields: dict[str, Kind[Any]] = {}
-        self.name: str = cls._name() + ("" if codec is _UNTYPED else f"[{type_name(codec.type)}]")
+        self.name: str = cls._name()
+        if codec is not _UNTYPED:
+            self.name += f"[{type_name(codec.type)}]"
 
     @property
     def description(self) -> dict[str, str]:
@@ -245,8 +248,12 @@ class Kind(Generic[M]):
     @property
     def codecs(self) -> dict[bytes, Codec[Any]]:
         """The codec of the elements of each field, by its path."""
-        inner = {path: codec for field in self.fields.values() for path, codec in field.codecs.items()}
-        return inner or {self.path: self.codec}
+        if not self.fields:
+            return {self.path: self.codec}
+        codecs: dict[bytes, Codec[Any]] = {}
+        for field in self.fields.values():
+            codecs |= field.codecs
+        return codecs
 
     def view(self, entries: CrdtEntries | CrdtDraft) -> M:
         """Return the value that `entries` hold, in O(1)."""
@@ -259,7 +266,8 @@ class Kind(Generic[M]):
         self, entries: CrdtEntries, fn: Callable[[M], object], dot: Dot, now_s: float
     ) -> tuple[Delta | None, CrdtEntries]:
         """Call `fn` with a draft; return the delta, or None if it changed nothing, and the new entries."""
-        self.edit(draft := CrdtDraft(entries, dot, now_s), fn)
+        draft = CrdtDraft(entries, dot, now_s)
+        self.edit(draft, fn)
         return draft.finish()
 
     def edit(self, draft: CrdtDraft, fn: Callable[[M], object]) -> None:
@@ -366,18 +374,21 @@ def kind_of(tp: type[M], prefix: bytes = b"") -> Kind[M]:
     """Return the kind of `tp`; raise `InvalidConfiguration` if it is not a complete mergeable type."""
     tp = unaliased(tp)
     cls: Any = get_origin(tp) or tp
-    name = type_name(tp) + (f" (of the field `{'.'.join(paths.names(prefix))}`)" if prefix else "")
+    name = type_name(tp)
+    if prefix:
+        name += f" (of the field `{'.'.join(paths.names(prefix))}`)"
     if not isinstance(cls, type) or not issubclass(cls, Mergeable) or cls is Mergeable:
         raise InvalidConfiguration(
             f"the type {name} cannot merge concurrent changes",
             hint=f"use Register[{type_name(tp)}] to let the last writer win, or PNCounter, Flag, MultiValue, "
             "AddWinsSet, RemoveWinsSet, or a Record of these",
         )
+    arguments = get_args(tp) or cls._arguments
     kind: Kind[Any]
     if issubclass(cls, Record):
         kind = Kind(cls, prefix)
         kind.fields = {key: kind_of(held, prefix + paths.field(key)) for key, held in _fields(cls, prefix)}
-    elif arguments := get_args(tp) or cls._arguments:
+    elif arguments:
         kind = Kind(cls, prefix, codec_for(arguments[0]))
         if any(portable_type(getattr(part, "cls", None)) for part in parts(kind.codec.info)):
             raise InvalidConfiguration(

@@ -21,12 +21,17 @@ from .dots import Dot, Positive
 
 __all__ = ["DOT", "STAMP_BYTES", "TOMBSTONE", "after", "check", "field", "head", "names"]
 
-ADD_WINS, REMOVE_WINS, FLAG, REGISTER, MULTI_VALUE, COUNTER = b"a", b"w", b"f", b"r", b"m", b"c"
+ADD_WINS = b"a"
+REMOVE_WINS = b"w"
+FLAG = b"f"
+REGISTER = b"r"
+MULTI_VALUE = b"m"
+COUNTER = b"c"
 DEADLINE = b"e"
-"""The path of the time at which a key expires."""
+"""The path of the entry that holds a key's expiry time."""
 
 DOT = struct.Struct(">QQ")
-"""How a dot is written within a path."""
+"""The binary format of a dot (writer id, update number) inside a path."""
 
 STAMP_BYTES = 6
 """The content of a register starts with the time of the write, in milliseconds since 1970."""
@@ -34,7 +39,9 @@ TOMBSTONE = b"\xc1"
 """The content that marks a removal from a set. MessagePack never uses this byte."""
 
 # See `counters`.
-RESET, CLAIM, FOLDED = b"-", b"?", b"="
+RESET = b"-"
+CLAIM = b"?"
+FOLDED = b"="
 read_total: Callable[[bytes], tuple[int, int]] = record_decoder(tuple[Positive, int], "a counter")
 read_claim: Callable[[bytes], frozenset[Dot]] = record_decoder(
     frozenset[tuple[Positive, Positive]], "a counter"
@@ -45,12 +52,12 @@ _HEAD = re.compile(rb"(?:\.[^.:]+:){0,32}[a-z]")
 
 
 def field(name: str) -> bytes:
-    """Return what a field adds to the path of its record."""
+    """Return the path segment for the `Record` field `name`."""
     return f".{name}:".encode()
 
 
 def head(path: bytes) -> bytes:
-    """Return `path` up to and including its type; raise `CorruptData` if it is malformed."""
+    """Return the start of `path`: its field names and type tag. Raise `CorruptData` if it is malformed."""
     found = _HEAD.match(path)
     if found is None:
         raise CorruptData(f"an entry of a mergeable value has the malformed path {path[:40]!r}")
@@ -86,8 +93,14 @@ def _well_formed(tag: bytes, rest: bytes, content: bytes) -> object:
             not content or (tag, content) == (REMOVE_WINS, TOMBSTONE) or _one_value(content)
         )
     if tag == COUNTER:
-        known = rest in {b"", FOLDED} or (rest[:1] == RESET and len(rest) == 1 + DOT.size)
-        return read_claim(content) if rest == CLAIM else known and read_total(content)
-    if tag in {REGISTER, MULTI_VALUE}:
-        return not rest and _one_value(content[STAMP_BYTES if tag == REGISTER else 0 :])
-    return tag != FLAG or not (rest or content)
+        if rest == CLAIM:
+            return read_claim(content)
+        is_known = rest in {b"", FOLDED} or (rest[:1] == RESET and len(rest) == 1 + DOT.size)
+        return is_known and read_total(content)
+    if tag == REGISTER:
+        return not rest and _one_value(content[STAMP_BYTES:])
+    if tag == MULTI_VALUE:
+        return not rest and _one_value(content)
+    if tag == FLAG:
+        return not rest and not content
+    return True

@@ -86,7 +86,9 @@ class MultiValue(Mergeable, Generic[T]):
             raise InvalidArgument(
                 "a MultiValue with a conflict cannot be copied", hint="choose one of its values"
             )
-        self._draft().put(self._kind.path, self._kind.encode(other.values[0]) if other else None)
+        draft = self._draft()
+        content = self._kind.encode(other.values[0]) if other else None
+        draft.put(self._kind.path, content)
 
     def _restore(self, plain: Any) -> None:
         for at, value in enumerate(plain):

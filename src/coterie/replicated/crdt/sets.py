@@ -52,7 +52,8 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
 
         Another version of the application may have added it with fields that this version does not know.
         """
-        kind, start = self._kind, len(self._kind.path)
+        kind = self._kind
+        start = len(self._kind.path)
         # Filter by a byte substring first, because decoding every element would be slow.
         clue = _longest_scalar(msgspec.msgpack.decode(path[start:]))
         candidates = [entry for entry in self._own() if entry[0].find(clue) >= 0]
@@ -77,7 +78,10 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
 
     def __ixor__(self, other: Set[E]) -> Self:  # type: ignore[override,misc]
         for each in list(other):
-            (self.remove if each in self else self.add)(each)
+            if each in self:
+                self.remove(each)
+            else:
+                self.add(each)
         return self
 
     def clear(self) -> None:
@@ -89,7 +93,7 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
             draft.put(path, self._removal)
 
     def _entry(self, element: object) -> tuple[bytes, bytes]:
-        """Return the path and the content for an element."""
+        """Return the path and the content of the CRDT entry that stores `element`."""
         kind = self._kind
         encoded = kind.encode(element)
         if type(element) in _SCALARS:
@@ -102,11 +106,14 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
                 f"{kind.name} cannot compare this value with others: {error}",
                 hint="do not nest it so deeply",
             ) from error
-        return kind.path + identity, encoded if kind.codec.has_objects and encoded != identity else b""
+        if kind.codec.has_objects and encoded != identity:
+            return kind.path + identity, encoded
+        return kind.path + identity, b""
 
     def _members(self) -> dict[bytes, bytes]:
         """Return the encoded elements by their paths."""
-        entries, start = self._own(), len(self._kind.path)
+        entries = self._own()
+        start = len(self._kind.path)
         removed = {path for path, _, _, content in entries if content == TOMBSTONE}
         return {path: content or path[start:] for path, _, _, content in entries if path not in removed}
 
@@ -124,7 +131,8 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
         return len(self._members())
 
     def __bool__(self) -> bool:
-        entries, prefix = self._entries, self._kind.path
+        entries = self._entries
+        prefix = self._kind.path
         low = prefix
         while (entry := tree.first(entries.root, (low,))) and entry[0].startswith(prefix):
             if all(each[3] != TOMBSTONE for each in entries.at(entry[0])):
@@ -158,7 +166,9 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
 
     def __repr__(self) -> str:
         elements = ", ".join(map(repr, self))
-        return f"{self._name()}({elements and '{' + elements + '}'})"
+        if elements:
+            elements = "{" + elements + "}"
+        return f"{self._name()}({elements})"
 
 
 def _longest_scalar(plain: object) -> bytes:

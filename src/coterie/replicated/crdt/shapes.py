@@ -1,4 +1,4 @@
-"""What nodes compare to find out whether they declare compatible types for a map."""
+"""Structural descriptions of a map's value type, which nodes compare to detect incompatible types."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ _RECORD = ("Record",)
 
 
 class Shape(msgspec.Struct, frozen=True, array_like=True):
-    """A type, or a type within one."""
+    """A serializable description of a map's value type, or of one of its fields or elements."""
 
     forms: tuple[str, ...]
-    """What a value may be, such as `Counter`, `int` or `object`. Empty for `Any`."""
+    """The names of the allowed types, such as `Counter`, `int` or `object`. Empty for `Any`."""
     required: bool = False
     inside: dict[str, Shape] = {}
-    """Its fields, as `.name`, and its elements, as `[]`."""
+    """The shapes of the type's fields, keyed `.name`, and of its elements, keyed `[]`."""
 
 
 def shape_of(kind: Kind[Any]) -> Shape:
-    """Return the shape of a type."""
+    """Return the structural description of a declared CRDT type."""
     if not kind.fields:
         base = next(cls for cls in kind.cls.__mro__ if "_tag" in vars(cls))
         return Shape((Kind(base).name,), inside={"[]": _of_element(kind.codec.info, ())})
@@ -36,7 +36,7 @@ def shape_of(kind: Kind[Any]) -> Shape:
 
 
 def with_fields_of(shape: Shape, other: Shape) -> Shape:
-    """Return `shape` with the fields of records that only `other` has. A replica keeps their data too."""
+    """Return `shape` plus the record fields that only `other` has, since replicas keep their data too."""
     if not shape.forms == other.forms == _RECORD:
         return shape
     own = {name: with_fields_of(each, other.inside.get(name, each)) for name, each in shape.inside.items()}
@@ -44,7 +44,8 @@ def with_fields_of(shape: Shape, other: Shape) -> Shape:
 
 
 def _of_element(info: Any, above: tuple[int, ...], *, required: bool = False) -> Shape:
-    info = info.type if isinstance(info, inspect.Metadata) else info
+    if isinstance(info, inspect.Metadata):
+        info = info.type
     if isinstance(info, inspect.AnyType) or id(info) in above or len(above) == _MAX_DEPTH:
         return Shape((), required)
     above += (id(info),)
@@ -56,7 +57,8 @@ def _of_element(info: Any, above: tuple[int, ...], *, required: bool = False) ->
     if isinstance(info, inspect.EnumType | inspect.LiteralType):
         values = info.values if isinstance(info, inspect.LiteralType) else [each.value for each in info.cls]
         return Shape(tuple(sorted({_form(value) for value in values})), required)
-    if fields := fields_of(info):
+    fields = fields_of(info)
+    if fields:
         inside = {f".{f.encode_name}": _of_element(f.type, above, required=f.required) for f in fields}
         return Shape(("object",), required, inside)
     if isinstance(info, LISTS):
@@ -79,12 +81,16 @@ def mismatch(here: Shape, there: Shape, where: str = "value") -> str:
     They can if they differ only in fields of records, in fields of elements that have defaults, and in
     alternatives that one adds to a union or an enum.
     """
-    ours, theirs = set(here.forms), set(there.forms)
+    ours = set(here.forms)
+    theirs = set(there.forms)
     if not (ours <= theirs or theirs <= ours):
         return f"`{where}` is {' | '.join(here.forms)} here, but {' | '.join(there.forms)} there"
-    for name, part in (here.inside | there.inside).items() if here.inside and there.inside else ():
+    if not here.inside or not there.inside:
+        return ""
+    for name, part in (here.inside | there.inside).items():
         if name in here.inside and name in there.inside:
-            if found := mismatch(here.inside[name], there.inside[name], where + name):
+            found = mismatch(here.inside[name], there.inside[name], where + name)
+            if found:
                 return found
         elif part.required:
             side = "here" if name in here.inside else "there"

@@ -16,12 +16,13 @@ import msgspec
 __all__ = ["Entry", "Tree", "between", "build", "difference", "first", "flatten", "insert", "remove"]
 
 Entry: TypeAlias = tuple[bytes, int, int, bytes]
-"""Path, writer, number and content. The first three identify it."""
+"""One CRDT entry: its path, writer id, update number and content. The first three identify the entry."""
 
 _Bound: TypeAlias = tuple[Any, ...]
-"""The first fields of an entry. It sorts before every entry that starts with them."""
+"""A search key: the leading fields of an entry. It sorts before every entry that starts with them."""
 
 WIDTH = 64
+"""The maximum number of entries in a leaf, and of children in an inner node."""
 
 
 class InnerNode(msgspec.Struct, gc=False):
@@ -65,7 +66,8 @@ def first(tree: Tree, low: _Bound) -> Entry | None:
         at = bisect_left(tree, low)
         return tree[at] if at < len(tree) else None
     for child in tree.children[bisect_right(tree.bounds, low) :]:
-        if found := first(child, low):
+        found = first(child, low)
+        if found:
             return found
     return None
 
@@ -81,8 +83,10 @@ def difference(old: Tree, new: Tree) -> tuple[Iterable[Entry], Iterable[Entry]]:
         theirs = [child for child in new.children if id(child) not in shared]
         if len(ours) == len(theirs) == 1:
             return difference(ours[0], theirs[0])
-        old, new = flatten(*ours), flatten(*theirs)
-    before, after = set(flatten(old)), set(flatten(new))
+        old = flatten(*ours)
+        new = flatten(*theirs)
+    before = set(flatten(old))
+    after = set(flatten(new))
     return before - after, after - before
 
 
@@ -96,7 +100,10 @@ def insert(tree: Tree, entry: Entry) -> Tree:
     if isinstance(tree, tuple) and not tree:
         return (entry,)
     tree = _insert(tree, entry)
-    return _split(tree) if len(tree if isinstance(tree, tuple) else tree.children) > WIDTH else tree
+    width = len(tree) if isinstance(tree, tuple) else len(tree.children)
+    if width > WIDTH:
+        return _split(tree)
+    return tree
 
 
 def _insert(tree: Tree, entry: Entry) -> Tree:
@@ -104,10 +111,12 @@ def _insert(tree: Tree, entry: Entry) -> Tree:
         entries = list(tree)
         entries.insert(bisect_left(tree, entry), entry)
         return tuple(entries)
-    bounds, children = tree.bounds, list(tree.children)
+    bounds = tree.bounds
+    children = list(tree.children)
     at = bisect_right(bounds, entry)
     child = children[at] = _insert(children[at], entry)
-    if len(child if isinstance(child, tuple) else child.children) > WIDTH:
+    width = len(child) if isinstance(child, tuple) else len(child.children)
+    if width > WIDTH:
         halves = _split(child)
         children[at : at + 1] = halves.children
         bounds = bounds[:at] + halves.bounds + bounds[at:]
@@ -128,12 +137,17 @@ def remove(tree: Tree, identity: tuple[bytes, int, int]) -> Tree:
     """Return `tree` without an entry; `tree` itself if it does not hold the entry."""
     if isinstance(tree, tuple):
         at = bisect_left(tree, identity)
-        return tree[:at] + tree[at + 1 :] if at < len(tree) and tree[at][:3] == identity else tree
-    bounds, children = list(tree.bounds), list(tree.children)
+        if at < len(tree) and tree[at][:3] == identity:
+            return tree[:at] + tree[at + 1 :]
+        return tree
+    bounds = list(tree.bounds)
+    children = list(tree.children)
     at = bisect_right(bounds, identity)
     children[at] = remove(children[at], identity)
     if children[at] is tree.children[at]:
         return tree
     if not children[at]:
         del children[at], bounds[max(at - 1, 0)]
-    return InnerNode(tuple(bounds), tuple(children), tree.size - 1) if bounds else children[0]
+    if not bounds:
+        return children[0]
+    return InnerNode(tuple(bounds), tuple(children), tree.size - 1)

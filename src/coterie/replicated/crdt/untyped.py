@@ -1,4 +1,4 @@
-"""What a node can do with the entries of a key without knowing the declared type."""
+"""Operations on a key's entries that need no declared type: deletion, display and garbage collection."""
 
 from __future__ import annotations
 
@@ -48,12 +48,13 @@ def _kinds(entries: CrdtEntries) -> Iterator[Kind[Any]]:
 
 def delete(entries: CrdtEntries, dot: Dot) -> tuple[Delta | None, CrdtEntries]:
     """Remove what this replica has seen of a key. Concurrent updates survive."""
-    erase(draft := CrdtDraft(entries, dot))
+    draft = CrdtDraft(entries, dot)
+    erase(draft)
     return draft.finish()
 
 
 def erase(draft: CrdtDraft) -> None:
-    """Like `delete`, within a draft."""
+    """Delete a key's value and expiry time, as part of the update in `draft`."""
     for kind in _kinds(draft.entries):
         if kind.cls is PNCounter:
             kind.view(draft).reset()
@@ -75,11 +76,15 @@ def is_absent(entries: CrdtEntries) -> bool:
 
 def conflicts(entries: CrdtEntries) -> int:
     """Return how many fields of a key hold different concurrent values."""
+    if len(entries) <= 1:
+        return 0
     found = 0
-    for head in entries.heads() if len(entries) > 1 else ():
+    for head in entries.heads():
         if head.endswith((paths.REGISTER, paths.MULTI_VALUE)):
             start = STAMP_BYTES if head.endswith(paths.REGISTER) else 0
-            found += len({entry[3][start:] for entry in entries.under(head)}) > 1
+            values = {entry[3][start:] for entry in entries.under(head)}
+            if len(values) > 1:
+                found += 1
     return found
 
 
@@ -97,14 +102,14 @@ def render(entries: CrdtEntries) -> Any:
 
 
 def leaves_garbage(kind: Kind[Any]) -> bool:
-    """Return whether values of a type ever need `collect`."""
+    """Return whether values of a type can leave tombstones that need garbage collection."""
     if kind.fields:
         return any(map(leaves_garbage, kind.fields.values()))
     return kind.path[-1:] not in _WITHOUT_TOMBSTONES
 
 
 def may_have_garbage(entries: CrdtEntries, ended: Container[int]) -> bool:
-    """Return False for most keys in which `collect` would find nothing. It is much cheaper."""
+    """Return whether a key may need garbage collection. This is a cheap filter for `collect`."""
     for head in entries.heads():
         if head.endswith(paths.COUNTER):
             own = entries.under(head)
@@ -125,7 +130,8 @@ def collect(
     (Baquero et al., "Pure operation-based replicated data types", 2017). The value does not change.
     One call does a bounded amount, so repeat it until it returns no delta.
     """
-    draft, room = CrdtDraft(entries, dot), _MAX_COLLECTED_BYTES
+    draft = CrdtDraft(entries, dot)
+    room = _MAX_COLLECTED_BYTES
     for head in entries.heads():
         if head.endswith(paths.COUNTER):
             fold(draft, head, stable, ended)

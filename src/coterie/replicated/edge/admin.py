@@ -6,7 +6,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._ops.admin.registry import query
 from coterie.errors import Unsupported
 
-from .registry import EdgeRecord, known_edges
+from .centre.registry import EdgeRecord, known_edges
 from .settings import EdgeSettings
 
 __all__ = ["edges"]

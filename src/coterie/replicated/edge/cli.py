@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .registry import EdgeRecord
+from .centre.registry import EdgeRecord
 
 __all__ = ["list_edges", "print_edges"]
 

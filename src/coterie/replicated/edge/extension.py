@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import ClassVar, cast
+from urllib.parse import quote
 
 from coterie import NodeConfig
 from coterie._core.cluster.membership.block import MembershipBlock
@@ -16,15 +17,12 @@ from coterie._ops.doctor.diagnosis import Facts
 from coterie.errors import InvalidConfiguration
 from coterie.peers import PeersBlock
 
-from .centre_block import CentreBlock
-from .registry import known_edges
-from .route import serve_edge
+from .centre.block import CentreBlock
+from .centre.registry import known_edges
+from .centre.route import serve_edge
 from .settings import EdgeSettings, centre_setting, check_centre, edge_directory
 
 __all__ = ["EdgesBlock"]
-
-
-from urllib.parse import quote
 
 from coterie import App, Authorizer
 from coterie._ops.admin.text import span
@@ -35,7 +33,7 @@ from coterie.services import ServiceBlock
 from coterie.services.exports import ExportBlock
 
 from ..large.block import LargeMapSettings
-from .block import EdgeBlock
+from .device.block import EdgeBlock
 
 _ROLE = Role("coterie-edge", "coterie:edge")
 """The role needed to connect as an edge node. Edges access maps directly, not through a service method."""
@@ -78,15 +76,14 @@ class EdgesBlock(Extension):
         """Add the role `coterie-edge`, and give an edge its private engine and socket."""
         if type(app.authorizer) in {Authorizer, Permissions}:  # A custom authorizer applies its own rules.
             permissions_of(cast("App", app)).built_in("connect", "as an edge", _ROLE)
-        if not (urls := config.of(EdgeSettings).edge):
+        urls = config.of(EdgeSettings).edge
+        if not urls:
             return config
         for url in urls.split(","):
             check_centre(url, mesh=config.tls == "mesh")
         directory = edge_directory(app.name, config)
-        engine, socket = (
-            NodeConfig(data=str(directory.parent)).engine_url(quote(directory.name)),
-            f"{directory}/socket",
-        )
+        engine = NodeConfig(data=str(directory.parent)).engine_url(quote(directory.name))
+        socket = f"{directory}/socket"
         given = {"engine": config.engine, "store": config.store, "events": config.events}
         for name, url in (given | {"rows": config.of(LargeMapSettings).rows}).items():
             if url not in {"", engine}:
@@ -122,7 +119,10 @@ class EdgesBlock(Extension):
             if edge.problem:
                 summary = f"The edge {edge.name} cannot sync: {edge.problem}"
                 found.append(_CHECKS.finding("edge_refused", summary, edge.name))
-            if edge.expires is not None and abs(left_s := edge.expires - facts.now) < _EXPIRY_S:
+            if edge.expires is None:
+                continue
+            left_s = edge.expires - facts.now
+            if abs(left_s) < _EXPIRY_S:
                 when = f"expires in {span(left_s)}" if left_s > 0 else f"expired {span(-left_s)} ago"
                 summary = f"The credential of the edge {edge.name} {when}"
                 found.append(_CHECKS.finding("edge_credential", summary, edge.name))

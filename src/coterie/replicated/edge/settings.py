@@ -96,7 +96,9 @@ def parse_sync(text: str) -> dict[str, list[str]]:
     A map name without a prefix stands for the whole map.
     """
     prefixes: dict[str, list[str]] = {}
-    for part in text.split(",") if text else ():
+    if not text:
+        return prefixes
+    for part in text.split(","):
         name, equals, prefix = part.strip().partition("=")
         if not name or (equals and not prefix) or len(prefix) > 512:
             raise InvalidConfiguration(

@@ -24,13 +24,13 @@ from coterie._core.ports.rows import Rows
 from coterie.errors import InvalidConfiguration, Unavailable, Unsupported
 
 from ..crdt import CrdtEntries, Delta, Dot
-from ..merged.access import MergedBinding
-from ..merged.changes import Mutator
-from ..merged.local import Written
-from ..merged.outbox import IdentifiedChange, change_once
-from ..merged.schema import check_declaration
+from ..merged.access.binding import MergedBinding
+from ..merged.access.local import Written
+from ..merged.access.outbox import IdentifiedChange, change_once
+from ..merged.persistence.schema import check_declaration
 from ..merged.skew import CheckedClock
 from ..merged.spec import LARGE, MapSpec
+from ..merged.state.changes import Mutator
 from .limits import check_size
 from .on_rows import OnRows
 from .on_store import OnStore
@@ -77,9 +77,11 @@ class LargeMapBlock(Extension):
         url = runtime.config.of(LargeMapSettings).rows
         self._own_rows = _open_rows(url) if url and not ports.rows else None
         rows = ports.rows or self._own_rows
-        self._backend = (
-            OnRows(rows, ports.store, ports.entropy, self.clock.now) if rows else OnStore(ports.store)
-        )
+        self._backend: OnRows | OnStore
+        if rows:
+            self._backend = OnRows(rows, ports.store, ports.entropy, self.clock.now)
+        else:
+            self._backend = OnStore(ports.store)
         self._prefix = f"{runtime.app.name}/large/"
         self._checked: set[str] = set()
         self._key_locks = WeakValueDictionary[str, asyncio.Lock]()

@@ -15,10 +15,11 @@ _ENTRY_BYTES = 40
 
 
 def check_size(key: str, before: CrdtEntries, delta: Delta, after: CrdtEntries) -> None:
-    """Raise `TooLarge` for a change that no backend need take. A value that is too large can still shrink."""
+    """Raise `TooLarge` if a change exceeds the size limits. An oversized value may still shrink."""
     if any(len(path) > MAX_ELEMENT_BYTES for path, _, _ in delta.changes):
         raise TooLarge(f"an element of {key!r} has more than {MAX_ELEMENT_BYTES:,} bytes")
-    if (size := _size(after)) > MAX_VALUE_BYTES and size > _size(before):
+    size = _size(after)
+    if size > MAX_VALUE_BYTES and size > _size(before):
         raise TooLarge(
             f"the value of {key!r} would have {size:,} bytes; the limit is {MAX_VALUE_BYTES:,}",
             hint="spread it over several keys",

@@ -20,12 +20,12 @@ from coterie._core.ports.store import Commit, Store
 
 from ..crdt import CrdtEntries, Dot, VersionVector, collect, may_have_garbage
 from ..crdt.counters import is_total, missed_resets
-from ..merged.changes import Mutator
+from ..merged.state.changes import Mutator
 
 __all__ = ["OnRows"]
 
 TOMBSTONES_S = 3600.0
-"""After this time, an update removes the tombstones that it finds."""
+"""The age at which a tombstone is removed by the next update of its key."""
 
 
 class _Batch(msgspec.Struct, array_like=True):
@@ -33,23 +33,26 @@ class _Batch(msgspec.Struct, array_like=True):
     added: list[Row]
     removed: list[Row]
     after: bytes = b""
-    """In the record of a step, the resulting entries."""
+    """The key's encoded entries after the update. Set only when the batch is journaled for replay."""
 
 
 _read_batch = record_decoder(_Batch, "an update of a large map")
 
 
 class OnRows:
-    """One writer. The caller makes its updates of a key one after the other."""
+    """The large-map backend that stores each CRDT entry as a row. The caller serializes a key's updates."""
 
     def __init__(self, rows: Rows, store: Store | None, entropy: Entropy, now: Callable[[], float]) -> None:
         self.place: str = rows.place
-        self._rows, self._store, self._entropy, self._now = rows, store, entropy, now
+        self._rows = rows
+        self._store = store
+        self._entropy = entropy
+        self._now = now
         self._number = 0
         self._retire()
 
     def _retire(self) -> None:
-        """Become a new writer. A batch of the former one may still arrive, and replace its later totals."""
+        """Switch to a new writer id, since a failed write may still arrive and corrupt counter totals."""
         self._writer = 2 + int.from_bytes(self._entropy.secret(7))
 
     async def read(self, key: str, *, fresh: bool) -> CrdtEntries:
@@ -60,11 +63,13 @@ class OnRows:
         """Change a key. A type with a counter must be `durable`, since a writer has to see its own total."""
         before = await self.read(key, fresh=durable)
         self._number = max(self._number + 1, int(self._now() * 1e6))
-        delta, after = mutate(before, dot := (self._writer, self._number))
+        dot = (self._writer, self._number)
+        delta, after = mutate(before, dot)
         if delta is not None and may_have_garbage(after, ()):
             long_ago = self._number - int(TOMBSTONES_S * 1e6)
             _, after = collect(after, dot, VersionVector((each[1], long_ago) for each in after))
-        old, new = set(before), set(after)
+        old = set(before)
+        new = set(after)
         # Only a total is needed after its removal, and a register may be large.
         removed = [each if is_total(each[0]) else (*each[:3], b"") for each in sorted(old - new)]
         batch = _Batch(dot, sorted(new - old), removed)
@@ -82,7 +87,7 @@ class OnRows:
         return after
 
     async def finish(self, key: str, answer: bytes) -> CrdtEntries:
-        """Send the batch that a step has recorded, unless its journal says that it has arrived."""
+        """On a replay, send the rows that the step has journaled, unless they are known to have arrived."""
         batch = _read_batch(answer)
 
         async def send_late() -> None:

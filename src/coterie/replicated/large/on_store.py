@@ -7,16 +7,16 @@ from coterie._core.ports.store import Check, Commit, Put, Store, version_of
 from coterie.errors import Conflict
 
 from ..crdt import EMPTY, CrdtEntries, VersionVector, collect
-from ..merged.changes import Mutator
+from ..merged.state.changes import Mutator
 
 __all__ = ["OnStore"]
 
 _WRITER = 1
-"""Updates take turns, so one writer serves all. A counter has one total, and nothing needs a tombstone."""
+"""The only writer id. The Store serializes updates, so none are concurrent and no tombstones are needed."""
 
 
 class OnStore:
-    """Every read is fresh here, and every write durable."""
+    """The large-map backend that uses the Store. Every read is fresh, and every write is durable."""
 
     place = "the Store"
 
@@ -38,7 +38,8 @@ class OnStore:
             if delta is None and not step.keeps_answers:
                 return after
             _, after = collect(after, dot, VersionVector([dot]))
-            encoded, checks = after.encode(), (Check(key, version_of(entry)),)
+            encoded = after.encode()
+            checks = (Check(key, version_of(entry)),)
             commit = Commit((Put(key, encoded),), (), checks) if after else Commit((), (key,), checks)
             try:
                 await step.commit(commit, self._store.commit, encoded)

@@ -1,13 +1,17 @@
-"""The replication of eventual and causal maps.
+"""The replication of eventual and causal maps, which together are called merged maps.
 
-Every node holds a replica and can work on its own, while the engine's Log is the source of truth. `logged` is
-the state that follows from the Log alone. A node's `replica` adds the *tail*: the changes that the node has
-and the Log lacks. `journal` and `storage` persist both on the node's disk.
+Every node holds a replica and can work on its own, while the engine's Log is the source of truth. Each
+eventual map has its own *log*, a topic in the Log. All causal maps share one log.
 
-The `follower` reads the Log and appends the tail to it. While the engine is unreachable, nodes exchange
-changes by `gossip` instead. For each log, one node runs the `keeper`, which relays the `outbox` of journaled
-writes, collects garbage and saves `snapshots`.
+    access        the base class of the maps, causal tokens, and the routing of an operation to a replica
+    state         a replica in memory: the state built from the Log, plus the node's undelivered changes
+    persistence   the node's files, and the Log and the snapshots in the engine
+    peers         requests between nodes, and gossip while the engine is unreachable
 
-Start with `maps`, the base class of the public maps, and `access`, which routes an operation to a replica.
-`block` assembles all the parts on a node.
+A write is applied to the local replica, and returns once it is in the journal on the node's disk. It is
+*undelivered* until the node's follower has appended it to the Log, where the followers of the other nodes
+read it. A write in code that may run again goes through an outbox in the Store instead.
+
+Start with `access/maps.py` and `state/replica.py`. `block.py` assembles the parts on a node.
+See docs/decisions 76 (the engine keeps merged maps) and 46 (causal tokens).
 """

@@ -29,24 +29,24 @@ from coterie.peers import PeersBlock
 
 from ..crdt.shapes import Shape, shape_of
 from ..edge.settings import EdgeSettings
-from .access import MergedBinding
-from .causal import CausalAccess
+from .access.binding import MergedBinding
+from .access.causal import CausalAccess
+from .access.frontier import Frontier
+from .access.local import LocalReplica
+from .access.maps import MergedMap
+from .access.outbox import ReplicaOutbox
+from .access.remote import serve_clients
 from .directories import Orphans, open_storage
-from .follower import ReplicaFollower
-from .frontier import Frontier
-from .gossip import ReplicaGossip
 from .inspection import Inspector, ReplicaReport
-from .keeper import Keeper
-from .local import LocalReplica
-from .maps import MergedMap
-from .messenger import COPIES, Contact, Messenger
 from .offline import OfflineStart
-from .outbox import ReplicaOutbox
-from .remote import serve_callers
-from .replica import Replica
-from .schema import check_against_disk, check_declaration
+from .peers.gossip import ReplicaGossip
+from .peers.messenger import COPIES, Contact, Messenger
+from .persistence.compactor import Compactor
+from .persistence.follower import ReplicaFollower
+from .persistence.schema import check_against_disk, check_declaration
+from .persistence.storage import Storage
 from .spec import CAUSAL
-from .storage import Storage
+from .state.replica import Replica
 
 __all__ = ["ReplicationBlock"]
 
@@ -114,21 +114,26 @@ class ReplicationBlock(Extension):
         """Additional nodes for `reports` to query."""
         self._membership = runtime.block(MembershipBlock)
         self._background = Background(runtime.ports.entropy.random, longest_pause_s=1.0)
-        self._keepers: dict[str, Keeper] = {}
-        self._keeping: dict[str, Background] = {}
+        self._compactors: dict[str, Compactor] = {}
+        self._compactor_jobs: dict[str, Background] = {}
         self._inspector: Inspector | None = None
         self._gossip: ReplicaGossip | None = None
         self._local: LocalReplica | None = None
         self._is_following = False
 
     async def open(self) -> None:
-        runtime, frontier = self.runtime, None
+        runtime = self.runtime
+        frontier = None
         if runtime.node and self.maps:
             await self._open_replicas()
-        if causal := [name for name, each in self.maps.items() if each.log == CAUSAL and self.followers]:
+        causal = [name for name, each in self.maps.items() if each.log == CAUSAL]
+        if causal and self.followers:
             frontier = Frontier(runtime.name, self.followers[CAUSAL], self.messenger.counters, causal[0])
-        store, entropy = runtime.ports.store, runtime.ports.entropy
-        outboxes = {log: ReplicaOutbox(store, entropy, keeper) for log, keeper in self._keepers.items()}
+        store = runtime.ports.store
+        entropy = runtime.ports.entropy
+        outboxes = {
+            log: ReplicaOutbox(store, entropy, compactor) for log, compactor in self._compactors.items()
+        }
         eventual = MergedBinding(runtime, self.messenger, self._local, outboxes)
         causal_access = CausalAccess(runtime, self.messenger, self._local, outboxes, frontier)
         for each in self.maps.values():
@@ -137,7 +142,8 @@ class ReplicationBlock(Extension):
             runtime.bindings.refuse(each, each.no_transactions)
 
     async def _open_replicas(self) -> None:
-        runtime, log = self.runtime, self.runtime.ports.log
+        runtime = self.runtime
+        log = self.runtime.ports.log
         if log is None:
             raise Unsupported(
                 f"the map {min(self.maps)!r} keeps its changes in the engine's Log, and this engine has none",
@@ -148,23 +154,25 @@ class ReplicationBlock(Extension):
         )
         for name, replica in storage.logs.items():
             follower = self.followers[name] = ReplicaFollower(runtime, log, replica)
-            self._keepers[name] = Keeper(runtime, follower, [m for m in self.maps.values() if m.log == name])
+            self._compactors[name] = Compactor(
+                runtime, follower, [m for m in self.maps.values() if m.log == name]
+            )
         self._local = LocalReplica(runtime.name, self.followers, self.messenger.counters)
         try:
             await self._connect(storage)
         except Unavailable:
             # Starting without the engine needs an existing replica, which is merely stale. An empty replica
             # would return wrong results.
-            if runtime.ports.connected is None and not all(
-                e.logged.generation for e in storage.logs.values()
-            ):
+            has_replicas = all(each.logged.generation for each in storage.logs.values())
+            if runtime.ports.connected is None and not has_replicas:
                 raise
             for each in self.maps.values():
-                if remembered := storage.meta.get(f"declared/{each.name}"):
+                remembered = storage.meta.get(f"declared/{each.name}")
+                if remembered:
                     check_against_disk(each, remembered, storage.directory)
             later = partial(self._connect_later, storage)
             self._background.run("reading the Log of eventual and causal maps", later)
-        serve_callers(self._local, self.messenger)
+        serve_clients(self._local, self.messenger)
         self.messenger.serve("type", str, self._serve_type)
         gossip = self._gossip = ReplicaGossip(runtime, self.messenger, storage, self.followers)
         self._inspector = Inspector(
@@ -207,7 +215,7 @@ class ReplicationBlock(Extension):
         await self._compare_clocks()  # This must happen before the first write.
         background = self._background
         background.run(
-            "choosing the keepers of eventual and causal maps", partial(self._follow_members, self._gossip)
+            "choosing the compactors of eventual and causal maps", partial(self._follow_members, self._gossip)
         )
         await self._gossip.greet()
         background.run("comparing clocks", self._follow_clock)
@@ -220,7 +228,7 @@ class ReplicationBlock(Extension):
     async def _gossip_round(self, gossip: ReplicaGossip) -> None:
         if gossip.is_needed or not self._is_following:
             # Run in the background, so that a dead peer does not delay the next round.
-            self._background.run("trading with a peer", gossip.trade)
+            self._background.run("exchanging changes with a peer", gossip.exchange)
         else:
             self.messenger.channels.retain(())
 
@@ -240,26 +248,29 @@ class ReplicationBlock(Extension):
             await self._compare_clocks()
 
     async def _follow_members(self, gossip: ReplicaGossip) -> NoReturn:
-        """React to membership changes: start or stop this node's keepers, and save some peers for gossip.
+        """On each membership change, start or stop this node's compactors, and save peers for gossip.
 
-        This node is the keeper of each log that no serving member with a lower id replicates.
+        Each log is compacted by the serving node with the lowest id among those that replicate it.
         """
         changed = asyncio.Event()
         self._membership.followers.append(lambda _: changed.set())
         while True:
             changed.clear()
-            members, me = list(self._membership.members), self.runtime.id
+            members = list(self._membership.members)
+            me = self.runtime.id
             before = [each for each in members if each.id < me and each.state is MemberState.SERVING]
-            for log, keeper in self._keepers.items():
+            for log, compactor in self._compactors.items():
                 is_mine = self._membership.membership.joined and not any(
                     log in COPIES.of(each) for each in before
                 )
-                if is_mine and log not in self._keeping:
-                    self._keeping[log] = Background(self.runtime.ports.entropy.random, longest_pause_s=5.0)
-                    for name, duty in keeper.duties().items():
-                        self._keeping[log].run(f"{name} of {keeper.follower.replica}", duty)
-                elif not is_mine and log in self._keeping:
-                    await self._keeping.pop(log).stop()
+                if is_mine and log not in self._compactor_jobs:
+                    self._compactor_jobs[log] = Background(
+                        self.runtime.ports.entropy.random, longest_pause_s=5.0
+                    )
+                    for name, job in compactor.jobs().items():
+                        self._compactor_jobs[log].run(f"{name} of {compactor.follower.replica}", job)
+                elif not is_mine and log in self._compactor_jobs:
+                    await self._compactor_jobs.pop(log).stop()
             await gossip.remember()
             await changed.wait()
             await asyncio.sleep(_SETTLE_S * (1 + len(members) / 10))
@@ -281,11 +292,11 @@ class ReplicationBlock(Extension):
                 return report.peers
             return []
 
-        known = [*self.contacts, *(self._gossip.peers() if self._gossip else ()), *members.values(), *me]
-        nodes = {each.name: each for each in known}
-        named = {
-            each.name: each for peers in await asyncio.gather(*map(ask, nodes.values())) for each in peers
-        }
+        gossip_peers = self._gossip.peers() if self._gossip else []
+        nodes = {each.name: each for each in [*self.contacts, *gossip_peers, *members.values(), *me]}
+        named: dict[str, Contact] = {}
+        for peers in await asyncio.gather(*map(ask, nodes.values())):
+            named |= {each.name: each for each in peers}
         await asyncio.gather(*(ask(each) for name, each in named.items() if name not in nodes))
         return dict(sorted(found.items()))
 
@@ -300,8 +311,11 @@ class ReplicationBlock(Extension):
             copies = {
                 node: each.logs[mapping.log] for node, each in reports.items() if mapping.log in each.logs
             }
-            node = max(copies, key=lambda node: copies[node].waiting_s, default=None)
-            if node is not None and (slowest := copies[node]).waiting_s >= LAG_S:
+            if not copies:
+                continue
+            node = max(copies, key=lambda node: copies[node].waiting_s)
+            slowest = copies[node]
+            if slowest.waiting_s >= LAG_S:
                 held = f"{counted(slowest.undelivered, 'change')} of the map {name}"
                 summary = f"{node} has not delivered {held} for {span(slowest.waiting_s)}"
                 found.append(_CHECKS.finding("replica_lag", summary, name))
@@ -326,13 +340,14 @@ class ReplicationBlock(Extension):
                     if follower.replica.staged.changes:
                         await follower.replica.flush()
                     await follower.delivered(follower.replica.view.ahead.copy())
-        if error := _undelivered_error(self.storage):
+        error = _undelivered_error(self.storage)
+        if error:
             _log.error("%s", error)
 
     async def close(self) -> None:
         await self._background.stop()
-        for keeping in self._keeping.values():
-            await keeping.stop()
+        for jobs in self._compactor_jobs.values():
+            await jobs.stop()
         await self.messenger.channels.close()
         if self.storage is not None:
             await self.storage.close()
@@ -342,7 +357,8 @@ class ReplicationBlock(Extension):
 
 
 def _undelivered_error(storage: Storage[Replica]) -> Unavailable | None:
-    if not (left := sum(len(each.own) for each in storage.logs.values())):
+    left = sum(len(each.own) for each in storage.logs.values())
+    if not left:
         return None
     return Unavailable(
         f"{left:,} of this node's changes to eventual or causal maps have not reached the engine",

@@ -1,4 +1,4 @@
-"""Where a node keeps its replica, and what becomes of the replicas that stopped nodes have left beside it."""
+"""Chooses a node's replica directory, and recovers changes from the directories of stopped nodes."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from coterie import NodeConfig
 from coterie._core.kernel.runtime import Runtime
 from coterie.errors import AlreadyExists, CorruptData
 
-from .changes import batch_of
-from .gossip import PEERS, read_contacts
-from .journal import FileJournal
-from .messenger import Contact
-from .replica import Replica
-from .storage import META, Storage, is_in_use
+from .peers.gossip import PEERS, read_contacts
+from .peers.messenger import Contact
+from .persistence.journal import FileJournal
+from .persistence.storage import META, Storage, is_in_use
+from .state.changes import batch_of
+from .state.replica import Replica
 
 __all__ = ["Orphans", "open_storage", "remembered_nodes", "replicas_directory"]
 
@@ -30,21 +30,28 @@ def replicas_directory(app: str, config: NodeConfig) -> Path:
 
 
 def remembered_nodes(root: Path) -> list[Contact]:
-    """Return the nodes that the replicas in `root` know of."""
+    """Return the node addresses that are saved in the replica directories under `root`."""
     nodes: dict[str, Contact] = {}
     for lock in sorted(root.glob("*/lock")):
         with suppress(CorruptData, OSError):  # Its node may be rewriting the files.
             for name, record in FileJournal(lock.parent, lambda: None).read():
-                nodes |= {each.name: each for each in read_contacts(record)} if name == META + PEERS else {}
+                if name == META + PEERS:
+                    nodes |= {each.name: each for each in read_contacts(record)}
     return list(nodes.values())
 
 
 async def open_storage(runtime: Runtime, logs: Collection[str]) -> Storage[Replica]:
-    """Open the directory of the node's name. A node without a name takes the first free `unnamed-N`."""
-    root, name = replicas_directory(runtime.app.name, runtime.config), runtime.config.name
+    """Open the replica directory named after this node. An unnamed node takes a free `unnamed-N`."""
+    root = replicas_directory(runtime.app.name, runtime.config)
+    name = runtime.config.name
     numbers = itertools.count(1)
     while True:
-        folder = f"_{name}" if name.startswith(".") else name or f"unnamed-{next(numbers)}"
+        if not name:
+            folder = f"unnamed-{next(numbers)}"
+        elif name.startswith("."):
+            folder = f"_{name}"
+        else:
+            folder = name
         storage = Storage(root / folder, logs, runtime.app.payload_hook, runtime.ports.entropy, Replica)
         try:
             await storage.open()
@@ -57,10 +64,10 @@ async def open_storage(runtime: Runtime, logs: Collection[str]) -> Storage[Repli
 
 
 class Orphans:
-    """Delivers the tails of the replicas beside this one that no node uses.
+    """Recovers undelivered changes from sibling replica directories that no running node uses.
 
-    They are left when a node gets another name, or when fewer nodes start than were killed. Their files stay
-    as they are.
+    Such directories are left when a node is renamed, or when fewer nodes start than were killed. Their files
+    are only read.
     """
 
     def __init__(self, runtime: Runtime, storage: Storage[Replica]) -> None:
@@ -69,12 +76,15 @@ class Orphans:
         self._unused: dict[Path, bytes] = {}
 
     async def adopt(self) -> None:
-        """Take the tail of each replica that has been unused since the last call, unless that was done."""
-        storage, before = self._storage, self._unused
+        """Import the undelivered changes of each directory that has stayed unused since the last call."""
+        storage = self._storage
+        before = self._unused
         self._unused = dict(self._find())
         for directory, files in self._unused.items():
             key = f"adopted/{directory.name}"
-            if before.get(directory) == files != storage.meta.get(key) and await self._take(directory):
+            is_unchanged = before.get(directory) == files
+            is_adopted = storage.meta.get(key) == files
+            if is_unchanged and not is_adopted and await self._import_changes(directory):
                 await storage.put_meta(key, files)
 
     def _find(self) -> Iterator[tuple[Path, bytes]]:
@@ -84,8 +94,8 @@ class Orphans:
                 files = sorted((each.name, each.stat().st_size) for each in directory.iterdir())
                 yield directory, repr(files).encode()
 
-    async def _take(self, directory: Path) -> bool:
-        """Return False if it has to be tried again."""
+    async def _import_changes(self, directory: Path) -> bool:
+        """Import the undelivered changes in an unused directory. Return False if this must be retried."""
         storage = self._storage
         orphan = Storage(directory, storage.logs, storage.payload_hook, self._entropy, Replica)
         try:
@@ -96,14 +106,15 @@ class Orphans:
         finally:
             await orphan.close()
         for name, theirs in orphan.logs.items():
-            ours, tail = storage.logs[name], iter(theirs.view.changes.values())
+            ours = storage.logs[name]
+            undelivered = iter(theirs.view.changes.values())
             generation = theirs.logged.generation or ours.logged.generation
             is_behind = (
                 generation == ours.logged.generation and ours.logged.head.count < theirs.logged.head.count
             )
             if is_in_use(directory) or is_behind:
                 return False
-            while batch := batch_of(tail):
+            while batch := batch_of(undelivered):
                 if not await ours.adopt(generation, batch, as_own=True):
                     text = "%s has changes of %s from before a restore: start a node on it to deliver them"
                     _log.warning(text, directory, ours)

@@ -1,4 +1,4 @@
-"""`Inspector`: what a node tells operators of its copies. It does nothing until somebody asks."""
+"""Reports and metrics about a node's replicas, computed on demand for operators."""
 
 from __future__ import annotations
 
@@ -14,29 +14,29 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.telemetry.metrics import Family, counter, counters, gauge, gauges
 
 from ..crdt import conflicts, is_absent, unpack
-from .follower import ReplicaFollower
-from .gossip import ReplicaGossip
-from .messenger import Contact, Counters, Messenger
-from .replica import Replica
-from .storage import Storage
+from .peers.gossip import ReplicaGossip
+from .peers.messenger import Contact, Counters, Messenger
+from .persistence.follower import ReplicaFollower
+from .persistence.storage import Storage
+from .state.replica import Replica
 
 __all__ = ["Census", "Inspector", "LogReport", "ReplicaReport"]
 
 _SLICE = 500
 _CENSUS_WAIT_S = 0.2
 _CENSUS_REST = 20
-"""A long count rests this many times as long as it took, so an open console costs 5% of a core at most."""
+"""Slow key counts are this many times their duration apart, so they use at most 5% of a core."""
 
 
 class LogReport(msgspec.Struct, frozen=True):
-    """One log on one node."""
+    """The replication state of one eventual map, or of all causal maps, on one node."""
 
     records: int
-    """How many records of the Log it has read."""
+    """The number of Log records that the node has read."""
     undelivered: int
-    """How many changes it has that the Log lacks."""
+    """The number of changes that the node has and the Log lacks."""
     waiting_s: float
-    """For how long it has not been able to deliver any."""
+    """How long the node has been unable to deliver any change to the engine."""
     problem: str
 
 
@@ -48,7 +48,7 @@ class Census(msgspec.Struct, frozen=True):
 
 
 class ReplicaReport(msgspec.Struct, frozen=True):
-    """One node's account. `census` is None unless it was asked for and a count has finished."""
+    """One node's report on its replicas. `census` is None unless a key count was requested and is ready."""
 
     logs: dict[str, LogReport]
     peers: list[Contact]
@@ -73,8 +73,11 @@ class Inspector:
         background: Background,
     ) -> None:
         self._clock = runtime.ports.clock
-        self._storage, self._followers, self._gossip = storage, followers, gossip
-        self._counters, self._background = messenger.counters, background
+        self._storage = storage
+        self._followers = followers
+        self._gossip = gossip
+        self._counters = messenger.counters
+        self._background = background
         self._census: Census | None = None
         self._counted: object = None
         self._rest_until = 0.0
@@ -106,21 +109,28 @@ class Inspector:
         return [(each.logged.head.position, dict(each.view.ahead)) for each in self._storage.logs.values()]
 
     async def _count(self) -> None:
-        keys, torn, state, began = Counter[str](), Counter[str](), self._state(), self._clock.monotonic()
+        keys = Counter[str]()
+        conflicted = Counter[str]()
+        state = self._state()
+        began = self._clock.monotonic()
         for replica in self._storage.logs.values():
             for number, (key, packed) in enumerate(replica.view.snapshot().items(), 1):
-                entries, mapping = unpack(packed), key.partition("/")[0]
-                keys[mapping] += not is_absent(entries)
-                torn[mapping] += conflicts(entries) > 0
+                entries = unpack(packed)
+                mapping = key.partition("/")[0]
+                keys[mapping] += 0 if is_absent(entries) else 1
+                conflicted[mapping] += 1 if conflicts(entries) else 0
                 if number % _SLICE == 0 or len(entries) > _SLICE:
                     await asyncio.sleep(0)
-        self._census, self._counted = Census(keys, torn), state
-        if (took_s := self._clock.monotonic() - began) > _CENSUS_WAIT_S / 2:
+        self._census = Census(keys, conflicted)
+        self._counted = state
+        took_s = self._clock.monotonic() - began
+        if took_s > _CENSUS_WAIT_S / 2:
             self._rest_until = began + _CENSUS_REST * took_s
 
     def status(self) -> Mapping[str, Any]:
         """Return the facts for `coterie status`."""
-        replicas, problems = self._storage.logs.values(), (each.problem for each in self._followers.values())
+        replicas = self._storage.logs.values()
+        problems = (each.problem for each in self._followers.values())
         facts = {
             "keys": sum(len(each.logged.table) for each in replicas),
             "undelivered": sum(len(each.view.changes) for each in replicas),
@@ -129,9 +139,10 @@ class Inspector:
         return {**facts, "warning": warning} if warning else facts
 
     def collect(self) -> Iterator[Family]:
-        """Yield the metrics. They take time for each log, but not for each key."""
+        """Yield the replication metrics. Their cost does not grow with each key."""
         logs: dict[tuple[str, ...], LogReport] = {(name,): each for name, each in self._logs().items()}
-        journal, events = self._storage.journal, msgspec.structs.asdict(self._counters)
+        journal = self._storage.journal
+        events = msgspec.structs.asdict(self._counters)
         keys = {label: len(self._storage.logs[label[0]].logged.table) for label in logs}
         yield gauges("coterie_replication_keys", "Keys in this node's copy.", ("map",), keys)
         undelivered = {label: each.undelivered for label, each in logs.items()}

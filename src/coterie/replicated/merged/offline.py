@@ -1,7 +1,7 @@
 """Lets a node with eventual or causal maps start while its engine is unreachable.
 
-Such a node keeps on its disk the little that a start needs from the engine. If the engine does not answer,
-the node starts from that, as though it had been running when the outage began, and connects when it can.
+Such a node saves the engine's guarantees on its disk. If the engine does not respond at the next start, the
+node uses the saved guarantees, behaves as in any other outage, and connects when it can.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from coterie._core.ports.store import ChangeBatch, Store, StoreGuarantees, Watch
 from coterie.errors import CoterieError, DeadlineExceeded, Outcome, Unavailable
 
 from .directories import replicas_directory
-from .journal import sync_directory
+from .persistence.journal import sync_directory
 
 __all__ = ["OfflineStart"]
 
@@ -35,14 +35,14 @@ _log = logging.getLogger("coterie.node")
 _WAIT_S = 5.0
 
 
-class Saved(msgspec.Struct):
+class _SavedGuarantees(msgspec.Struct):
     url: str
     store: StoreGuarantees
     log: LogGuarantees | None
 
 
 class OfflineStart:
-    """Opens the engines with `connect`, which adds to the stack that it is given what must be closed."""
+    """Opens a node's engines with `connect`, and retries in the background if they are unreachable."""
 
     def __init__(
         self,
@@ -64,11 +64,11 @@ class OfflineStart:
         self._background = Background(entropy.random, longest_pause_s=5.0)
 
     async def open(self, stack: AsyncExitStack) -> OpenedEngines:
-        """Return the engines; or, if they do not answer but have answered before, stand-ins for them."""
+        """Return the engines, or proxies that connect later if a previously used engine is unreachable."""
         stack.push_async_callback(self.close)
         saved = None
         with suppress(OSError, ValueError, msgspec.DecodeError):
-            saved = msgspec.msgpack.decode(self._path.read_bytes(), type=Saved)
+            saved = msgspec.msgpack.decode(self._path.read_bytes(), type=_SavedGuarantees)
         if saved is None or saved.url != self._url:
             return await self._attempt()
         self._background.run("connecting to the engine", self._attempt)
@@ -78,9 +78,9 @@ class OfflineStart:
         if not isinstance(self.failure, Unavailable | DeadlineExceeded):
             raise self.failure
         _log.warning("starting without the engine: only eventual and causal maps work until it answers")
-        log = None if saved.log is None else cast("Log", _Late(self, "log", saved.log))
+        log = None if saved.log is None else cast("Log", _LazyPort(self, "log", saved.log))
         return OpenedEngines(
-            cast("Store", _LateStore(self, "store", saved.store)), log, self._engines, self.connected
+            cast("Store", _LazyStore(self, "store", saved.store)), log, self._engines, self.connected
         )
 
     async def _attempt(self) -> OpenedEngines:
@@ -94,27 +94,28 @@ class OfflineStart:
             raise
         finally:
             self._tried.set()
-        self._save(Saved(self._url, opened.store.guarantees, opened.log.guarantees if opened.log else None))
+        log_guarantees = opened.log.guarantees if opened.log else None
+        self._save(_SavedGuarantees(self._url, opened.store.guarantees, log_guarantees))
         self._engines += opened.engines
         self.opened = opened
         self.connected.set()
         return opened
 
-    def _save(self, saved: Saved) -> None:
-        draft = self._path.with_suffix(f".{os.getpid()}")
+    def _save(self, saved: _SavedGuarantees) -> None:
+        temporary = self._path.with_suffix(f".{os.getpid()}")
         try:
-            draft.parent.mkdir(0o700, parents=True, exist_ok=True)
-            with draft.open("wb") as file:
+            temporary.parent.mkdir(0o700, parents=True, exist_ok=True)
+            with temporary.open("wb") as file:
                 file.write(msgspec.msgpack.encode(saved))
                 file.flush()
                 os.fsync(file.fileno())
-            draft.replace(self._path)
-            sync_directory(draft.parent)
+            temporary.replace(self._path)
+            sync_directory(temporary.parent)
         except OSError as error:
             _log.warning("this node will need its engine to start again: %s", error)
             with suppress(OSError):  # The file may describe another engine.
                 self._path.unlink(missing_ok=True)
-                draft.unlink()
+                temporary.unlink()
 
     async def close(self) -> None:
         """Stop connecting, and close the engines."""
@@ -122,8 +123,8 @@ class OfflineStart:
         await self._stack.aclose()
 
 
-class _Late:
-    """A port whose methods raise `Unavailable` until the engine is open."""
+class _LazyPort:
+    """A proxy for a Store or a Log, whose methods raise `Unavailable` until the engine is connected."""
 
     def __init__(self, start: OfflineStart, port: str, guarantees: object) -> None:
         self.guarantees = guarantees
@@ -140,16 +141,16 @@ class _Late:
         return await getattr(getattr(self._start.opened, self._port), name)(*args, **options)
 
 
-class _LateStore(_Late):
+class _LazyStore(_LazyPort):
     async def hosts(self, branch: Branch) -> bool:
-        """See `Host`."""
+        """Return whether the Store is connected and can host the transaction `branch`. See `Host`."""
         return self._start.opened is not None and await is_host(self._start.opened.store, branch)
 
     def watch(self, prefix: str) -> Watch:
-        return _LateWatch(self._start, prefix)
+        return _LazyWatch(self._start, prefix)
 
 
-class _LateWatch(Watch):
+class _LazyWatch(Watch):
     """Waits until the engine is open, and then watches it."""
 
     def __init__(self, start: OfflineStart, prefix: str) -> None:
@@ -160,7 +161,8 @@ class _LateWatch(Watch):
     async def __anext__(self) -> ChangeBatch:
         while self._start.opened is None:
             await self._start.connected.wait()
-        self._inner = self._inner or self._start.opened.store.watch(self._prefix)
+        if self._inner is None:
+            self._inner = self._start.opened.store.watch(self._prefix)
         return await anext(self._inner)
 
     async def aclose(self) -> None:

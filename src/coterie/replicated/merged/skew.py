@@ -1,4 +1,4 @@
-"""`CheckedClock`: the time for writes, which stays close to that of the cluster. No I/O."""
+"""`CheckedClock`: timestamps for writes, corrected if this machine's clock is far off. No I/O."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ MAX_SKEW_S = 10.0
 
 
 class CheckedClock:
-    """Uses this machine's clock, unless that is more than `MAX_SKEW_S` from one that it follows.
+    """This machine's clock, or the cluster's clock if the two differ by more than `MAX_SKEW_S`.
 
-    Another clock is given by its *origin*: what it showed when this machine booted.
-    Origins stay valid when this machine's clock is set, so such a jump is noticed at once.
+    The cluster's clock is stored as its *origin*: its time when this machine booted. The origin stays valid
+    when this machine's clock is set, so such a jump is noticed at once.
     """
 
     def __init__(self, clock: Clock) -> None:
         self.doubt_s: float = 0.0
-        """How much later it may be: of two nodes whose clocks differ, nobody knows which one is right."""
+        """The clock's uncertainty: how many seconds the true time may be ahead of `now`."""
         self._clock = clock
         self._origin: float | None = None
         self._reported = False
@@ -30,7 +30,9 @@ class CheckedClock:
     @property
     def skew_s(self) -> float:
         """How far this machine's clock is ahead of the cluster; 0 while it is within the limit."""
-        skew_s = 0 if self._origin is None else self._own_origin() - self._origin
+        if self._origin is None:
+            return 0
+        skew_s = self._own_origin() - self._origin
         return skew_s if abs(skew_s) > MAX_SKEW_S else 0
 
     def now(self) -> float:
@@ -42,7 +44,7 @@ class CheckedClock:
         return self.now() + self.doubt_s + seconds
 
     def follow(self, time_s: float, doubt_s: float = 0.0) -> None:
-        """Check against the time of the cluster, or that of a node which has just answered."""
+        """Set the reference time, from the cluster's clock or from a node that has just responded."""
         self._origin = time_s - self._clock.boottime()
         self.doubt_s = doubt_s
         self._report()

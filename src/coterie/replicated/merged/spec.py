@@ -1,4 +1,4 @@
-"""`MapSpec`: what a program has declared of a merged map, and where the engine keeps it."""
+"""The declaration of an eventual, causal or large map, and the names of its data in the engine."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ __all__ = ["CAUSAL", "LARGE", "MapSpec", "describe_log", "prefix_of", "topic_of"
 M = TypeVar("M", bound=Mergeable)
 
 LARGE = "large"
-"""The consistency of a map that no node copies."""
+"""The consistency level of a `LargeMap`, which is stored only in the engine."""
 CAUSAL = "_causal"
 """The name of the log that all causal maps share. An eventual map has a log of its own name."""
 
 
 class MapSpec(Generic[M]):
-    """All that replicas need to know of a map. `MergedMap` adds the operations."""
+    """A map's name, value type, consistency level and TTL. The subclass `MergedMap` adds the operations."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class MapSpec(Generic[M]):
 
 
 def describe_log(log: str) -> str:
-    """Return what to call a log in a message. Users know only the names of their maps."""
+    """Describe a log for an error message, in terms of the maps that it holds."""
     return "the causal maps" if log == CAUSAL else f"the map {log!r}"
 
 
@@ -64,5 +64,5 @@ def topic_of(app: str, log: str) -> str:
 
 
 def prefix_of(app: str, log: str) -> str:
-    """Return what the keys of a log's snapshot and outbox begin with in the Store."""
+    """Return the Store key prefix of a log's snapshots and outbox."""
     return f"{app}/copies/{log}/"

@@ -1,4 +1,4 @@
-"""A call of gRPC as a request to the gateway, which authenticates, limits, traces and answers it."""
+"""Translates a gRPC call into an ASGI request to the HTTP gateway, and the response back into gRPC."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ _CODES = {
     431: StatusCode.RESOURCE_EXHAUSTED,
     501: StatusCode.UNIMPLEMENTED,
     502: StatusCode.UNKNOWN,
-    503: StatusCode.UNAVAILABLE,  # Meshes repeat this code. The gateway has 503 only for `not_applied`.
+    503: StatusCode.UNAVAILABLE,  # Meshes retry this code. The gateway uses 503 only for `not_applied`.
     504: StatusCode.DEADLINE_EXCEEDED,
 }
-_HEADERS = {b"authorization", b"idempotency-key"}
-_HEADERS |= {b"traceparent", b"tracestate", b"baggage", b"x-request-id"}
-"""The metadata that the gateway gets to see."""
+_HEADERS = {b"authorization", b"idempotency-key", b"traceparent", b"tracestate", b"baggage", b"x-request-id"}
+"""The gRPC metadata keys that are forwarded to the gateway as HTTP headers."""
 _TRAILERS = {b"retry-after", b"x-request-id"}
 _TIMEOUT = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS_S = {b"H": 3600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 # Streams are asked for as server-sent events: unlike lines of JSON, they never mistake an item for an error.
-_ITEM, _ERROR = b"data: ", b"event: error\ndata: "
+_ITEM = b"data: "
+_ERROR = b"event: error\ndata: "
 _MAX_DETAIL_BYTES = 2000
-"""A byte can become three, and clients refuse trailers beyond 8 KiB."""
+"""The size limit of an error message. Percent-encoding can triple it, and trailers must fit in 8 KiB."""
 _MAX_FIELDS_BYTES = 500
 _UNSENDABLE = msgspec.structs.replace(
     internal_problem(""), detail="The result cannot be sent as protobuf.", hint="see the log of the node"
@@ -52,12 +52,12 @@ _UNSENDABLE = msgspec.structs.replace(
 
 
 class GrpcCall:
-    """One call. It reads its request only when the gateway asks for that, after authentication."""
+    """One gRPC call. Its request message is read only after the gateway has authenticated the caller."""
 
     def __init__(self, stream: GrpcStream) -> None:
         self.stream: GrpcStream = stream
         self.problem: Problem | None = None
-        """What the call will end with; None for success."""
+        """The error that the call's trailers will report, or None for success."""
         self._shared = stream.connection.shared
         self._rpc: Rpc | None = None
         self._was_read = False
@@ -66,10 +66,13 @@ class GrpcCall:
 
     async def answer(self, rpc: Rpc, timeout: bytes | None) -> None:
         """Call a method, and send its response or its stream. `timeout` is the header `grpc-timeout`."""
-        self._rpc, method, config = rpc, rpc.method, self._shared.config
+        self._rpc = rpc
+        method = rpc.method
+        config = self._shared.config
         headers = [(b"content-type", b"application/json"), (b"accept", b"text/event-stream")]
         if timeout is not None:
-            if (given := _TIMEOUT.fullmatch(timeout)) is None:
+            given = _TIMEOUT.fullmatch(timeout)
+            if given is None:
                 raise HttpError(400, "grpc-timeout must be a number with a unit, such as 500m")
             most_s = config.stream_timeout_s if method.streaming else config.max_timeout_s
             timeout_s = min(max(int(given[1]) * _UNITS_S[given[2]], 1e-6), most_s)
@@ -79,15 +82,16 @@ class GrpcCall:
     async def request(self, method: str, path: str, *more: tuple[bytes, bytes]) -> int:
         """Send the gateway a request with the caller's credentials, and return the status of its answer."""
         headers = [each for each in self.stream.headers if each[0] in _HEADERS]
-        # The check of the host is against web pages, which cannot speak gRPC.
+        # The gateway's Host check guards against browsers, which cannot speak gRPC, so pass a trusted host.
         headers += [(b"host", (self._shared.config.trusted_hosts or ["localhost"])[0].encode()), *more]
         scope = {"type": "http", "method": method, "path": path, "query_string": b"", "headers": headers}
         await self._shared.app({**scope, PEER: self.stream.connection.peer}, self._receive, self._send)
         return self._status
 
     def end(self) -> None:
-        """Send the status."""
-        if (problem := self.problem) is None:
+        """End the call by sending the trailers with its gRPC status."""
+        problem = self.problem
+        if problem is None:
             self.stream.end([(b"grpc-status", b"0"), *self._trailers])
             return
         other = StatusCode.FAILED_PRECONDITION if problem.status < 500 else StatusCode.INTERNAL
@@ -108,8 +112,9 @@ class GrpcCall:
         if self._was_read or self._rpc is None:
             await asyncio.Event().wait()  # The call is cancelled when its client leaves.
         self._was_read = True
-        self._shared.silent.discard(self.stream.connection)  # Until now, it would make way for another.
-        if (request := await self.stream.read()) is None or self._rpc is None:
+        self._shared.silent.discard(self.stream.connection)  # Protects the connection from eviction.
+        request = await self.stream.read()
+        if request is None or self._rpc is None:
             raise InvalidArgument("the call has no request")
         return {
             "type": "http.request",
@@ -127,7 +132,8 @@ class GrpcCall:
                 self.problem = msgspec.json.decode(body.removeprefix(_ERROR), type=Problem)
         elif self._rpc is not None and (body.startswith(_ITEM) or not self._rpc.method.streaming):
             self.problem = _UNSENDABLE  # The gateway logs why, if the next line raises.
-            response, self.problem = self._rpc.response(body.removeprefix(_ITEM)), None
+            response = self._rpc.response(body.removeprefix(_ITEM))
+            self.problem = None
             try:
                 await self.stream.write(response)
             except DeadlineExceeded as error:

@@ -1,4 +1,4 @@
-"""Connections of gRPC: the library h2 reads and writes HTTP/2, within the limits of the gateway.
+"""HTTP/2 connections for gRPC, built on the h2 library and subject to the gateway's limits.
 
 Source: "gRPC over HTTP2", in the documents of gRPC.
 """
@@ -21,34 +21,34 @@ from coterie._ops.http.accepted import AcceptedClient, AcceptedConnections
 from coterie._ops.http.problems import HttpError, ResponseHeaders
 from coterie.errors import DeadlineExceeded, TooLarge
 
-from .frames import Frames, is_farewell
+from .frames import Frames, is_graceful_goaway
 
 __all__ = ["GrpcConnection", "GrpcStream"]
 
 _HEAD = [(b":status", b"200"), (b"content-type", b"application/grpc")]
 _PREFIX_BYTES = 5
 _WINDOW_BYTES = 1024 * 1024
-"""How much a client may send ahead on a connection. For each call it is 64 KiB."""
+"""The increase of each connection's HTTP/2 flow-control window. Each call's own window is 64 KiB."""
 _FLUSH_BYTES = 64 * 1024
 _TABLE_BYTES = 4096
-"""For compressing our headers, however much more a client allows."""
+"""The maximum size of the HPACK table for response headers, even if the client allows more."""
 _TURN_S = 0.005
-"""After so long, the frames of one connection wait for the next turn of the loop."""
-_LEAVING = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
-"""A GOAWAY that refuses no stream yet (RFC 9113, 6.8). h2 would send nothing more after its own."""
+"""How long one connection may process frames before it yields to the event loop."""
+_GRACEFUL_GOAWAY = bytes.fromhex("000008 07 00 00000000 7fffffff 00000000")
+"""A graceful GOAWAY frame (RFC 9113, 6.8). It bypasses h2, which sends nothing after its own GOAWAY."""
 
 
 class GrpcStream:
-    """The messages of one call. Its task is cancelled when the client leaves."""
+    """The HTTP/2 stream of one gRPC call. The call's task is cancelled if the client disconnects."""
 
     def __init__(self, connection: GrpcConnection, number: int, headers: ResponseHeaders) -> None:
         self.connection: GrpcConnection = connection
         self.headers: ResponseHeaders = headers
-        self.news: asyncio.Event = asyncio.Event()
-        """Set when bytes have arrived, or more may be sent."""
+        self.changed: asyncio.Event = asyncio.Event()
+        """Set when data arrives on the stream, or the flow-control window may have opened."""
         self.arrived: bytearray = bytearray()
-        self.owed: int = 0
-        """How many bytes the client has not been allowed to send again."""
+        self.unacknowledged_bytes: int = 0
+        """The received bytes that have not yet been returned to the client's flow-control window."""
         self.is_complete: bool = False
         self._number = number
         self._h2 = connection.h2
@@ -56,22 +56,25 @@ class GrpcStream:
 
     async def read(self) -> bytes | None:
         """Return the next message; None if there is none. Raises `TooLarge` or `HttpError`."""
-        if (prefix := await self._take(_PREFIX_BYTES)) is None:
+        prefix = await self._take(_PREFIX_BYTES)
+        if prefix is None:
             return None
-        size, most = int.from_bytes(prefix[1:]), self.connection.shared.config.max_body_bytes
-        if prefix[0]:  # As for HTTP: a small request could be a huge one.
+        size = int.from_bytes(prefix[1:])
+        most = self.connection.shared.config.max_body_bytes
+        if prefix[0]:  # A compressed request could be a decompression bomb.
             raise HttpError(501, "the request is compressed", hint="turn compression off")
         if size > most:
             raise TooLarge(f"the request has {size} bytes; the limit is {most}")
         message = await self._take(size)
         if message is not None:  # Otherwise long calls would use up the window of their connection.
-            self.make_room()
+            self.acknowledge()
         return message
 
     async def write(self, message: bytes) -> None:
         """Send a message. Raises `DeadlineExceeded` if the client stalls."""
         limit_s = self.connection.shared.config.stall_timeout_s
-        h2, connection = self._h2, self.connection
+        h2 = self._h2
+        connection = self.connection
         rest = memoryview(b"\0" + len(message).to_bytes(4) + message)
         if not self._has_begun:
             self._has_begun = True
@@ -82,44 +85,46 @@ class GrpcStream:
             if room > 0 and connection.writable.is_set():
                 h2.send_data(self._number, bytes(rest[:room]))
                 connection.flush_soon(room)
-                rest, until = rest[room:], None
+                rest = rest[room:]
+                until = None
                 continue
-            self.news.clear()
-            until = until or asyncio.get_running_loop().time() + limit_s
+            self.changed.clear()
+            if until is None:
+                until = asyncio.get_running_loop().time() + limit_s
             try:
                 async with asyncio.timeout_at(until):
-                    await (connection.writable if room > 0 else self.news).wait()
+                    await (connection.writable if room > 0 else self.changed).wait()
             except TimeoutError:
                 raise DeadlineExceeded(f"the client read nothing for {limit_s:g} s") from None
 
     def end(self, trailers: ResponseHeaders) -> None:
-        """End the call. Trailers need no room in the window, so this never waits."""
+        """Send the trailers and close the stream. Trailers bypass flow control, so this never waits."""
         self._h2.send_headers(
             self._number, trailers if self._has_begun else _HEAD + trailers, end_stream=True
         )
         if not self.is_complete:
             self._h2.reset_stream(self._number)
 
-    def make_room(self) -> None:
-        """Let the client send as much again as has arrived."""
-        self._h2.acknowledge_received_data(self.owed, self._number)
-        self.owed = 0
+    def acknowledge(self) -> None:
+        """Acknowledge the received bytes, which reopens the client's flow-control window."""
+        self._h2.acknowledge_received_data(self.unacknowledged_bytes, self._number)
+        self.unacknowledged_bytes = 0
         self.connection.flush_soon()
 
     async def _take(self, size: int) -> bytes | None:
         while len(self.arrived) < size:
             if self.is_complete:
                 return None
-            self.make_room()
-            self.news.clear()
-            await self.news.wait()
+            self.acknowledge()
+            self.changed.clear()
+            await self.changed.wait()
         taken = bytes(self.arrived[:size])
         del self.arrived[:size]
         return taken
 
 
 class GrpcConnection(AcceptedClient):
-    """Runs `serve` for each call."""
+    """One client's HTTP/2 connection, which runs `serve` in a new task for each gRPC call."""
 
     def __init__(
         self,
@@ -142,7 +147,10 @@ class GrpcConnection(AcceptedClient):
         self._calls: dict[int, tuple[GrpcStream, asyncio.Task[None]]] = {}
         self._loop = asyncio.get_running_loop()
         self._unflushed: int | None = None
-        self._is_retired = self._is_closing = self._is_over = self._has_backlog = False
+        self._is_retired = False
+        self._is_closing = False
+        self._is_over = False
+        self._has_backlog = False
         self._answered_at = -math.inf
         self._phase: tuple[int, int] | None = None
         self._phase_since = 0.0
@@ -179,15 +187,18 @@ class GrpcConnection(AcceptedClient):
         if not self._is_over:
             self._frames.unread += self._read[:nbytes]
             if not self._has_backlog:
-                self._work()
+                self._process_frames()
 
-    def _work(self) -> None:
-        """Handle the frames that have arrived. A few bytes can be a lot of work, so others get their turn."""
-        had_backlog, self._has_backlog, until = self._has_backlog, False, self._monotonic() + _TURN_S
+    def _process_frames(self) -> None:
+        """Process buffered frames for one time slice, so that one client cannot block the event loop."""
+        had_backlog = self._has_backlog
+        self._has_backlog = False
+        until = self._monotonic() + _TURN_S
         try:
             while not (self._is_over or self._has_backlog) and (frame := self._frames.take()):
-                for event in () if is_farewell(frame) else self.h2.receive_data(frame):
-                    self._handle(event)
+                if not is_graceful_goaway(frame):
+                    for event in self.h2.receive_data(frame):
+                        self._handle(event)
                 self._has_backlog = self._monotonic() > until
         except (ProtocolError, ValueError):
             self.shared.malformed += 1
@@ -195,7 +206,7 @@ class GrpcConnection(AcceptedClient):
         self.flush_soon()
         if self._has_backlog and not self._is_over:
             self.transport.pause_reading()
-            self._loop.call_soon(self._work)
+            self._loop.call_soon(self._process_frames)
         elif had_backlog and self.writable.is_set() and not self._is_over:
             self.transport.resume_reading()
 
@@ -211,10 +222,10 @@ class GrpcConnection(AcceptedClient):
             self._hang_up()
         elif number in self._calls:
             stream, task = self._calls[number]
-            stream.news.set()
+            stream.changed.set()
             if isinstance(event, events.DataReceived):
                 stream.arrived += event.data
-                stream.owed += event.flow_controlled_length
+                stream.unacknowledged_bytes += event.flow_controlled_length
             elif isinstance(event, events.StreamEnded):
                 stream.is_complete = True
             elif isinstance(event, events.StreamReset):
@@ -222,18 +233,18 @@ class GrpcConnection(AcceptedClient):
         elif not number and isinstance(event, events.WindowUpdated | events.RemoteSettingsChanged):
             self.h2.encoder.header_table_size = min(self.h2.encoder.header_table_size, _TABLE_BYTES)
             for stream, _ in self._calls.values():
-                stream.news.set()
+                stream.changed.set()
 
     def _ended(self, number: int, task: asyncio.Task[None]) -> None:
         self.shared.tasks.discard(task)
         self._answered_at = self._loop.time()
         with suppress(ProtocolError):
-            self._calls.pop(number)[0].make_room()
+            self._calls.pop(number)[0].acknowledge()
         if self._is_closing:
             self.close_idle()
 
     def flush_soon(self, added_bytes: int = 0) -> None:
-        """Send what h2 has written, together with all else of this turn of the loop."""
+        """Schedule one socket write for all output of this loop iteration. Large output is sent at once."""
         if self._unflushed is None:
             self._loop.call_soon(self._flush)
         self._unflushed = (self._unflushed or 0) + added_bytes
@@ -242,14 +253,15 @@ class GrpcConnection(AcceptedClient):
 
     def _flush(self) -> None:
         self._unflushed = None
-        if (data := self.h2.data_to_send()) and not self._is_over:
+        data = self.h2.data_to_send()
+        if data and not self._is_over:
             self.transport.write(data)
 
     def retire(self) -> None:
         if not self._is_retired and not self._is_over:
             self._is_retired = True
             self._flush()
-            self.transport.write(_LEAVING)
+            self.transport.write(_GRACEFUL_GOAWAY)
 
     def close_idle(self) -> None:
         self._is_closing = True
@@ -257,19 +269,25 @@ class GrpcConnection(AcceptedClient):
             self._hang_up(linger=self._loop.time() - self._answered_at < self.shared.config.stall_timeout_s)
 
     def sweep(self, now: float) -> None:
-        config, unread = self.shared.config, self.transport.get_write_buffer_size()
-        phase = (
-            None
-            if self._calls and not unread
-            else (unread, 0 if unread else self.h2.highest_inbound_stream_id)
-        )
+        config = self.shared.config
+        unread = self.transport.get_write_buffer_size()
+        # The connection times out if its unsent bytes and its latest stream stay the same for too long.
+        phase = None
+        if unread:
+            phase = (unread, 0)
+        elif not self._calls:
+            phase = (0, self.h2.highest_inbound_stream_id)
         if phase is None or phase != self._phase:
-            self._phase, self._phase_since = phase, now
+            self._phase = phase
+            self._phase_since = now
             return
         is_idle = not unread and not self._is_over and self.h2.highest_inbound_stream_id > 0
-        limit_s = (
-            config.keep_alive_s if is_idle else config.stall_timeout_s if unread else config.head_timeout_s
-        )
+        if is_idle:
+            limit_s = config.keep_alive_s
+        elif unread:
+            limit_s = config.stall_timeout_s
+        else:
+            limit_s = config.head_timeout_s
         if now - self._phase_since < limit_s:
             return
         if unread or self._is_over:
@@ -281,10 +299,11 @@ class GrpcConnection(AcceptedClient):
             self.retire()  # A call that is on its way is still answered.
 
     def _hang_up(self, *, linger: bool = False) -> None:
-        """Tell the client which calls were begun, and close. It may repeat any other.
+        """Cancel all calls, send GOAWAY and close. The client may retry the calls that never started.
 
-        If a client sends anything to a closed socket, it loses the answers that are still on their way. So
-        with `linger`, its bytes are dropped until it closes its own side, or `sweep` does.
+        Data sent to a closed socket causes a TCP reset, which discards responses that the client has not
+        read. With `linger`, the socket therefore stays open, dropping input, until the client or `sweep`
+        closes it.
         """
         self._cancel_all()
         if not self._is_over and not self.transport.is_closing():

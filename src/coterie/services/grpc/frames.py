@@ -1,24 +1,27 @@
-"""Cuts what a client sends into frames of HTTP/2 (RFC 9113, 4.1), before h2 sees it.
+"""Splits a client's bytes into HTTP/2 frames (RFC 9113, 4.1), and enforces limits that h2 lacks.
 
-h2 holds a frame of any size until it is whole, keeps each setting that it does not know, and takes a client's
-polite GOAWAY for the end of all calls.
+The h2 library buffers frames of any size, stores every unknown setting, and treats a client's graceful GOAWAY
+as the end of all calls.
 """
 
 from __future__ import annotations
 
 from h2.exceptions import ProtocolError
 
-__all__ = ["Frames", "is_farewell"]
+__all__ = ["Frames", "is_graceful_goaway"]
 
-_PREFACE_BYTES, _HEAD_BYTES = 24, 9
-_SETTINGS, _GOAWAY, _CONTINUATION = 4, 7, 9
+_PREFACE_BYTES = 24
+_HEAD_BYTES = 9
+_SETTINGS = 4
+_GOAWAY = 7
+_CONTINUATION = 9
 _MAX_FRAME_BYTES = 16 * 1024
 _MAX_SETTINGS = 32
-"""How many different ones a client may name. HTTP/2 defines six."""
+"""The maximum number of distinct HTTP/2 settings that a client may send. The RFC defines six."""
 
 
 class Frames:
-    """The input of one connection. A block of headers may have `max_header_bytes`, in all its frames."""
+    """Splits one connection's input into frames, and limits each header block to `max_header_bytes`."""
 
     def __init__(self, max_header_bytes: int) -> None:
         self.unread: bytearray = bytearray()
@@ -35,12 +38,17 @@ class Frames:
             return preface
         if len(self.unread) < _HEAD_BYTES:
             return None
-        size, kind = int.from_bytes(self.unread[:3]), self.unread[3]
+        size = int.from_bytes(self.unread[:3])
+        kind = self.unread[3]
         if size > _MAX_FRAME_BYTES:
             raise ProtocolError("a frame is too large")
-        if (frame := self._cut(_HEAD_BYTES + size)) is None:
+        frame = self._cut(_HEAD_BYTES + size)
+        if frame is None:
             return None
-        self._block_bytes = size + (self._block_bytes if kind == _CONTINUATION else 0)
+        if kind == _CONTINUATION:
+            self._block_bytes += size
+        else:
+            self._block_bytes = size
         if kind == _CONTINUATION and self._block_bytes > self._max_header_bytes:
             raise ProtocolError("the headers are too large")
         if kind == _SETTINGS:
@@ -57,6 +65,6 @@ class Frames:
         return taken
 
 
-def is_farewell(frame: bytes) -> bool:
-    """Return whether a frame is a GOAWAY without an error: the calls that have begun may end."""
+def is_graceful_goaway(frame: bytes) -> bool:
+    """Return whether a frame is a GOAWAY without an error, after which calls in flight may finish."""
     return frame[3] == _GOAWAY and frame[13:17] == bytes(4)

@@ -1,6 +1,6 @@
-"""The services as protobuf, and the translation between its messages and the gateway's JSON.
+"""Builds the protobuf schema of an app's services, and converts between its messages and JSON.
 
-It is derived from the JSON schemas, so that gRPC and OpenAPI cannot disagree.
+The protobuf schema is derived from the JSON schemas, so that gRPC and OpenAPI cannot disagree.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ _UNION: Schema = {"anyOf": []}
 
 
 def field_number(name: str) -> int:
-    """Return the number of the field that has this name in JSON. Every client depends on the formula.
+    """Hash a JSON field name to its protobuf field number. Changing the formula breaks every client.
 
-    It lies above protobuf's reserved numbers, and its tag has at most four bytes.
+    The number lies above protobuf's reserved range, and its tag takes at most four bytes.
     """
     return 20_000 + zlib.crc32(name.encode()) % (2**25 - 20_000)
 
 
 class Rpc(NamedTuple):
-    """A method, with functions from its request to JSON, and from the JSON of a result to its response."""
+    """A gRPC method, with converters from its protobuf request to JSON, and from JSON to its response."""
 
     method: MethodSpec
     arguments: Callable[[bytes, int], bytes]
-    """It also takes the limit for the JSON, in bytes. Raises `InvalidArgument` or `TooLarge`."""
+    """Converts `(protobuf request, max_bytes)` to JSON. Raises `InvalidArgument` or `TooLarge`."""
     response: Callable[[bytes], bytes]
 
 
@@ -53,14 +53,14 @@ def _same(value: Any) -> Any:
 
 
 class _Type(NamedTuple):
-    """A type of protobuf, with functions from its values to those of JSON, and back."""
+    """A protobuf type, with functions that convert its values to JSON (`read`) and back (`write`)."""
 
     name: str
     code: Field.Type.ValueType
     read: Callable[[Any], Any] = _same
     write: Callable[[Any], Any] = _same
     zero: object = ...
-    """What a required field is if a message lacks it; `...` if that is an error."""
+    """The value of a required field that a message omits, or `...` if omitting the field is an error."""
 
 
 def _finite(number: float) -> float:
@@ -82,26 +82,27 @@ _JSON = _Type(
     msgspec.json.Decoder(msgspec.Raw).decode,
     lambda value: msgspec.json.encode(value).decode(),
 )
-"""For what protobuf cannot describe."""
+"""A string that holds JSON, used for the types that protobuf cannot describe."""
 
 
 class ProtoSchema:
-    """The schema of an app. Raises `InvalidConfiguration` if two names or numbers in it would be the same."""
+    """An app's protobuf schema. Raises `InvalidConfiguration` if two names or field numbers collide."""
 
     def __init__(self, app: str, services: Iterable[ServiceSpec]) -> None:
-        package, services = _identifier(app), list(services)
+        package = _identifier(app)
+        services = list(services)
         self.file: FileDescriptorProto = FileDescriptorProto(
             name=f"{package}.proto", package=package, syntax="proto3"
         )
         self.rpcs: dict[str, Rpc] = {}
-        """By their path, such as `/shop.Shop/Buy`."""
+        """The gRPC methods by path, such as `/shop.Shop/Buy`."""
         self.comments: dict[str, str] = {}
-        """For `Service`, `Service.Method`, `Message` and `Message.field`."""
+        """The .proto file's comments, keyed by `Service`, `Service.Method`, `Message` or `Message.field`."""
         self._schemas = MethodSchemas([each for service in services for each in service.methods.values()])
         self._types: dict[object, _Type] = {}
         self._classes: dict[str, type[Message]] = {}
-        self._room = 0
-        """How much longer the JSON of the present request may get. Absent fields take room there."""
+        self._bytes_left = 0
+        """The current request's remaining size budget, which bounds the JSON added for omitted fields."""
         for service in services:
             self._add_service(service)
         self.pool: descriptor_pool.DescriptorPool = descriptor_pool.DescriptorPool()
@@ -119,11 +120,13 @@ class ProtoSchema:
         self.comments[described.name] = service.doc
         for method in service.methods.values():
             rpc = described.method.add(name=_camel(method.name), server_streaming=method.streaming)
-            stem, result = described.name + rpc.name, self._schemas.of(method.returns)
+            stem = described.name + rpc.name
+            result = self._schemas.of(method.returns)
             request = self._message(f"{stem}Request", self._schemas.arguments(method), source=method)
             fields = {} if result == _NULL else _holding(result)
             response = self._message(f"{stem}Response", fields, source=(method, "result"))
-            rpc.input_type, rpc.output_type = self._full_name(request), self._full_name(response)
+            rpc.input_type = self._full_name(request)
+            rpc.output_type = self._full_name(response)
             self.comments[f"{described.name}.{rpc.name}"] = method.doc
             self.rpcs[f"/{self.file.package}.{described.name}/{rpc.name}"] = self._rpc(
                 method, request, response
@@ -131,7 +134,7 @@ class ProtoSchema:
 
     def _rpc(self, method: MethodSpec, request: _Type, response: _Type) -> Rpc:
         def arguments(data: bytes, max_bytes: int) -> bytes:
-            self._room = max_bytes
+            self._bytes_left = max_bytes
             try:
                 return msgspec.json.encode(request.read(self._classes[request.name].FromString(data)))
             except DecodeError:
@@ -148,7 +151,10 @@ class ProtoSchema:
         return Rpc(method, arguments, respond)
 
     def _message(self, name: str, schema: Schema, *, source: object) -> _Type:
-        """Return the message for an object. Each `source` gets its own, so that a shared name is refused."""
+        """Return the protobuf message type for a JSON object schema.
+
+        Types are cached by `source` rather than by name, so that a collision of names is detected later.
+        """
         if source in self._types:
             return self._types[source]
         by_number: dict[int, tuple[str, _Type]] = {}
@@ -156,10 +162,11 @@ class ProtoSchema:
         absent: dict[str, object] = {}
 
         def read(message: Message) -> dict[str, object]:
-            if len(unknown := UnknownFieldSet(message)):  # The method might store its argument without it.
+            unknown = UnknownFieldSet(message)
+            if len(unknown):  # The method might store its argument, and silently lose the unknown field.
                 raise ValueError(f"{name} has no field {unknown[0].field_number} of that type here")
-            self._room -= least_bytes
-            if self._room < 0:
+            self._bytes_left -= least_bytes
+            if self._bytes_left < 0:
                 raise TooLarge("as JSON, the request would be larger than max_body_bytes")
             found = absent.copy()
             for field, value in message.ListFields():
@@ -178,12 +185,13 @@ class ProtoSchema:
                 **{to: kind.write(item) for (to, kind), item in given if item is not None}
             )
 
-        # It is registered before its fields, since it may contain itself.
+        # The message is registered before its fields, since it may contain itself.
         made = self._types[source] = _Type(name, Field.TYPE_MESSAGE, read, write)
         message = self.file.message_type.add(name=name)
         self.comments[name] = schema.get("description", "")
         for json_name, described in schema.get("properties", {}).items():
-            if (number := field_number(json_name)) in by_number:
+            number = field_number(json_name)
+            if number in by_number:
                 raise InvalidConfiguration(
                     f"the fields {by_number[number][0]!r} and {json_name!r} of {name} would have the same "
                     "number in protobuf",
@@ -192,34 +200,39 @@ class ProtoSchema:
             field = message.field.add(name=_identifier(json_name), number=number, label=Field.LABEL_OPTIONAL)
             required = json_name in schema.get("required", ())
             kind = self._field(message, field, described, required=required)
-            by_number[number], by_name[json_name] = (json_name, kind), (field.name, kind)
+            by_number[number] = (json_name, kind)
+            by_name[json_name] = (field.name, kind)
             if required and kind.zero is not ...:
                 absent[json_name] = kind.zero
         least_bytes = 2 + sum(len(each) + 4 for each in absent)
         return made
 
     def _field(self, message: DescriptorProto, field: Field, schema: Schema, *, required: bool) -> _Type:
-        """Give a field its type, and return how its whole value is read and written."""
+        """Set a protobuf field's type and label from its JSON schema, and return the value's converters."""
         plain, nullable = self._without_null(schema)
         items = _items(plain)
         # protobuf does not tell an empty list from none. Where that matters, a message wraps the list.
         if items is None or nullable or not (required or schema.get("default") in ([], {})):
             kind = self._single(plain)
             if nullable or not required:  # Otherwise 0 would be taken for None, or for the default.
-                field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
+                field.proto3_optional = True
+                field.oneof_index = len(message.oneof_decl)
                 message.oneof_decl.add(name=f"_{field.name}")
             whole = kind._replace(zero=None) if nullable else kind
         elif plain["type"] == "array":
-            field.label, kind = Field.LABEL_REPEATED, self._single(items)
+            field.label = Field.LABEL_REPEATED
+            kind = self._single(items)
             whole = _list_of(kind)
         else:
-            field.label, value = Field.LABEL_REPEATED, self._single(items)
+            field.label = Field.LABEL_REPEATED
+            value = self._single(items)
             entry = message.nested_type.add(name=f"{_camel(field.name)}Entry", options={"map_entry": True})
             entry.field.add(name="key", number=1, type=Field.TYPE_STRING, label=Field.LABEL_OPTIONAL)
             self._assign(entry.field.add(name="value", number=2, label=Field.LABEL_OPTIONAL), value)
-            kind, whole = _Type(f"{message.name}.{entry.name}", Field.TYPE_MESSAGE), _map_of(value)
+            kind = _Type(f"{message.name}.{entry.name}", Field.TYPE_MESSAGE)
+            whole = _map_of(value)
         self._assign(field, kind)
-        self.comments[f"{message.name}.{field.name}"] = _remark(plain, whole)
+        self.comments[f"{message.name}.{field.name}"] = _field_comment(plain, whole)
         return whole
 
     def _assign(self, field: Field, kind: _Type) -> None:
@@ -228,12 +241,13 @@ class ProtoSchema:
             field.type_name = self._full_name(kind)
 
     def _single(self, schema: Schema) -> _Type:
-        """Return a type that holds the whole value, and so can also be an item of a list or a map."""
+        """Return a non-repeated type for `schema`, wrapping lists, maps and optionals in messages."""
         plain, nullable = self._without_null(schema)
         if nullable:
             inner = self._single(plain)
             return inner if inner is _JSON else self._wrapper("Optional", inner, schema)
-        if (items := _items(plain)) is not None:
+        items = _items(plain)
+        if items is not None:
             return self._wrapper(
                 "ListOf" if plain["type"] == "array" else "MapOf", self._single(items), plain
             )
@@ -250,15 +264,17 @@ class ProtoSchema:
         )
 
     def _without_null(self, schema: Schema) -> tuple[Schema, bool]:
-        """Return what a value is unless it is null, with a `$ref` looked up, and whether it can be null."""
+        """Return `schema` with null removed and `$ref` resolved, and whether the schema allowed null."""
         options = schema.get("anyOf", [schema])
         others = [each for each in options if each != _NULL]
-        plain, nullable = others[0] if len(others) == 1 else {"anyOf": others}, len(others) < len(options)
+        plain = others[0] if len(others) == 1 else {"anyOf": others}
+        nullable = len(others) < len(options)
         if "$ref" in plain:
             named = self._schemas.components[str(plain["$ref"]).rpartition("/")[2]]
             is_record = "properties" in named or "enum" in named  # An alias of a list may hold itself.
             return ({**named, "$ref": plain["$ref"]} if is_record else _UNION), nullable
-        if None in (choices := plain.get("enum", ())):
+        choices = plain.get("enum", ())
+        if None in choices:
             return {"enum": [each for each in choices if each is not None]}, True
         is_any = not plain.keys() & {"type", "enum", "const", "anyOf", "oneOf"}
         return (_UNION, True) if is_any else (plain, nullable)
@@ -283,10 +299,13 @@ def _items(schema: Schema) -> Schema | None:
 
 
 def _scalar(schema: Schema) -> _Type:
-    if choices := schema.get("enum", [schema["const"]] if "const" in schema else None):
+    choices = schema.get("enum", [schema["const"]] if "const" in schema else None)
+    if choices:
         kinds = {{str: "string", int: "integer"}.get(type(each), "") for each in choices}
         kind = _SCALARS.get(kinds.pop(), _JSON) if len(kinds) == 1 else _JSON
-        return kind._replace(zero=choices[0]) if len(choices) == 1 and kind is not _JSON else kind
+        if len(choices) == 1 and kind is not _JSON:
+            return kind._replace(zero=choices[0])
+        return kind
     return _SCALARS.get(str(schema.get("contentEncoding") or schema.get("type")), _JSON)
 
 
@@ -306,8 +325,8 @@ def _map_of(value: _Type) -> _Type:
     )
 
 
-def _remark(schema: Schema, kind: _Type) -> str:
-    """Return what the reader of the schema has to know about a string."""
+def _field_comment(schema: Schema, kind: _Type) -> str:
+    """Return a field's comment for the .proto file: its allowed values or its string format."""
     if kind.name == _JSON.name:
         return "As JSON."
     if "enum" in schema:

@@ -31,11 +31,11 @@ __all__ = ["GrpcServer"]
 _log = logging.getLogger("coterie.gateway")
 _HEALTH = "grpc.health.v1.Health"
 _REFLECTION = {f"/grpc.reflection.{each}.ServerReflection/ServerReflectionInfo" for each in ("v1", "v1alpha")}
-"""The messages of both versions are the same."""
+"""The paths of gRPC server reflection. Versions v1 and v1alpha use identical messages."""
 
 
 class GrpcServer(HttpListener):
-    """A second port of a gateway, with the same limits and certificates."""
+    """Listens for gRPC on its own port, with the HTTP gateway's limits and certificates."""
 
     protocol: ClassVar[str] = "gRPC"
     alpn: ClassVar[tuple[str, ...]] = ("h2",)
@@ -69,7 +69,8 @@ class GrpcServer(HttpListener):
             call.end()
 
     async def _route(self, call: GrpcCall) -> None:
-        headers, connection = dict(call.stream.headers), call.stream.connection
+        headers = dict(call.stream.headers)
+        connection = call.stream.connection
         path = headers.get(b":path", b"").decode("latin-1")
         # A web page of another site cannot send these types.
         if headers.get(b"content-type") not in {b"application/grpc", b"application/grpc+proto"}:
@@ -79,16 +80,16 @@ class GrpcServer(HttpListener):
         elif connection in self._shared.excess:
             connection.retire()
             raise too_many_connections()
-        elif (rpc := self._rpcs.get(path)) is not None:
-            await call.answer(rpc, headers.get(b"grpc-timeout"))
+        elif path in self._rpcs:
+            await call.answer(self._rpcs[path], headers.get(b"grpc-timeout"))
         elif path in _REFLECTION:
             if await call.request("GET", "/openapi.json") == 200:  # It reveals as much as reflection.
                 await self._reflect(call.stream)
-        elif await call.request("GET", "/grpc") == 404:  # Strangers get what they would for a real method.
+        elif await call.request("GET", "/grpc") == 404:  # Authenticate first, to hide which methods exist.
             raise HttpError(501, "there is no such method", hint="see `coterie services proto`")
 
     async def _check_health(self, call: GrpcCall, path: str) -> None:
-        """Answer for the node, or for one of its services. A probe has no credentials, so anybody may ask."""
+        """Answer a gRPC health check. Probes have no credentials, so no authentication is needed."""
         if not path.endswith("/Check"):
             raise HttpError(501, "there is only Check")
         try:
@@ -102,7 +103,7 @@ class GrpcServer(HttpListener):
         ready = await call.request("GET", "/readyz") == 200
         response = health_pb2.HealthCheckResponse(status="SERVING" if ready else "NOT_SERVING")
         with suppress(TimeoutError):
-            async with asyncio.timeout(1.0):  # Strangers must not keep many waiting.
+            async with asyncio.timeout(1.0):  # Anonymous clients must not hold streams open.
                 return await call.stream.write(response.SerializeToString())
         raise DeadlineExceeded("the client has not read the answer within 1 s")
 

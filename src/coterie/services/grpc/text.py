@@ -1,4 +1,4 @@
-"""The schema as a `.proto` file."""
+"""Renders an app's protobuf schema as the text of a `.proto` file."""
 
 from __future__ import annotations
 

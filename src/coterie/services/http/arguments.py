@@ -24,7 +24,7 @@ _SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
 
 
 def arguments(method: MethodSpec, headers: Headers, body: bytes) -> Any:
-    """Return the typed arguments in `body`; raise `BadArguments` or an `HttpError` (415) if there are none.
+    """Decode a request's JSON body into typed arguments. Raises `BadArguments` or `HttpError` (415).
 
     An empty body stands for no arguments.
     """
@@ -100,10 +100,13 @@ def _bad_arguments(method: MethodSpec, error: InvalidArgument) -> BadArguments:
     if isinstance(cause, msgspec.ValidationError):
         fault = argument_fault(method, cause)
         where = f" (at {fault.pointer})" if fault.pointer.count("/") > 1 else ""
-        about = f"{fault.parameter}: " if fault.parameter and fault.parameter not in fault.message else ""
-        expected = (
-            f", which is a {fault.expected}" if "is missing" in fault.message and fault.expected else ""
-        )
+        about = ""
+        if fault.parameter and fault.parameter not in fault.message:
+            about = f"{fault.parameter}: "
+        if "is missing" in fault.message and fault.expected:
+            expected = f", which is a {fault.expected}"
+        else:
+            expected = ""
         return BadArguments(
             f"{method.target}: {about}{fault.message}{expected}{where}", hint=hint, faults=(fault,)
         )
@@ -111,7 +114,7 @@ def _bad_arguments(method: MethodSpec, error: InvalidArgument) -> BadArguments:
 
 
 def signature(method: MethodSpec) -> str:
-    """Return the parameters of a method as a JSON object with types for values."""
+    """Format a method's parameters for an error hint, as in `{"sku": str, "count": int = 1}`."""
     shown = ", ".join(
         f'"{p.name}": {type_name(p.type)}' + ("" if p.required else f" = {p.default!r}")
         for p in method.parameters
@@ -140,7 +143,8 @@ def idempotency_key(headers: Headers) -> str | None:
 
     A malformed key is a 400: the client relies on the key, so the call must not run without it.
     """
-    if (key := headers.get(b"idempotency-key")) is None:
+    key = headers.get(b"idempotency-key")
+    if key is None:
         return None
     text = key.decode("latin-1").strip()
     # By the draft of the header the key is in quotes. Most clients leave them out.
@@ -163,12 +167,13 @@ _STEP = re.compile(r"\.([^.\[]+)|\[([^\]]*)\]")
 
 
 def argument_fault(method: MethodSpec, error: msgspec.ValidationError) -> ArgumentFault:
-    """Return which argument of `method` msgspec has refused, and why, from its message."""
+    """Parse a msgspec validation error, to report which argument of `method` is invalid and why."""
     text = str(error)
     at = _PATH.search(text)
     steps = [name or index for name, index in _STEP.findall(at["path"])] if at else []
     message = text[: at.start()] if at else text
-    missing, unknown = _MISSING.match(message), _UNKNOWN.match(message)
+    missing = _MISSING.match(message)
+    unknown = _UNKNOWN.match(message)
     named = missing or unknown
     if named is not None:
         steps.append(named["name"])

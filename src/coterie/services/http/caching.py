@@ -24,21 +24,21 @@ __all__ = ["READS", "Caching", "query_as_json"]
 READS = frozenset({"GET", "HEAD"})
 
 _PERSONAL = (b"authorization", b"cookie", b"baggage")
-"""The headers that say who asks, or that a method can read."""
+"""The request headers that make a response private, because the result may depend on them."""
 _PER_REQUEST = frozenset({b"x-request-id", b"server-timing"})
 _NUMBER_OR_BOOL = re.compile(r"true|false|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _MAX_KEY = 200
 
 
 class Caching:
-    """Decides who may keep the answers of one gateway."""
+    """Sets the HTTP caching headers on the responses of `@cacheable` methods."""
 
     def __init__(self, config: GatewayConfig, *, mounted: bool) -> None:
         # `Vary` can name neither a client certificate, nor whatever the app around a mounted gateway checks.
         self._may_vary_unseen = mounted or bool(config.client_ca)
 
     def is_public(self, exchange: Exchange) -> bool:
-        """Return whether the answer to a request may be given to others."""
+        """Return whether shared caches may serve this request's response to other users."""
         if exchange.method not in READS or self._may_vary_unseen:
             return False
         # With a short timeout, a stranger could make a method fall back, and leave that answer for everybody.
@@ -55,8 +55,10 @@ class Caching:
             control = f"public, max-age={method.max_age_s}"
             headers.append((b"surrogate-key", _surrogate_keys(method, arguments)))
             dropped |= _PER_REQUEST
+        elif self._may_vary_unseen:
+            control = "private, no-cache"
         else:
-            control = "private, no-cache" if self._may_vary_unseen else f"private, max-age={method.max_age_s}"
+            control = f"private, max-age={method.max_age_s}"
         headers.append((b"cache-control", control.encode()))
         exchange.extra = [header for header in exchange.extra if header[0] not in dropped]
         known = exchange.headers.get(b"if-none-match", b"").split(b",")
@@ -67,7 +69,7 @@ class Caching:
 
 
 def query_as_json(exchange: Exchange, method: MethodSpec, body: bytes) -> bytes:
-    """Return the body of the POST that a GET stands for, to be checked like any other.
+    """Convert a GET request's query string into the JSON body of the equivalent POST request.
 
     Raises a 400 if the query is not UTF-8, or if the request has a body, which no cache would look at.
     """
@@ -85,7 +87,7 @@ def query_as_json(exchange: Exchange, method: MethodSpec, body: bytes) -> bytes:
 
 
 def _as_json(text: str, expected: Any) -> bytes:
-    """Return `text` as a string, unless it is a number or a bool and the parameter takes no such string."""
+    """Encode a query value as a JSON string, or as a number or bool if its parameter requires that."""
     if _NUMBER_OR_BOOL.fullmatch(text):
         try:
             msgspec.convert(text, expected)
@@ -95,7 +97,7 @@ def _as_json(text: str, expected: Any) -> bytes:
 
 
 def _surrogate_keys(method: MethodSpec, arguments: object) -> bytes:
-    """Return a key for the method and one for each argument, however the query has spelled it."""
+    """Return the `Surrogate-Key` header for CDN purges: one key for the method, and one per argument."""
     keys = [method.target]
     for name, value in msgspec.json.decode(method.arguments_json.encode_json(arguments)).items():
         text = value if isinstance(value, str) else msgspec.json.encode(value).decode()

@@ -1,7 +1,7 @@
-"""The page at `/`: what services there are, as HTML for people and as JSON for programs.
+"""The index page at `/`, which lists the app's services as HTML or as JSON.
 
-The page is one self-contained file that loads nothing from elsewhere, and may not: its content
-policy allows its own style and script, by their hashes, and calls of its own origin.
+The HTML page is self-contained. Its Content Security Policy allows only its own style and script, by their
+hashes, and requests to its own origin.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ TEMPLATE = Template(_STYLE, _SCRIPT)
 
 
 def json_index(runtime: Runtime, services: Mapping[str, ServiceSpec], root: str) -> dict[str, Any]:
-    """Return what there is, with the paths below `root` at which it is found."""
+    """Return the JSON listing of all services and methods. `root` is the gateway's mount path."""
     return {
         "app": runtime.app.name,
         "node": runtime.name,
@@ -94,7 +94,7 @@ _LINKS = ("openapi.json", "healthz", "readyz", "metrics")
 def html_index(
     runtime: Runtime, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
 ) -> bytes:
-    """Return the page, in UTF-8."""
+    """Render the HTML page that lists all services, with a form to call each method, as UTF-8."""
     document = openapi(runtime, services, config, root)
     return TEMPLATE.render(
         runtime.app.name,
@@ -125,7 +125,7 @@ def _method(method: MethodSpec, document: dict[str, Any], root: str) -> Markup:
 
 
 def _example(schema: Any, document: dict[str, Any], depth: int = 0) -> Any:
-    """Return a value that `schema` describes, for a person to change; not always a valid one."""
+    """Return a sample value for a JSON schema, to prefill a form. The value is not always valid."""
     if depth > _MAX_DEPTH or not isinstance(schema, dict):
         return None
     if "$ref" in schema:

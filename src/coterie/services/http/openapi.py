@@ -39,7 +39,7 @@ _STATUSES: dict[int, str] = {
 def openapi(
     runtime: Runtime, services: Mapping[str, ServiceSpec], config: GatewayConfig, root: str
 ) -> dict[str, Any]:
-    """Return the document as plain JSON values; `root` is the path under which the gateway is mounted."""
+    """Return the OpenAPI document as plain JSON values. `root` is the gateway's mount path."""
     methods = [method for service in services.values() for method in service.methods.values()]
     schemas = MethodSchemas(methods)
     responses = _error_responses(runtime.app.errors, secured=config.secured)
@@ -72,7 +72,7 @@ def openapi(
     return cast("dict[str, Any]", _as_json(document))
 
 
-def _as_json(value: Any) -> Any:
+def _as_json(value: object) -> object:
     return msgspec.json.decode(msgspec.json.encode(value, enc_hook=encode_hook))
 
 
@@ -174,16 +174,17 @@ class MethodSchemas(Schemas):
     """The JSON schemas of the arguments and results of all methods."""
 
     def __init__(self, methods: Iterable[MethodSpec]) -> None:
-        given = [
-            tp for method in methods for tp in (*(each.type for each in method.parameters), method.returns)
-        ]
+        given: list[object] = []
+        for method in methods:
+            given.extend(each.type for each in method.parameters)
+            given.append(method.returns)
         super().__init__([Problem, ArgumentFault, *given])
         for cls in (Problem, ArgumentFault):  # They leave out what is empty, so no client may expect it.
             for field in self.components[self.of(cls)["$ref"].rpartition("/")[2]]["properties"].values():
                 field.pop("default", None)
 
     def arguments(self, method: MethodSpec) -> Schema:
-        """Return the schema of the object of the parameters of a method."""
+        """Return the JSON schema of a method's request body, which has a property per parameter."""
         schema: Schema = {
             "type": "object",
             "properties": {parameter.name: self._parameter(parameter) for parameter in method.parameters},

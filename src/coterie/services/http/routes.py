@@ -20,15 +20,15 @@ from coterie._ops.http.tracing import start_span
 from coterie.errors import NotFound, Outcome, Unavailable
 
 from ..catalog import services_of
-from ..dispatch import CallDispatcher
+from ..serving.dispatch import CallDispatcher
 from ..settings import ServiceSettings
 from ..spec import MethodSpec
-from ..versions import refer_to_other_versions
 from .arguments import arguments, idempotency_key, timeout
 from .caching import READS, Caching, query_as_json
 from .index import TEMPLATE, html_index, json_index
 from .openapi import openapi
 from .streams import send_stream
+from .versions import refer_to_other_versions
 from .workflows import WorkflowServices
 
 __all__ = ["ServiceRoutes"]
@@ -66,7 +66,7 @@ class ServiceRoutes:
             )
 
     def handlers(self) -> dict[str, Callable[[Exchange], Awaitable[None]]]:
-        """Return what answers each path."""
+        """Return the request handler for each URL path."""
         methods = {
             f"/{service.name}/{method.name}": partial(self._answer, method)
             for service in self._services.values()
@@ -104,12 +104,16 @@ class ServiceRoutes:
             raise
 
     async def _call(self, exchange: Exchange, dispatcher: CallDispatcher, method: MethodSpec) -> None:
-        headers, guard = exchange.headers, exchange.guard
-        timeout_s, metadata = timeout(headers, method, self._config), exchange.metadata or Metadata()
+        headers = exchange.headers
+        guard = exchange.guard
+        timeout_s = timeout(headers, method, self._config)
+        metadata = exchange.metadata or Metadata()
         if exchange.method in READS:  # Any web page can link here, so the call may have no effects.
             metadata = msgspec.structs.replace(metadata, caller=Caller())
-        elif key := idempotency_key(headers):
-            metadata = msgspec.structs.replace(metadata, idempotency_key=key)
+        else:
+            key = idempotency_key(headers)
+            if key:
+                metadata = msgspec.structs.replace(metadata, idempotency_key=key)
         if exchange.principal is not None and method.streaming:
             timeout_s = min(timeout_s, exchange.expires - self._runtime.ports.clock.time())
         body = await read_body(exchange.receive, headers, self._config.max_body_bytes)
@@ -131,7 +135,8 @@ class ServiceRoutes:
     async def _arguments(self, exchange: Exchange, method: MethodSpec, body: bytes) -> object:
         headers = exchange.headers
         if exchange.method in READS:
-            headers, body = dict(JSON), query_as_json(exchange, method, body)
+            headers = dict(JSON)
+            body = query_as_json(exchange, method, body)
         try:
             return arguments(method, headers, body)
         except BadArguments:
@@ -158,7 +163,8 @@ class ServiceRoutes:
         await self._authorize(exchange, "view", "pages")
         if not await exchange.is_read():
             return
-        if (root := exchange.root) not in self._documents:
+        root = exchange.root
+        if root not in self._documents:
             if len(self._documents) >= _MAX_ROOTS:  # An app is mounted under few paths, so this is enough.
                 self._documents.clear()
             self._documents[root] = msgspec.json.encode(

@@ -18,7 +18,7 @@ REF = "#/components/schemas/{name}"
 
 
 class Schemas:
-    """The JSON schemas of `types`. Those of named types are in `components`."""
+    """Generates JSON schemas for `types`. Named types are defined once, in `components`."""
 
     def __init__(self, types: Iterable[Any]) -> None:
         each = {id(tp): tp for tp in types}
@@ -27,11 +27,14 @@ class Schemas:
 
         def hook(cls: Any) -> Schema:
             if isinstance(cls, Choice):
-                members = [*cls.objects.values(), *([] if cls.others is None else [cls.others])]
+                members = list(cls.objects.values())
+                if cls.others is not None:
+                    members.append(cls.others)
                 schemas, named = msgspec.json.schema_components(members, schema_hook=hook, ref_template=REF)
                 inner.update(named)
                 return {"anyOf": list(schemas), "description": f"`{TYPE_KEY}` may name the object's class."}
-            if plain := portable_type(cls):
+            plain = portable_type(cls)
+            if plain:
                 (schema,), named = msgspec.json.schema_components([plain], schema_hook=hook, ref_template=REF)
                 inner.update(named)
                 return schema
@@ -45,18 +48,18 @@ class Schemas:
         self.components = inner | self.components
         references = _lift_models(models, self.components)
         self.components.update(_renamed(self.components, references))
-        self._types = each  # Keeps the types alive, so that their ids stay theirs.
+        self._types = each  # Keeps the types alive, so that their ids are not reused.
         self._found: dict[int, Schema] = {
             key: _renamed(schema, references) for key, schema in zip(each, found, strict=True)
         }
 
-    def of(self, tp: Any) -> Schema:
-        """Return the schema of one of the types."""
+    def of(self, tp: object) -> Schema:
+        """Return the JSON schema of a type that was passed to the constructor."""
         return self._found[id(tp)]
 
 
 def _lift_models(models: Mapping[str, Any], components: dict[str, Schema]) -> dict[str, str]:
-    """Add pydantic models and what they refer to to `components`; return where each one is found.
+    """Add the schemas of pydantic models to `components`. Return a map from temporary to final `$ref`s.
 
     A model whose name is taken by another type gets a name with the prefix `pydantic.`.
     """
@@ -85,12 +88,13 @@ def _lift_models(models: Mapping[str, Any], components: dict[str, Schema]) -> di
 def _renamed(schema: Any, references: Mapping[str, str]) -> Any:
     """Return a copy of `schema` in which each `$ref` that `references` names is replaced."""
     if isinstance(schema, dict):
-        return {
-            key: references.get(value, value)
-            if key == "$ref" and isinstance(value, str)
-            else _renamed(value, references)
-            for key, value in schema.items()
-        }
+        copied = {}
+        for key, value in schema.items():
+            if key == "$ref" and isinstance(value, str):
+                copied[key] = references.get(value, value)
+            else:
+                copied[key] = _renamed(value, references)
+        return copied
     if isinstance(schema, list):
         return [_renamed(item, references) for item in schema]
     return schema

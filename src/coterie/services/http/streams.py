@@ -1,4 +1,4 @@
-"""Sends the items of a stream, each as soon as it exists."""
+"""Sends the items of a streaming method over HTTP, as newline-delimited JSON or server-sent events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SSE = StreamFormat(
 """Server-sent events. The event `end` is for clients that would otherwise connect again."""
 
 _HEAD_AFTER_S = 0.25
-"""The head of the response is sent after this time at the latest. An earlier error has its own status."""
+"""How long response headers wait for the first item, so that an early error can set the HTTP status."""
 
 
 async def send_stream(exchange: Exchange, method: MethodSpec, items: AsyncIterator[Any]) -> None:
@@ -56,4 +56,6 @@ async def _start_late(exchange: Exchange) -> None:
 
 def stream_format(headers: Headers) -> StreamFormat:
     """Return the format that a request's Accept header asks for."""
-    return SSE if b"text/event-stream" in headers.get(b"accept", b"").lower() else NDJSON
+    if b"text/event-stream" in headers.get(b"accept", b"").lower():
+        return SSE
+    return NDJSON

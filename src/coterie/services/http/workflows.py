@@ -1,7 +1,7 @@
-"""`/workflows/NAME/...`: the workflows that the configuration names, as services that only HTTP reaches.
+"""Serves the configured workflows at `/workflows/NAME/...`, by wrapping each in a gateway-only service.
 
-Their methods use ordinary handles for the caller, so the rules and the owner of a run count as
-they do in any other method. The docstrings of those methods are in the OpenAPI document.
+The services' methods use ordinary run handles on behalf of the caller, so access rules and run ownership
+apply as usual. The docstrings of those methods appear in the OpenAPI document.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from coterie.access import MEMBERS, Permissions
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from ..catalog import services_of
-from ..dispatch import CallDispatcher
+from ..serving.dispatch import CallDispatcher
 from ..settings import ServiceSettings
 from ..spec import MethodSpec, ServiceSpec, describe_method
 
@@ -38,7 +38,7 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 _BY_KEY = "key:"
-"""How the ids begin that are made of an idempotency key."""
+"""The prefix of run and message ids that are derived from a request's idempotency key."""
 _SETTING = "[services.workflows]"
 
 _Method = tuple[Any, dict[object, object]]
@@ -62,7 +62,7 @@ class RunState(msgspec.Struct, frozen=True):
 
 
 class _Calls(Generic[A, R]):
-    """What a client can do with the runs of a workflow that takes `A` and returns `R`."""
+    """The HTTP methods that start, inspect and cancel runs of a workflow that takes `A` and returns `R`."""
 
     def __init__(self, workflow: Workflow[..., R], served: Collection[str]) -> None:
         self._workflow = workflow
@@ -75,7 +75,10 @@ class _Calls(Generic[A, R]):
         """
         if id is not None and id.startswith(_BY_KEY):
             raise InvalidArgument(f"ids that begin with {_BY_KEY!r} are reserved", hint="choose another one")
-        starter = self._workflow.options(id=(_id_of_request() or None) if id is None else id)
+        run_id = id
+        if run_id is None:
+            run_id = _id_of_request() or None
+        starter = self._workflow.options(id=run_id)
         given = {name: getattr(arguments, name) for name in self._workflow.arguments.type.__struct_fields__}
         return StartedRun((await starter.start(**given)).id)
 
@@ -85,12 +88,16 @@ class _Calls(Generic[A, R]):
 
     async def follow(self, id: str) -> AsyncIterator[RunState]:  # noqa: A002
         """Send where a run is now, and each change, until it ends or is parked."""
-        runs, path, last = self._workflow.runs(), self._workflow.handle(id).path, None
+        runs = self._workflow.runs()
+        path = self._workflow.handle(id).path
+        last = None
         await runs.check_access(self._workflow.name, path, id)
         async with aclosing(watch_records(runs, path)) as records:
             async for run in records:
-                if (state := self._state(RunStatus.of(run))) != last:
-                    yield (last := state)
+                state = self._state(RunStatus.of(run))
+                if state != last:
+                    last = state
+                    yield state
 
     async def result(self, id: str) -> R:  # noqa: A002
         """Wait for a run to end, and return its result or its error.
@@ -104,13 +111,13 @@ class _Calls(Generic[A, R]):
         await self._workflow.handle(id).cancel()
 
     def _state(self, run: RunStatus) -> RunState:
-        """Leave out what is not meant for clients. The `error` may quote data, or name a server."""
+        """Return the public part of a run's status. The error is omitted, as it may reveal data or hosts."""
         waits_for = tuple(name for name in run.waits_for if name in self._served)
         return RunState(run.id, run.status, run.started, run.ended, waits_for)
 
 
 class _Messages(Generic[A, R]):
-    """What a client can do with one signal, update or query of type `A`. Only an update has an answer `R`."""
+    """The HTTP methods for one signal, update or query of type `A`. `R` is an update's result type."""
 
     def __init__(self, workflow: Workflow[..., Any], declared: Any) -> None:
         self._workflow = workflow
@@ -136,17 +143,19 @@ class _Messages(Generic[A, R]):
 
 def _id_of_request() -> str:
     """Return an id for the request's idempotency key, if it has one. Each principal has its own keys."""
-    if (sent := current().metadata) is None or sent.idempotency_key is None:
+    sent = current().metadata
+    if sent is None or sent.idempotency_key is None:
         return ""
-    who = sent.principal and sent.principal.identity
+    who = None if sent.principal is None else sent.principal.identity
     return _BY_KEY + canonical_digest((who, sent.idempotency_key), 16).hex()
 
 
 def describe_workflows(app: Declarations, served: Mapping[str, Collection[str]]) -> dict[str, ServiceSpec]:
-    """Return a service for each workflow. `served` has their names, and those of their messages."""
+    """Return a service per workflow. `served` maps workflows to their signals, updates and queries."""
     services = {}
     for name, messages in served.items():
-        service, workflow = f"workflows/{name}", _latest(app, name)
+        service = f"workflows/{name}"
+        workflow = _latest(app, name)
         methods = _methods(app, workflow, messages)
         specs = {
             each: describe_method(service, each, bound.__func__, types)
@@ -159,13 +168,13 @@ def describe_workflows(app: Declarations, served: Mapping[str, Collection[str]])
 
 
 class WorkflowServices:
-    """Serves workflows. `served` has their names, each with those of its signals, updates and queries."""
+    """Serves workflows over HTTP. `served` maps their names to their signals, updates and queries."""
 
     def __init__(self, runtime: Runtime, served: Mapping[str, Collection[str]], access: Access) -> None:
         self.specs: dict[str, ServiceSpec] = describe_workflows(runtime.app, served)
         self._access = access
         self._workflows = {f"workflows/{name}": _latest(runtime.app, name).name for name in served}
-        """The name of the version that each service stands for."""
+        """Maps each service's name to the name of its workflow's latest version."""
         self.dispatcher: CallDispatcher = CallDispatcher(
             runtime.name,
             self.specs,
@@ -177,7 +186,7 @@ class WorkflowServices:
         )
 
     def authorize(self, exchange: Exchange, method: MethodSpec) -> None:
-        """Raise unless a rule lets the sender start runs, or manage them. Which ones is checked later."""
+        """Raise unless the caller may start or manage the workflow. Run ownership is checked later."""
         workflow = self._workflows[method.service]
         manages = method.name != "start" and self._access.admits(exchange, "manage", workflow)
         action = "manage" if manages else "start"
@@ -187,11 +196,13 @@ class WorkflowServices:
 def _latest(app: Declarations, name: str) -> Workflow[..., Any]:
     """Return the latest version of a workflow; raise `InvalidConfiguration` if it cannot be served."""
     declared = app.declared(Workflow).values()
-    if not (versions := [each for each in declared if each.base == name]):
+    versions = [each for each in declared if each.base == name]
+    if not versions:
         hint = f"the app declares: {', '.join(dict.fromkeys(each.base for each in declared)) or 'none'}"
         raise InvalidConfiguration(f"{_SETTING}: there is no workflow or task {name!r}", hint=hint)
     workflow = max(versions, key=lambda each: int(each.name.partition("@")[2] or 1))
-    if (rule := app.state(Permissions).rules.get(("manage", workflow.name))) and MEMBERS in rule.who:
+    rule = app.state(Permissions).rules.get(("manage", workflow.name))
+    if rule and MEMBERS in rule.who:
         raise InvalidConfiguration(
             f"{_SETTING}: with manage=MEMBERS, whoever may start {name!r} would reach all of its runs",
             hint="name a role instead, or use the workflow from a method of a service",
@@ -205,12 +216,13 @@ def _latest(app: Declarations, name: str) -> Workflow[..., Any]:
 
 
 def _methods(app: Declarations, workflow: Workflow[..., Any], served: Collection[str]) -> dict[str, _Method]:
-    """Return the methods for a workflow, by their path below its own."""
+    """Return a workflow's HTTP methods, keyed by their path below `/workflows/NAME/`."""
     calls = _Calls[Any, Any](workflow, served)
     types: dict[object, object] = {A: workflow.arguments.type, R: workflow.result.type}
     common = (calls.start, calls.status, calls.follow, calls.result, calls.cancel)
     methods: dict[str, _Method] = {each.__name__: (each, types) for each in common}
-    signals, queries = app.declared(Signal), app.declared(Query)
+    signals = app.declared(Signal)
+    queries = app.declared(Query)
     for name in served:
         if (name in signals) == (name in queries):
             raise InvalidConfiguration(
@@ -218,7 +230,8 @@ def _methods(app: Declarations, workflow: Workflow[..., Any], served: Collection
                 hint=f"the app declares: {', '.join([*signals, *queries]) or 'none'}",
             )
         declared = signals.get(name) or queries[name]
-        messages, types = _Messages[Any, Any](workflow, declared), {A: declared.codec.type}
+        messages = _Messages[Any, Any](workflow, declared)
+        types = {A: declared.codec.type}
         if isinstance(declared, Update):
             types = {A: msgspec.structs.fields(declared.request)[0].type, R: declared.answers.type}
             methods[f"update/{name}"] = messages.update, types

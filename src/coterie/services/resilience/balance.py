@@ -138,7 +138,9 @@ def two_of(targets: Sequence[BalancerTarget], chance: float) -> tuple[BalancerTa
     if count == 1:
         return targets[0], targets[0]
     first, second = divmod(int(chance * count * (count - 1)), count - 1)
-    return targets[first], targets[second + (second >= first)]
+    if second >= first:
+        second += 1
+    return targets[first], targets[second]
 
 
 class PowerOfTwo(msgspec.Struct, frozen=True):
@@ -158,7 +160,9 @@ class LeastRequests(msgspec.Struct, frozen=True):
         self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
     ) -> BalancerTarget:
         one, other = two_of(targets, chance)
-        return one if loads.of(one.address).pending <= loads.of(other.address).pending else other
+        if loads.of(one.address).pending <= loads.of(other.address).pending:
+            return one
+        return other
 
 
 class RoundRobin(msgspec.Struct):

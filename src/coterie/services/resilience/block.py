@@ -1,4 +1,4 @@
-"""How a node runs shared rate limits."""
+"""Connects the app's cluster-wide rate limits to a node's Store."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = [
 
 
 class LimitBlock(Extension):
-    """Keeps in the Store how much each key has used of each rate limit."""
+    """Creates this node's `RateBinding` for each cluster-wide rate limit that the app declares."""
 
     name = "limits"
     order = 20

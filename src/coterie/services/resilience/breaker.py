@@ -157,7 +157,9 @@ class Breaker:
 
     def wait_s(self, now: float) -> float:
         """Return how many more seconds the breaker stays open, or 0 if it is not open."""
-        return max(self._opened_until - now, 0.0) if self.state is BreakerState.OPEN else 0.0
+        if self.state is BreakerState.OPEN:
+            return max(self._opened_until - now, 0.0)
+        return 0.0
 
     def record(self, now: float, *, failed: bool, took_s: float) -> BreakerState | None:
         """Count a finished call, and return the breaker's new state if the state changed.
@@ -171,7 +173,8 @@ class Breaker:
             window.add(now, failed=failed, slow=slow)
             if not failed and not slow:
                 return None
-            config, calls = self._config, window.calls
+            config = self._config
+            calls = window.calls
             if calls >= config.min_calls and (
                 window.failed >= config.error_ratio * calls or window.slow >= config.slow_ratio * calls
             ):

@@ -120,7 +120,8 @@ class Guard:
             def guarded(*args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
                 return self._run(functools.partial(function, *args, **kwargs), idempotent, priority)
 
-            GUARDED[guarded] = idempotent, self.policy.retry.also if self.policy.retry else ()
+            also = self.policy.retry.also if self.policy.retry else ()
+            GUARDED[guarded] = idempotent, also
             return guarded
 
         return decorate
@@ -165,7 +166,8 @@ class Guard:
         idempotent: bool,
         until: float | None,
     ) -> T:
-        attempt, unknown = 1, False  # `unknown` is set once any attempt may have had an effect.
+        attempt = 1
+        unknown = False  # Set once any attempt may have had an effect.
         while True:
             try:
                 return await self._attempt(work, until)
@@ -183,7 +185,8 @@ class Guard:
         self, error: Exception, attempt: int, until: float | None, *, idempotent: bool
     ) -> float | None:
         """Return the backoff before the next attempt, or None if the call must not be retried."""
-        retry, budget = self.policy.retry, self.budget
+        retry = self.policy.retry
+        budget = self.budget
         if retry is None or budget is None:
             return None
         time = cast("Callable[[], float]", self._time)
@@ -196,7 +199,7 @@ class Guard:
             now=time(),
             until=until,
             chance=self._entropy.random(),
-            tell=self._emit,
+            emit=self._emit,
         )
 
     async def _attempt(
@@ -204,7 +207,8 @@ class Guard:
         work: Callable[[], Awaitable[T]],
         until: float | None,
     ) -> T:
-        time, breaker = cast("Callable[[], float]", self._time), self.breaker
+        time = cast("Callable[[], float]", self._time)
+        breaker = self.breaker
         began = time()
         if breaker is not None and breaker.state is not BreakerState.CLOSED and not breaker.admit(began):
             raise Unavailable(
@@ -214,7 +218,8 @@ class Guard:
             )
         if self._listener is not None:
             self._emit(PolicyEventKind.ATTEMPT)
-        limit_s, entered = self.policy.attempt_timeout_s, None
+        limit_s = self.policy.attempt_timeout_s
+        entered = None
         if limit_s is not None and (until is None or began + limit_s < until):
             until = began + limit_s
             entered = enter(until)

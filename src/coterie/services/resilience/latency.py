@@ -21,7 +21,7 @@ class PeakEwma:
         self.seconds: float = 0.0
 
     def add(self, now: float, took_s: float) -> None:
-        """Note a call that ended at `now` after `took_s`."""
+        """Record a call that ended at `now` and took `took_s`."""
         known = self.seconds
         if took_s >= known:
             self.seconds = took_s

@@ -1,4 +1,4 @@
-"""Limits how many calls are under way; a bounded number of further calls wait."""
+"""A concurrency limit for calls, with a bounded queue for the excess."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ __all__ = ["Limiter", "check_limit"]
 
 
 def check_limit(limit: object) -> None:
-    """Raise `InvalidConfiguration` unless `limit` is a number of calls, or None."""
+    """Raise `InvalidConfiguration` unless `limit` is None or an integer from 1 to 1,000,000."""
     if limit is not None:
         Range(1, 1_000_000).whole("limit", limit)
 
 
 class Limiter:
-    """A bulkhead with its queue. Each call that has entered ends with one `leave`."""
+    """A concurrency limit (bulkhead) with a queue. Call `leave` once for each successful `enter`."""
 
     def __init__(self, limit: int, queue: QueueConfig | None = None, *, name: str) -> None:
         self._loop = asyncio.get_running_loop()
         self.limit: int = limit
-        self.under_way: int = 0
+        self.in_flight: int = 0
         self._queue: AdmissionQueue[asyncio.Future[None]] = AdmissionQueue(queue)
         self._name = name
         self._length = (queue or QueueConfig()).length
@@ -41,13 +41,14 @@ class Limiter:
 
     def usage(self, side: str, name: str) -> Iterator[Usage]:
         """Yield how much of the limit and of the queue is in use. `side` is `server` or `client`."""
-        yield Usage(f"{side}_calls", name, self.under_way, self.limit)
+        yield Usage(f"{side}_calls", name, self.in_flight, self.limit)
         yield Usage(f"{side}_queue", name, self.waiting, self._length)
 
     def enter_nowait(self) -> bool:
         """Admit a call if there is room and no other call waits; return whether it is admitted."""
-        has_room = not len(self._queue) and self.under_way < self.limit
-        self.under_way += has_room
+        has_room = not len(self._queue) and self.in_flight < self.limit
+        if has_room:
+            self.in_flight += 1
         return has_room
 
     async def enter(self, priority: Priority = 1, deadline: float | None = None) -> None:
@@ -58,21 +59,21 @@ class Limiter:
         if self.enter_nowait():
             return
         now = self._loop.time()
-        room: asyncio.Future[None] = self._loop.create_future()
-        place, displaced = self._queue.add(room, priority, now)
+        admitted: asyncio.Future[None] = self._loop.create_future()
+        queued, displaced = self._queue.add(admitted, priority, now)
         if displaced is not None:
             self._refuse(displaced)
-        if place is None:
+        if queued is None:
             raise self._refusal()
         self._schedule()
         scope = asyncio.timeout_at(deadline)
         try:
             async with scope:
-                await room
+                await admitted
         except BaseException as error:
-            if room.done() and not room.cancelled() and room.exception() is None:
+            if admitted.done() and not admitted.cancelled() and admitted.exception() is None:
                 self.leave()  # The call was admitted at the moment when it gave up.
-            self._queue.leave(place)
+            self._queue.leave(queued)
             if isinstance(error, TimeoutError) and scope.expired():
                 raise DeadlineExceeded(
                     f"the deadline was over while the call waited for {self._name}",
@@ -81,8 +82,8 @@ class Limiter:
             raise
 
     def leave(self) -> None:
-        """End a call that has entered."""
-        self.under_way -= 1
+        """Release an admitted call's slot, and admit the next waiting call."""
+        self.in_flight -= 1
         if len(self._queue):
             self._admit_waiting()
 
@@ -90,12 +91,12 @@ class Limiter:
         now = self._loop.time()
         for late in self._queue.expire(now):
             self._refuse(late)
-        while len(self._queue) and self.under_way < self.limit:
-            place = self._queue.take(now)
-            assert place is not None  # noqa: S101 - the queue is not empty
-            if not place.item.done():  # Otherwise the call has given up at this moment.
-                self.under_way += 1
-                place.item.set_result(None)
+        while len(self._queue) and self.in_flight < self.limit:
+            queued = self._queue.take(now)
+            assert queued is not None  # noqa: S101 - the queue is not empty
+            if not queued.item.done():  # Otherwise the call has given up at this moment.
+                self.in_flight += 1
+                queued.item.set_result(None)
 
     def _schedule(self) -> None:
         if self._timer is None:
@@ -109,13 +110,13 @@ class Limiter:
             self._refuse(late)
         self._schedule()
 
-    def _refuse(self, place: QueuedCall[asyncio.Future[None]]) -> None:
-        if not place.item.done():
-            place.item.set_exception(self._refusal())
+    def _refuse(self, queued: QueuedCall[asyncio.Future[None]]) -> None:
+        if not queued.item.done():
+            queued.item.set_exception(self._refusal())
 
     def _refusal(self) -> Overloaded:
         self.refused += 1
         return Overloaded(
-            f"{self._name} has {self.under_way} calls under way and {len(self._queue)} waiting",
+            f"{self._name} has {self.in_flight} calls under way and {len(self._queue)} waiting",
             hint="try again later, with less at once",
         )

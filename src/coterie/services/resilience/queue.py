@@ -81,18 +81,18 @@ class AdmissionQueue(Generic[T]):
             self.leave(displaced)
         if self._busy_since is None:
             self._busy_since = now
-        place = QueuedCall(item, priority, now)
-        self._levels[priority].append(place)
+        queued = QueuedCall(item, priority, now)
+        self._levels[priority].append(queued)
         self._length += 1
-        return place, displaced
+        return queued, displaced
 
-    def leave(self, place: QueuedCall[T]) -> None:
+    def leave(self, queued: QueuedCall[T]) -> None:
         """Remove a call that was abandoned or displaced. Does nothing if the call has already left."""
-        if place.gone:
+        if queued.gone:
             return
-        place.gone = True
+        queued.gone = True
         self._length -= 1
-        self._levels[place.priority].remove(place)
+        self._levels[queued.priority].remove(queued)
         self._check_empty()
 
     def take(self, now: float) -> QueuedCall[T] | None:
@@ -100,11 +100,11 @@ class AdmissionQueue(Generic[T]):
         newest = self.overloaded(now)
         for level in self._levels:
             if level:
-                place = level.pop() if newest else level.popleft()
-                place.gone = True
+                queued = level.pop() if newest else level.popleft()
+                queued.gone = True
                 self._length -= 1
                 self._check_empty()
-                return place
+                return queued
         return None
 
     def expire(self, now: float) -> list[QueuedCall[T]]:
@@ -113,10 +113,10 @@ class AdmissionQueue(Generic[T]):
         expired = []
         for level in self._levels:
             while level and now >= level[0].since + longest_s:
-                place = level.popleft()
-                place.gone = True
+                queued = level.popleft()
+                queued.gone = True
                 self._length -= 1
-                expired.append(place)
+                expired.append(queued)
         self._check_empty()
         return expired
 

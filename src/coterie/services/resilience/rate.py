@@ -8,7 +8,7 @@ __all__ = ["Gcra"]
 
 
 class Gcra:
-    """The generic cell rate algorithm: it knows when the next units can be had."""
+    """A rate limiter using the generic cell rate algorithm, which is equivalent to a token bucket."""
 
     __slots__ = ("_due", "_interval_s", "_tolerance_s")
 
@@ -18,9 +18,9 @@ class Gcra:
         self._due = 0.0
 
     def wait_s(self, now: float, units: float = 1.0) -> float:
-        """Take `units` and return 0, or take nothing and return in how many seconds they can be had.
+        """Take `units` and return 0, or take nothing and return the seconds until they are available.
 
-        More units than the burst can never be had: infinity.
+        Returns infinity if `units` exceeds the burst size.
         """
         cost = units * self._interval_s
         if cost > self._tolerance_s * (1 + 1e-9):

@@ -93,13 +93,13 @@ def next_attempt(
     now: float,
     until: float | None,
     chance: float,
-    tell: Callable[..., None],
+    emit: Callable[..., None],
 ) -> float | None:
     """Decide whether to retry a call whose attempt number `attempt` failed with `error`.
 
     Returns the backoff before the next attempt and charges the retry to `budget`, or returns None if there is
     to be no retry. There is also no retry if the backoff would reach the deadline `until`, because `error` is
-    more informative than `DeadlineExceeded`. `tell` is called with the resulting policy event.
+    more informative than `DeadlineExceeded`. `emit` is called with the resulting policy event.
     """
     if attempt >= retry.attempts or not allows(retry, error, idempotent=idempotent):
         return None
@@ -107,9 +107,9 @@ def next_attempt(
     if until is not None and now + pause_s >= until:
         return None
     if not budget.spend(now):
-        tell(PolicyEventKind.BUDGET_SPENT, attempt=attempt, detail=error)
+        emit(PolicyEventKind.BUDGET_SPENT, attempt=attempt, detail=error)
         return None
-    tell(PolicyEventKind.RETRY, attempt=attempt + 1, detail=error)
+    emit(PolicyEventKind.RETRY, attempt=attempt + 1, detail=error)
     return pause_s
 
 

@@ -1,11 +1,11 @@
-"""A rate limit for the whole cluster, by key: GCRA on the Store, taken in batches.
+"""A cluster-wide rate limit for each key, using the generic cell rate algorithm (GCRA) on the Store.
 
-The record of a key is one number, the time at which the next unit is due (see `rate.Gcra`). A node moves it
-by a batch of units with one compare-and-set, and spends the batch without asking again. It gives up what it
-has not spent after `_HOLD_S`, so busy nodes get more than others.
+The Store holds one number per key: the time at which the next unit is due (see `rate.Gcra`). A node reserves
+a batch of units by advancing that time with one compare-and-set, and then spends the batch locally. Unspent
+units expire after `_HOLD_S`, and busy nodes reserve larger batches.
 
-Times are of the nodes' wall clocks. Over any time the cluster lets through at most `burst` units, and the
-rate by the clock that is furthest ahead. A node whose clock is behind is refused for longer, by as much.
+Times come from the nodes' wall clocks. Over any period, the nodes reserve at most `burst` units plus the rate
+as measured by the clock that is furthest ahead. A node whose clock is behind waits correspondingly longer.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import msgspec
 from coterie._core.cluster.leases import StoreLease
 from coterie._core.codec.records import record_decoder
 from coterie._core.concurrency.synchronous.blocking import Synchronous
-from coterie._core.effects.records import Ask, digest_of
+from coterie._core.effects.records import OperationId, digest_of
 from coterie._core.effects.steps import RecordedStep, recording
 from coterie._core.kernel.operations import Operations
 from coterie._core.kernel.rate import Rate, grant_units
@@ -45,7 +45,7 @@ _decode = record_decoder(float, "a rate limit")
 
 
 class _Batch:
-    """The units of one key that one node has taken and not yet spent."""
+    """The rate limit units that this node has reserved for one key, and not yet spent."""
 
     __slots__ = ("lock", "next_size", "refused_until", "since", "units")
 
@@ -53,7 +53,7 @@ class _Batch:
         self.units = 0.0
         self.since = 0.0
         self.next_size = 1
-        """How many units to take next time: more if these are spent quickly."""
+        """How many units to reserve next. The size doubles when a batch is spent quickly."""
         self.refused_until = 0.0
         self.lock = asyncio.Lock()
 
@@ -75,7 +75,7 @@ class SharedRate(Synchronous):
         return f"RateLimit({self.name!r}, {self.rate})"
 
     async def acquire(self, key: str = "", *, units: int = 1) -> None:
-        """Take `units` for `key`.
+        """Consume `units` of the rate limit for `key`.
 
         Raises `RateLimited` if there are too few; `retry_after_s` says when to come back. Raises
         `Unavailable` if the Store does not answer and the limit is `closed`.
@@ -90,10 +90,11 @@ class SharedRate(Synchronous):
             raise InvalidArgument(
                 f"{self.name}: a key is text of at most {_MAX_KEY} characters, not {key!r:.60}"
             )
-        if (execution := recording()) is None:
+        execution = recording()
+        if execution is None:
             await binding.acquire(key, units)
             return
-        ask = Ask(f"take from the rate limit {self.name}", digest_of((key, units)))
+        ask = OperationId(f"take from the rate limit {self.name}", digest_of((key, units)))
         async with RecordedStep(execution, ask, answers=(RateLimited,)) as step:
             if step.record is None:
                 await binding.acquire(key, units)
@@ -101,7 +102,7 @@ class SharedRate(Synchronous):
 
 
 class RateBinding:
-    """A rate limit on one node."""
+    """Enforces a cluster-wide rate limit on one node, by reserving batches of units from the Store."""
 
     def __init__(
         self,
@@ -122,12 +123,12 @@ class RateBinding:
         self._operations = operations or Operations()
         self._listener = listener
         self._batches: OrderedDict[str, _Batch] = OrderedDict()
-        self._most = max(1, limit.rate.burst // 4)
+        self._max_batch = max(1, limit.rate.burst // 4)
         # The record of a key has no meaning once the whole burst is there again. Then its lease may expire.
         self._record_s = max(limit.rate.interval_s * limit.rate.burst, 60.0)
         self._lease: StoreLease | None = None
         self.unsure: int = 0
-        """How often the Store did not answer, so that `when_unsure` decided."""
+        """How often the Store was unreachable, so that the limit failed open or closed."""
 
     async def acquire(self, key: str, units: int) -> None:
         """Take `units`, or raise `RateLimited` or `Unavailable`."""
@@ -137,7 +138,7 @@ class RateBinding:
             operation.result = self.unsure == unsure
 
     async def _take(self, key: str, units: int) -> None:
-        batch = self._of(key)
+        batch = self._batch_of(key)
         if self._spend(batch, units):
             return
         async with batch.lock:
@@ -154,7 +155,7 @@ class RateBinding:
                     retry_after_s=wait_s,
                 )
 
-    def _of(self, key: str) -> _Batch:
+    def _batch_of(self, key: str) -> _Batch:
         batch = self._batches.get(key)
         if batch is None:
             batch = self._batches[key] = _Batch()
@@ -168,16 +169,17 @@ class RateBinding:
         if batch.units < units:
             return False
         if self._clock.monotonic() - batch.since > _HOLD_S:
-            batch.units, batch.next_size = 0.0, 1
+            batch.units = 0.0
+            batch.next_size = 1
             return False
         batch.units -= units
         return True
 
     async def _fetch(self, key: str, batch: _Batch, units: int) -> float:
         """Take a batch from the Store and spend `units` of it; return how long to wait if that fails."""
-        size = max(units, min(batch.next_size, self._most))
+        size = max(units, min(batch.next_size, self._max_batch))
         try:
-            granted, wait_s = await self._move(self._prefix + key, units, size)
+            granted, wait_s = await self._reserve(self._prefix + key, units, size)
         except Unavailable as error:
             self.unsure += 1
             if self._limit.when_unsure == "open":
@@ -192,13 +194,17 @@ class RateBinding:
             batch.refused_until = now + wait_s if units == 1 else 0.0
             return wait_s
         quickly = now - batch.since < _HOLD_S / 4
-        batch.next_size = min(self._most, batch.next_size * 2) if quickly else max(1, batch.next_size // 2)
+        if quickly:
+            batch.next_size = min(self._max_batch, batch.next_size * 2)
+        else:
+            batch.next_size = max(1, batch.next_size // 2)
         left = batch.units if now - batch.since <= _HOLD_S else 0.0
-        batch.units, batch.since = left + granted - units, now
+        batch.units = left + granted - units
+        batch.since = now
         return 0.0
 
-    async def _move(self, stored: str, least: int, most: int) -> tuple[int, float]:
-        """Move the record of a key by up to `most` units; return how many, or 0 and how long to wait."""
+    async def _reserve(self, stored: str, least: int, most: int) -> tuple[int, float]:
+        """Reserve `least` to `most` units in the Store. Return `(units, 0)`, or `(0, seconds to wait)`."""
         async for _ in Attempts(self._entropy):
             entry = await self._store.get(stored)
             due = 0.0 if entry is None else _decode(entry.value)
@@ -208,7 +214,8 @@ class RateBinding:
             if not granted:
                 return 0, wait_s
             lease = await self._record_lease()
-            put, check = Put(stored, _encode(due), lease.id), Check(stored, version_of(entry))
+            put = Put(stored, _encode(due), lease.id)
+            check = Check(stored, version_of(entry))
             try:
                 await self._store.commit(Commit((put,), (), (check,)))
             except LeaseLost:
@@ -220,7 +227,7 @@ class RateBinding:
         return 0, self._limit.rate.interval_s
 
     async def _record_lease(self) -> StoreLease:
-        """Return a lease that lives for at least as long as a record has a meaning."""
+        """Return a lease that keeps a key's record at least until the key's burst has fully refilled."""
         if self._lease is None or self._lease.valid_for_s < self._record_s:
             self._lease = await StoreLease.grant(self._store, self._clock, 2 * self._record_s)
         return self._lease

@@ -1,4 +1,4 @@
-"""Admits calls by the rate and the limit of a policy."""
+"""Applies a policy's rate limit and concurrency limit to calls."""
 
 from __future__ import annotations
 
@@ -19,36 +19,36 @@ T = TypeVar("T")
 
 
 class Throttle:
-    """Runs each call once a rate and a limit admit it. `tell` gets the event when they refuse one."""
+    """Runs calls under a rate limit and a concurrency limit, and reports each rejection to `emit`."""
 
-    __slots__ = ("_limiter", "_name", "_rate", "_tell", "_time")
+    __slots__ = ("_emit", "_limiter", "_name", "_rate", "_time")
 
     def __init__(
-        self, name: str, rate: Gcra | None, limiter: Limiter | None, tell: Callable[[PolicyEventKind], None]
+        self, name: str, rate: Gcra | None, limiter: Limiter | None, emit: Callable[[PolicyEventKind], None]
     ) -> None:
         self._name = name
         self._rate = rate
         self._limiter = limiter
-        self._tell = tell
+        self._emit = emit
         self._time = asyncio.get_running_loop().time
 
     async def run(self, work: Callable[[], Awaitable[T]], *, priority: Priority, until: float | None) -> T:
-        """Return the result of `work()`, which begins at once or after a wait.
+        """Wait until the limits admit the call, and return the result of `work()`.
 
-        If it does not begin, raises `RateLimited`, `Overloaded` or, at `until`, `DeadlineExceeded`: all not
-        applied.
+        A rejected call raises `RateLimited` or `Overloaded`. A call that is still queued at `until` raises
+        `DeadlineExceeded`. All three have the outcome `not_applied`.
         """
         if self._rate is not None:
             wait_s = self._rate.wait_s(self._time())
             if wait_s > 0:
-                self._tell(PolicyEventKind.LIMITED)
+                self._emit(PolicyEventKind.LIMITED)
                 raise RateLimited(f"the rate of {self._name} is used up", retry_after_s=wait_s)
         if self._limiter is None:
             return await work()
         try:
             await self._limiter.enter(priority, until)
         except Overloaded:
-            self._tell(PolicyEventKind.SHED)
+            self._emit(PolicyEventKind.SHED)
             raise
         try:
             return await work()

@@ -133,7 +133,7 @@ def old_program(target: str, module: str, against: str) -> Generator[tuple[str, 
                     f"the old version of {module} must be called {name}.py, not {path.name}"
                 )
             (Path(first) / f"{name}.py").write_bytes(path.read_bytes())
-        yield first, str(path.parents[len(package.split(".")) if package else 0])
+        yield first, str(path.parents[module.count(".")])
 
 
 def _git(folder: Path, *arguments: str) -> bytes:
@@ -148,7 +148,8 @@ def _git(folder: Path, *arguments: str) -> bytes:
 
 def _load_isolated(target: str) -> App:
     """Load an app, and then unload its modules, so that the next version imports its own copies."""
-    known, path = set(sys.modules), sys.path[:]
+    known = set(sys.modules)
+    path = sys.path[:]
     app, _, _ = load(target, {})
     for name in sys.modules.keys() - known:
         if _is_user_module(name):
@@ -170,7 +171,8 @@ def _load_old_project(target: str, against: str) -> App:
     Django can be set up only once, so the old revision imports fresh copies of Django and of every package
     that uses it.
     """
-    modules, path = sys.modules.copy(), sys.path[:]
+    modules = sys.modules.copy()
+    path = sys.path[:]
     users = {name.partition(".")[0] for name, module in modules.items() if _uses_django(module)}
     users -= {"coterie", "__main__"}
     with _checked_out(Path(folder_of(target)), against) as (root, old):
@@ -190,8 +192,11 @@ def _load_old_project(target: str, against: str) -> App:
 def _in_copy(folder: str, root: Path, copy: Path) -> str:
     """Return the counterpart of a folder in a copy of `root`, or the folder itself if it has none."""
     path = Path(folder).resolve()
-    has_one = path.is_relative_to(root) and (copy / path.relative_to(root)).is_dir()
-    return str(copy / path.relative_to(root) if has_one else path)
+    if path.is_relative_to(root):
+        counterpart = copy / path.relative_to(root)
+        if counterpart.is_dir():
+            return str(counterpart)
+    return str(path)
 
 
 def _is_below(root: Path, module: ModuleType) -> bool:

@@ -14,7 +14,7 @@ _MAX_EVIDENCE = 6
 
 
 def print_review(review: Review, *, as_json: bool) -> None:
-    """Print the answers, and then the findings, which need somebody."""
+    """Print the answers to the review's design questions, and then the mistakes that it found."""
     if as_json:
         print_json(
             {
@@ -39,12 +39,16 @@ def print_review(review: Review, *, as_json: bool) -> None:
         if finding.reason() == "":
             echo("    its comment gives no reason, and so does not silence it")
     count = len(review.findings)
-    summary = {0: "No findings. The rules know only the plain form of each mistake.", 1: "One finding."}.get(
-        count, f"{count} findings."
-    )
-    echo(
-        f"\n{click.style(summary, bold=True)}" + f" {len(review.silenced)} silenced." * bool(review.silenced)
-    )
+    if count == 0:
+        summary = "No findings. The rules know only the plain form of each mistake."
+    elif count == 1:
+        summary = "One finding."
+    else:
+        summary = f"{count} findings."
+    summary = click.style(summary, bold=True)
+    if review.silenced:
+        summary += f" {len(review.silenced)} silenced."
+    echo(f"\n{summary}")
     if count:
         echo(f"To accept one, end its line with: # coterie: ignore[{review.findings[0].rule}] REASON")
     if review.unread:

@@ -22,7 +22,7 @@ from coterie.errors import InvalidArgument
 from ..simulation import Edits
 from ..simulation.host import django_project
 from ..simulation.program import Campaign, Trial, importable
-from ..simulation.program.aim import FAULTS
+from ..simulation.program.faults.aimed import FAULTS
 from ..simulation.program.stage import plugins_for
 from ..simulation.standin import Weakness
 from ..simulation.universes.forks import run_sealed
@@ -31,7 +31,8 @@ from .sim_report import JsonReport, Report, TextReport
 
 __all__ = ["command"]
 
-_FOUND, _INCONCLUSIVE = 1, 3
+_FOUND = 1
+_INCONCLUSIVE = 3
 
 
 def _names(text: str, what: str, known: Collection[str]) -> tuple[str, ...]:
@@ -105,11 +106,10 @@ def command(
     synced = ",".join(sync)
     requested = Trial(app=target, edges=edges, sync=synced, judges=judges, old_name=old or "")
     app, folder = run_sealed(lambda: _check(requested))
-    with (
-        contextlib.nullcontext(())
-        if old is None
-        else old_program(target, app.partition(":")[0], old) as folders
-    ):
+    with contextlib.ExitStack() as stack:
+        folders: tuple[str, ...] = ()
+        if old is not None:
+            folders = stack.enter_context(old_program(target, app.partition(":")[0], old))
         trial = Trial(
             app=app,
             nodes=nodes,
@@ -126,14 +126,12 @@ def command(
         )
         seeds = range(seed, seed + universes)
         campaign = Campaign(trial, path=(folder, *sys.path), seeds=seeds, jobs=jobs or os.cpu_count() or 1)
-        report = (JsonReport if terminal.json else TextReport)(target, trial)
+        report = JsonReport(target, trial) if terminal.json else TextReport(target, trial)
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, _interrupt)
-        sys.exit(
-            _explore(campaign, report, shrink)
-            if replay is None
-            else _replay(campaign, report, *_parse_replay(replay))
-        )
+        if replay is not None:
+            sys.exit(_replay(campaign, report, *_parse_replay(replay)))
+        sys.exit(_explore(campaign, report, shrink))
 
 
 def _check(trial: Trial) -> tuple[str, str]:

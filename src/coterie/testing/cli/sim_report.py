@@ -1,4 +1,4 @@
-"""What `coterie sim` tells: to people as it runs, to machines as one object at the end."""
+"""The output of `coterie sim`: progress and results as text, or one JSON object at the end."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ from ..simulation.universes.shrink import runs_of
 __all__ = ["JsonReport", "Report", "TextReport"]
 
 _FOLDER = Path(".coterie") / "sim"
-"""Where recipes and diagrams are kept."""
+"""The folder for the diagrams of failed simulations, and for the files that `--replay` reads."""
 _EVERY_S = 15.0
 """How often a line is printed where there is no progress bar."""
 _WRITE = "at {at_s:.3f} s, {host}: {text}  {place}"
 
 
 class TextReport:
-    """For people."""
+    """Prints the progress and the results of `coterie sim` as text."""
 
     def __init__(self, target: str, trial: Trial) -> None:
         self._target = target
         self._trial = trial
         self._bar: Any = None
         self._task: Any = None
-        self._told_s = 0.0
+        self._printed_s = 0.0
 
     @contextlib.contextmanager
     def _progress(self, what: str, total: int) -> Iterator[None]:
@@ -53,16 +53,17 @@ class TextReport:
         )
         on = console()
         with ProgressBar(*columns, console=on, transient=True, disable=not on.is_terminal) as bar:
-            self._bar, self._task = bar, bar.add_task(what, total=total, facts="")
-            self._told_s = time.monotonic()
+            self._bar = bar
+            self._task = bar.add_task(what, total=total, facts="")
+            self._printed_s = time.monotonic()
             yield
 
     def _update(self, completed: int, facts: str) -> None:
-        """Move the bar; where there is none, such as in a log, print a line now and then."""
+        """Advance the progress bar. If the output is not a terminal, print a line periodically instead."""
         self._bar.update(self._task, completed=completed, facts=facts)
         now_s = time.monotonic()
-        if not console().is_terminal and now_s > self._told_s + _EVERY_S:
-            self._told_s = now_s
+        if not console().is_terminal and now_s > self._printed_s + _EVERY_S:
+            self._printed_s = now_s
             task = self._bar.tasks[0]
             print_styled(f"{task.description}: {completed:,} of {task.total:,}, {facts}")
 
@@ -89,7 +90,8 @@ class TextReport:
         if campaign.failing is None and progress.done:
             print_styled(_verdict(progress), "yellow" if progress.doubts() else "green")
         if campaign.failing is not None:
-            seed, promise = campaign.failing.seed, campaign.failing.promise
+            seed = campaign.failing.seed
+            promise = campaign.failing.promise
             print_styled(f"Universe {seed} has failed ({promise}). Looking for the faults that matter ...")
 
     def finding(self, finding: ShrunkFailure) -> None:
@@ -100,7 +102,7 @@ class TextReport:
         else:
             print_styled(f"Universe {result.seed} breaks a promise ({result.promise}).", "bold red")
             print_styled(f"{result.message[:1].upper()}{result.message[1:]}.")
-        for title, lines in _parts(finding):
+        for title, lines in _sections(finding):
             print_styled(title, "bold")
             for line in lines:
                 print_styled(f"  {line}")
@@ -116,7 +118,7 @@ class TextReport:
 
 
 class JsonReport:
-    """For machines: one object at the end."""
+    """Prints the results of `coterie sim --json` as one object at the end."""
 
     def __init__(self, target: str, trial: Trial) -> None:
         self._target = target
@@ -191,7 +193,7 @@ class JsonReport:
 
 
 Report: TypeAlias = TextReport | JsonReport
-"""Whoever is told how a campaign goes."""
+"""The receiver of the progress and the results of `coterie sim`."""
 
 
 def _counts(what: str, counts: dict[str, int]) -> str:
@@ -240,12 +242,13 @@ def _summary(progress: CampaignProgress, trial: Trial, *, interrupted: bool) -> 
 
 
 def _verdict(progress: CampaignProgress) -> str:
-    if doubts := progress.doubts():
+    doubts = progress.doubts()
+    if doubts:
         return f"No promise was seen broken, but {', and '.join(doubts)}."
     return "Every promise was kept."
 
 
-def _parts(finding: ShrunkFailure) -> Iterator[tuple[str, list[str]]]:
+def _sections(finding: ShrunkFailure) -> Iterator[tuple[str, list[str]]]:
     result = finding.result
     more = len(finding.first.fired) > len(result.fired)
     shrunk = f", of {len(finding.first.fired)} after {finding.runs} runs" if more else ""
@@ -260,7 +263,8 @@ def _parts(finding: ShrunkFailure) -> Iterator[tuple[str, list[str]]]:
     if result.detail:
         title = "Witness" if result.verdict == "violated" else "Traceback"
         yield title, without_simulator(result.detail).splitlines()
-    if writes := _writes(result):
+    writes = _writes(result)
+    if writes:
         yield (
             "Last writes",
             [_WRITE.format_map(each).replace(f"{Path.cwd()}/", "").rstrip() for each in writes],
@@ -274,13 +278,13 @@ def _runs(result: Result) -> Counter[str]:
 
 
 def _writes(result: Result) -> list[dict[str, Any]]:
-    """Return the writes and SQL statements behind the broken promise, in order."""
+    """Return the writes and SQL statements that led up to the failure, in order."""
     events = (event for event in result.record if event.kind == "write")
     return [{"at_s": round(event.time_s, 6), "host": event.host, **event.detail} for event in events]
 
 
 def save(target: str, trial: Trial, finding: ShrunkFailure) -> dict[str, str]:
-    """Keep the recipe and the diagram of a universe; return where they are, and how to run it again."""
+    """Write a simulation's diagram and replay file. Return the diagram's path and the replay command."""
     result = finding.result
     _FOLDER.mkdir(parents=True, exist_ok=True)
     stem = f"{trial.app.partition(':')[0].rpartition('.')[2]}-{result.seed}"
@@ -288,10 +292,11 @@ def save(target: str, trial: Trial, finding: ShrunkFailure) -> dict[str, str]:
     words = ["coterie", "sim", target, *_options(trial), "--replay"]
     universe = str(result.seed)
     if len(result.edits):
-        recipe = _FOLDER / f"{stem}.json"
-        recipe.write_text(result.edits.to_json() + "\n")
-        universe += f":{recipe}"
-    if target.startswith("coterie.django.") and (settings := os.environ.get("DJANGO_SETTINGS_MODULE")):
+        edits_file = _FOLDER / f"{stem}.json"
+        edits_file.write_text(result.edits.to_json() + "\n")
+        universe += f":{edits_file}"
+    settings = os.environ.get("DJANGO_SETTINGS_MODULE")
+    if target.startswith("coterie.django.") and settings:
         words.insert(0, f"DJANGO_SETTINGS_MODULE={settings}")  # manage.py has set it, and the shell has not.
     replay = shlex.join([*words, universe])
     diagram.write_text(render(result, title=f"{target}, universe {result.seed}", replay=replay))
@@ -299,7 +304,7 @@ def save(target: str, trial: Trial, finding: ShrunkFailure) -> dict[str, str]:
 
 
 def _options(trial: Trial) -> Iterator[str]:
-    """Return the options that make the same trial."""
+    """Yield the command-line options that reproduce the settings of `trial`."""
     default = Trial(app=trial.app)
     if trial.nodes != default.nodes:
         yield from ("--nodes", str(trial.nodes))

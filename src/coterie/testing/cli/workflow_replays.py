@@ -50,7 +50,8 @@ def export(
         raise InvalidArgument("name runs, or choose them by a filter, and not both")
 
     async def body(runtime: Runtime) -> RecordedRuns:
-        runs, chosen = runs_of(runtime), paths
+        runs = runs_of(runtime)
+        chosen = paths
         if not paths:
             wanted = checked_filter(runs, {**given, "status": given.get("status") or _UNPARKED})
             chosen = tuple(run.path for run in await find_runs(runs, wanted, limit=limit))

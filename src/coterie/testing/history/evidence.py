@@ -1,4 +1,4 @@
-"""What a history must show before a checker may say ok."""
+"""Prevents vacuous passes: a history needs a successful read and an update before its verdict can be ok."""
 
 from __future__ import annotations
 
@@ -15,25 +15,26 @@ __all__ = ["Evidence"]
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """The kinds of operations that read, and those that change something."""
+    """Which operations of a model are reads and which are updates. A history needs both to pass."""
 
     reads: frozenset[str]
     changes: frozenset[str] | None
-    """None for all that do not read."""
+    """The names of the operations that update. None means every operation that is not a read."""
     needs_content: bool = False
-    """Whether a read that finds nothing is right at any time, and so shows nothing."""
+    """Whether only non-empty reads count, because this model always allows an empty one."""
     steps: bool = False
     """Whether an operation is a transaction of steps `[f, key, value]`."""
 
     def missing(self, intervals: Iterable[Interval]) -> str:
-        """Return why a history in which nothing is wrong shows nothing; empty if it shows something."""
+        """Return why the history has too few successful operations to pass, or "" if it has enough."""
         read = changed = found = begun = False
         for op in intervals:
             for f, value in self._parts(op):
                 if f in self.reads and op.outcome == "ok":
                     read |= not self.needs_content or bool(value)
                     found |= bool(value)
-                if f in self.changes if self.changes is not None else f not in self.reads:
+                is_update = f not in self.reads if self.changes is None else f in self.changes
+                if is_update:
                     changed |= op.outcome == "ok"
                     begun |= op.outcome == "unknown"
             if read and (changed or (begun and found)):
@@ -51,7 +52,7 @@ class Evidence:
             yield f, value
 
     def check_answers(self, intervals: Iterable[Interval]) -> None:
-        """Raise `InvalidArgument` for a change that succeeded with the answer `false`: did it happen?"""
+        """Raise `InvalidArgument` for a successful update with the result `false`, which is ambiguous."""
         certain = (self.changes or frozenset()) - _MAY_DENY
         for op in intervals:
             if op.result is False and op.f in certain and op.argument is not False:
@@ -59,7 +60,7 @@ class Evidence:
 
 
 _MAY_DENY = SWAPS | DELETES | {"add"}
-"""Changes that can answer `false` and leave what was asked for: the models know what it means."""
+"""The updates for which the result `false` has a defined meaning, such as a rejected compare-and-set."""
 
 
 def _names(kinds: Collection[str]) -> str:

@@ -102,9 +102,9 @@ def merge_histories(*histories: Iterable[HistoryRecord]) -> History:
 
 
 def _order(records: list[HistoryRecord]) -> tuple[list[HistoryRecord], bool]:
-    """Order the records of one instant: each process keeps its own order, and begins before others end.
+    """Order records with equal timestamps, invocations first as far as each process's own order allows.
 
-    Also returns whether no order does that, since several processes end one operation and begin another.
+    Also returns whether the order is ambiguous, because several processes have more than one record.
     """
     waiting: dict[int | str, deque[HistoryRecord]] = {}
     for record in records:

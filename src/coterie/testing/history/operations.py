@@ -204,7 +204,9 @@ def _interval(operations: Sequence[HistoryRecord], start: int, end: int | None) 
 
 
 def _name(operation: HistoryRecord) -> str:
-    return operation.f if operation.key is None else f"{operation.f} {show(operation.key)}"
+    if operation.key is None:
+        return operation.f
+    return f"{operation.f} {show(operation.key)}"
 
 
 def _wrong(history: History, position: int, problem: str, hint: str) -> InvalidArgument:

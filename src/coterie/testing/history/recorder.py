@@ -33,7 +33,7 @@ class Recorder:
 
     @property
     def history(self) -> History:
-        """What has been recorded until now."""
+        """A snapshot of the history recorded so far."""
         return History(self._records, source="recorded history")
 
     def invoke(self, process: int | str, f: str, *, key: Any = None, value: Any = None) -> None:
@@ -66,7 +66,7 @@ class Recorder:
     def operation(
         self, process: int | str, f: str, *, key: Any = None, value: Any = None
     ) -> Iterator[Running]:
-        """Record the operation that the body does; the body sets `result` on what it is given.
+        """Record the `with` block as one operation. The block sets `result` on the yielded object.
 
         An error of Coterie is recorded by its `outcome`, any other exception, cancellation
         included, as unknown. Exceptions pass through.

@@ -129,7 +129,7 @@ MODELS: Mapping[str, Model] = MappingProxyType({model.name: model for model in _
 
 
 def check(history: History | Iterable[HistoryRecord], model: str, **options: Any) -> Verdict:
-    """Return whether the history keeps what `model` promises.
+    """Check a history against the consistency model called `model`, and return the verdict.
 
     A history in which nothing was read, or nothing was changed, is inconclusive.
     `options` are those of the model: see `MODELS[model].options`. Raises `InvalidArgument` for an
@@ -148,6 +148,8 @@ def check(history: History | Iterable[HistoryRecord], model: str, **options: Any
     verdict = chosen.decide(intervals, **options)
     if not intervals:
         verdict = inconclusive("the history has no operations")
-    elif verdict.ok and (missing := chosen.evidence.missing(intervals)):
-        verdict = inconclusive(missing)
+    elif verdict.ok:
+        missing = chosen.evidence.missing(intervals)
+        if missing:
+            verdict = inconclusive(missing)
     return verdict.of(model=model, checked=len(intervals))

@@ -1,4 +1,4 @@
-"""What a checker says of a history."""
+"""The result of checking a history: ok, violated or inconclusive."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Verdict:
 
     @property
     def ok(self) -> bool:
-        """Whether the history keeps what the model promises."""
+        """Whether the history satisfies the consistency model."""
         return self.status == "ok"
 
     def __bool__(self) -> bool:
@@ -46,7 +46,7 @@ class Verdict:
         return "\n".join([head, *(f"  {_line(interval)}" for interval in self.witness)])
 
     def to_json(self, history: History | None = None) -> dict[str, Any]:
-        """Return the verdict as what JSON can hold; with the history, lines instead of positions."""
+        """Return the verdict as JSON data. With `history`, operations are located by their line numbers."""
         return {
             "verdict": self.status,
             "model": self.model,
@@ -62,7 +62,6 @@ class Verdict:
 
 
 def passed() -> Verdict:
-    """Return that nothing is wrong."""
     return Verdict(status="ok")
 
 
@@ -74,7 +73,6 @@ def violated(anomaly: str, sentence: str, witness: tuple[Interval, ...] | list[I
 
 
 def inconclusive(why: str) -> Verdict:
-    """Return that nothing could be decided, and why."""
     return Verdict(status="inconclusive", sentence=why)
 
 

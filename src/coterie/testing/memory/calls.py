@@ -11,7 +11,7 @@ from coterie._core.ports.wire import Failure
 __all__ = ["STREAM_WINDOW", "MemoryCall"]
 
 STREAM_WINDOW = 16
-"""How many items of a stream are under way before its sender waits for the reader."""
+"""How many items of a stream are buffered before its sender waits for the reader."""
 
 
 class MemoryCall:
@@ -21,7 +21,7 @@ class MemoryCall:
 
     def __init__(self, callee: str) -> None:
         self.callee: str = callee
-        """The node that answers."""
+        """The name of the node that handles the call."""
         self.task: asyncio.Task[None] | None = None
         self.started: bool = False
         """Whether the handler has started. Until then, losing the call certainly has no effect."""
@@ -54,7 +54,8 @@ class MemoryCall:
     def end(self, error: Failure | None = None) -> None:
         """End the call once the reader has received all items."""
         if not self._ended:
-            self._ended, self._error = True, error
+            self._ended = True
+            self._error = error
             self._changed.set()
 
     def lose(self, why: str) -> None:
@@ -62,7 +63,7 @@ class MemoryCall:
         self._abort(Unavailable(why, outcome=self._outcome()))
 
     def expire(self) -> None:
-        """End the call at once because its time is over."""
+        """End the call at once because its deadline has passed."""
         self._abort(DeadlineExceeded("the call took longer than its time", outcome=self._outcome()))
 
     def cancel(self) -> None:
@@ -76,6 +77,7 @@ class MemoryCall:
     def _abort(self, error: CoterieError) -> None:
         if not self._ended or self._items:
             self._items.clear()
-            self._ended, self._error = True, error
+            self._ended = True
+            self._error = error
             self._changed.set()
         self.cancel()

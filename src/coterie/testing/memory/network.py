@@ -28,7 +28,7 @@ class MemoryNetwork(Switchboard):
         return wire
 
     def cut(self, a: str, b: str) -> None:
-        """Break the link between two nodes. Calls under way are lost, and new ones are refused."""
+        """Break the link between two nodes. Calls in flight are lost, and new ones are refused."""
         self._cuts.add(frozenset((a, b)))
         for caller, callee in ((a, b), (b, a)):
             if caller in self._wires:

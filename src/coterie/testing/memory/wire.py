@@ -115,7 +115,7 @@ class MemoryChannel:
         self._calls: dict[MemoryCall, None] = {}
         self._closed = False
         self._waits: dict[asyncio.Timeout, str] = {}
-        """For each call of `wait_lost`, the means to end it, and the node that it watches."""
+        """For each pending `wait_lost`, the timeout that can interrupt it, and the node that it watches."""
 
     @property
     def pending(self) -> int:
@@ -213,7 +213,7 @@ class Switchboard:
         self._last_free = 0
 
     def bind(self, address: str, listener: MemoryListener) -> str:
-        """Reach `listener` at `address`, and return the address; for `memory:0` it is a free one."""
+        """Register `listener` at `address`, and return the address. `memory:0` picks a free one."""
         scheme, colon, name = address.partition(":")
         if scheme != "memory" or not colon:
             raise InvalidConfiguration(
@@ -234,7 +234,6 @@ class Switchboard:
                 return address
 
     def release(self, address: str) -> None:
-        """Free the address."""
         self._listeners.pop(address, None)
 
     def reach(self, node: str, address: str) -> MemoryListener:
@@ -305,7 +304,7 @@ class MemoryWire:
             channel.lose_calls(node, why)
 
     def bind(self, address: str, listener: MemoryListener) -> str:
-        """Reach `listener` at `address`. Returns the address, a free one for `memory:0`."""
+        """Register `listener` at `address`, and return the address. `memory:0` picks a free one."""
         address = self._network.bind(address, listener)
         self._listeners[address] = listener
         return address

@@ -29,11 +29,15 @@ if read _; then kill -INT $!; wait; exit; fi
 while kill -QUIT $!; do sleep 0.01; done
 rm -rf "$2"
 """
-"""A line of input shuts the server down and keeps its data. Early signals are lost, hence the loop."""
+"""The shell script that supervises a server.
+
+A line of input shuts the server down and keeps its data. End of input aborts the server and deletes its data.
+A server that is still starting loses signals, hence the loop.
+"""
 
 
 class Folder:
-    """A private folder. It lasts until `remove`, or until this process and its forks have ended."""
+    """A temporary folder for PostgreSQL. It lasts until `remove`, or until this process and its forks end."""
 
     def __init__(self) -> None:
         self._programs = find_programs()
@@ -73,7 +77,7 @@ class Folder:
         self._remover.wait()
 
     def _start(self, command: Sequence[str | Path], stdin: int) -> subprocess.Popen[bytes]:
-        """Start a program of PostgreSQL. The folder stays until it has ended."""
+        """Start a PostgreSQL command. The folder's automatic cleanup waits until the command has exited."""
         return _start(
             command,
             stdin=stdin,
@@ -85,7 +89,7 @@ class Folder:
 
 
 def _start(command: Sequence[str | Path], *, log: Path, **options: Any) -> subprocess.Popen[bytes]:
-    """Start a program in a session of its own, where neither Ctrl-C nor the end of a fork server hits it."""
+    """Start a command in its own session, so that signals to our process group, like Ctrl-C, miss it."""
     with log.open("ab") as output:
         return subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True, **options)  # noqa: S603
 
@@ -109,4 +113,6 @@ def tail(log: Path, lines: int = 15) -> str:
     except OSError:
         return f"(no log at {log})"
     kept = text.splitlines()[-lines:]
-    return "\n".join([f"--- the end of {log}", *kept]) if kept else f"(the log {log} is empty)"
+    if kept:
+        return "\n".join([f"--- the end of {log}", *kept])
+    return f"(the log {log} is empty)"

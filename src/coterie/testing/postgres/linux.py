@@ -39,7 +39,8 @@ def drop_root() -> None:
     A user namespace does this without changing the owner of any file. A new namespace for System V's shared
     memory makes sure that none is left after a crash.
     """
-    user, group = os.geteuid(), os.getegid()
+    user = os.geteuid()
+    group = os.getegid()
     call_libc("unshare", _CLONE_NEWUSER | _CLONE_NEWIPC)
     Path("/proc/self/setgroups").write_text("deny")
     Path("/proc/self/uid_map").write_text(f"{_UNPRIVILEGED_ID} {user} 1")

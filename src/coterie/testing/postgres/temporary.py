@@ -34,7 +34,8 @@ def temporary_postgres(*, settings: Mapping[str, str | int] | None = None) -> It
         folder = Folder()
         stack.callback(folder.remove)
         # Without a password, every user of this machine could run programs as the current one.
-        password, password_file = secrets.token_hex(16), folder.path / "password"
+        password = secrets.token_hex(16)
+        password_file = folder.path / "password"
         password_file.write_text(password)
         folder.initialize("--auth=scram-sha-256", f"--pwfile={password_file}")
         chosen = {

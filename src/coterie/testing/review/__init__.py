@@ -5,7 +5,7 @@ so it knows which map, service or topic an expression refers to. `source` does t
 uses it to build one model of the application. `questions` and the rules in `mistakes` read only that model.
 
 Start with `program`. `compatibility` is separate: it compares two versions of an app for `coterie check
---against`.
+--against`. See docs/decisions 0075.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node import App
 
-from .engine import look_at_engine
+from .engine import inspect_engine
 from .findings import DesignFinding
 from .mistakes import RULES
 from .program import ReviewedProgram
@@ -36,13 +36,14 @@ class Review(NamedTuple):
 
 async def review(app: App, config: NodeConfig) -> Review:
     """Review an app with its settings. If the engine is a reachable server, ask it for its guarantees."""
-    engine = await look_at_engine(config.store or config.engine_url(app.name))
+    engine = await inspect_engine(config.store or config.engine_url(app.name))
     program = ReviewedProgram(app, config, engine.store)
     # Deduplicate, because many parts may share one helper function.
     distinct: dict[object, DesignFinding] = {}
     rules = (*RULES, *(support.findings for support in program.supports))
-    for finding in (each for rule in rules for each in rule(program)):
-        distinct.setdefault((finding.place, finding.rule), finding)
+    for rule in rules:
+        for finding in rule(program):
+            distinct.setdefault((finding.place, finding.rule), finding)
     found = sorted(distinct.values(), key=lambda each: each.place)
     return Review(
         answers(program, engine),

@@ -1,4 +1,4 @@
-"""What has changed between two versions of an app, and how bad that is."""
+"""Describes a change between two versions of an app, and whether a rolling upgrade tolerates it."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ __all__ = ["Compatibility", "DeclarationChange", "changes_of_type", "outline"]
 
 
 class Compatibility(enum.StrEnum):
-    """What a change means while both versions run."""
+    """Whether a change is safe while old and new nodes run side by side."""
 
     COMPATIBLE = "compatible"
     TWO_STEPS = "two steps"
-    """It takes two releases, each of which is compatible."""
+    """The change is safe only if it is split over two releases."""
     BREAKS = "breaks"
     """The new version cannot read what the old one has written."""
 
@@ -57,5 +57,5 @@ def changes_of_type(what: str, old: Any, new: Any, further: str = "") -> Iterato
 
 
 def outline(info: Any) -> list[tuple[str, str]]:
-    """Return the kinds and names of all that a type consists of."""
+    """Return the kind and encoded name of each component of a type, for detecting any change to it."""
     return [(type(part).__name__, getattr(part, "encode_name", "")) for part in parts(info, in_models=True)]

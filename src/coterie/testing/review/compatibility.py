@@ -59,9 +59,8 @@ def _payload_codec(old: App, new: App) -> Iterator[DeclarationChange]:
 
 
 def _maps(old: App, new: App) -> Iterator[DeclarationChange]:
-    before, after = (
-        {name: each.codec.info for name, each in app.declared(StrongMap).items()} for app in (old, new)
-    )
+    before = {name: each.codec.info for name, each in old.declared(StrongMap).items()}
+    after = {name: each.codec.info for name, each in new.declared(StrongMap).items()}
     put = "; an old node removes new fields only if it puts an entry that it has not read"
     yield from _stored("map", before, after, put)
 
@@ -69,7 +68,7 @@ def _maps(old: App, new: App) -> Iterator[DeclarationChange]:
 def _stored(
     kind: str, old: Mapping[str, Any], new: Mapping[str, Any], further: str = ""
 ) -> Iterator[DeclarationChange]:
-    """Compare things that keep values, given the types of the values by name."""
+    """Compare the maps, queries or outputs of two versions, given their value types by name."""
     for name in old.keys() | new.keys():
         what = f"the {kind} {name!r}"
         if name not in new:
@@ -84,7 +83,8 @@ def _stored(
 
 def _functions(old: App, new: App) -> Iterator[DeclarationChange]:
     """Compare the functions that run on a schedule, or on a leader."""
-    before, after = old.declared(Schedule), new.declared(Schedule)
+    before = old.declared(Schedule)
+    after = new.declared(Schedule)
     for had, has in (
         (before.keys(), after.keys()),
         (old.declared(LeaderFunction).keys(), new.declared(LeaderFunction).keys()),
@@ -94,7 +94,9 @@ def _functions(old: App, new: App) -> Iterator[DeclarationChange]:
             reason = f"it is {state}: until the end of the upgrade, the {version} nodes run it"
             yield DeclarationChange(Compatibility.COMPATIBLE, f"the function {name!r}", reason)
     for name in before.keys() & after.keys():
-        one, other, what = before[name], after[name], f"the function {name!r}"
+        one = before[name]
+        other = after[name]
+        what = f"the function {name!r}"
         if str(one.timing) != str(other.timing):
             reason = "its schedule has changed: until the end of the upgrade, it runs at the times of both"
             yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
@@ -151,20 +153,20 @@ def _signals_and_queries(old: App, new: App) -> Iterator[DeclarationChange]:
     for name in new.declared(Signal).keys() - old.declared(Signal).keys():
         yield DeclarationChange(Compatibility.COMPATIBLE, f"the signal {name!r}", "it is new")
     for name in old.declared(Signal).keys() & new.declared(Signal).keys():
-        before, after = old.declared(Signal)[name].codec.info, new.declared(Signal)[name].codec.info
+        before = old.declared(Signal)[name].codec.info
+        after = new.declared(Signal)[name].codec.info
         yield from changes_of_type(f"the signal {name!r}", before, after)
-    shown, shows = (
-        {name: each.codec.info for name, each in app.declared(Query).items()} for app in (old, new)
-    )
-    yield from _stored("query", shown, shows)
-    shown, shows = (
-        {name: each.codec.info for name, each in app.declared(Output).items()} for app in (old, new)
-    )
-    yield from _stored("output", shown, shows)
+    old_queries = {name: each.codec.info for name, each in old.declared(Query).items()}
+    new_queries = {name: each.codec.info for name, each in new.declared(Query).items()}
+    yield from _stored("query", old_queries, new_queries)
+    old_outputs = {name: each.codec.info for name, each in old.declared(Output).items()}
+    new_outputs = {name: each.codec.info for name, each in new.declared(Output).items()}
+    yield from _stored("output", old_outputs, new_outputs)
 
 
 def _queues(old: App, new: App) -> Iterator[DeclarationChange]:
-    before, after = (app.declared(Queue) for app in (old, new))
+    before = old.declared(Queue)
+    after = new.declared(Queue)
     for name in before.keys() - after.keys():
         reason = "runs may wait in it: first release a version that starts none in it, then remove it"
         yield DeclarationChange(Compatibility.TWO_STEPS, f"the queue {name!r}", reason)
@@ -179,7 +181,7 @@ def _queues(old: App, new: App) -> Iterator[DeclarationChange]:
 
 
 def _locks(old: App, new: App) -> Iterator[DeclarationChange]:
-    """Compare the locks that both versions name when they are imported."""
+    """Compare the locks and semaphores that each version creates at import time."""
     for name in old.state(NamedLocks).keys() - new.state(NamedLocks).keys():
         reason = (
             "new nodes do not wait for it while old ones hold it: first release a version that takes both"
@@ -190,14 +192,16 @@ def _locks(old: App, new: App) -> Iterator[DeclarationChange]:
             Compatibility.COMPATIBLE, f"the {name}", "it is new: old nodes do not wait for it"
         )
     for name in old.state(NamedLocks).keys() & new.state(NamedLocks).keys():
-        before, after = (getattr(app.state(NamedLocks)[name], "places", None) for app in (old, new))
+        before = getattr(old.state(NamedLocks)[name], "places", None)
+        after = getattr(new.state(NamedLocks)[name], "places", None)
         if before != after:
             reason = f"each version goes by its own number of places, {before} and {after}"
             yield DeclarationChange(Compatibility.COMPATIBLE, f"the {name}", reason)
 
 
 def _errors(old: App, new: App) -> Iterator[DeclarationChange]:
-    before, after = ({name for name, _, _ in app.errors.declared()} for app in (old, new))
+    before = {name for name, _, _ in old.errors.declared()}
+    after = {name for name, _, _ in new.errors.declared()}
     for name in before ^ after:
         reason = "callers of the other version get it as a `RemoteError`"
         yield DeclarationChange(Compatibility.COMPATIBLE, f"the error {name}", reason)

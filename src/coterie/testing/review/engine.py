@@ -1,4 +1,4 @@
-"""What can be learned about the engine before the program runs."""
+"""Finds out the storage engine's guarantees and connection limits, for the design review."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from coterie._core.ports.usage import ConnectionUsage
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError
 
-__all__ = ["EngineFacts", "look_at_engine"]
+__all__ = ["EngineFacts", "inspect_engine"]
 
-_PATIENCE_S = 5.0
+_TIMEOUT_S = 5.0
 
 
 class EngineFacts(NamedTuple):
-    """What the engine guarantees, or else the `trouble` that kept it from saying so."""
+    """The engine's guarantees and connection limits, or in `trouble` the reason why they are unknown."""
 
     store: StoreGuarantees | None = None
     connections: ConnectionUsage | None = None
     trouble: str = ""
 
 
-async def look_at_engine(url: str) -> EngineFacts:
-    """Ask a server about itself. An embedded engine is not opened, since that would create its files."""
+async def inspect_engine(url: str) -> EngineFacts:
+    """Return the engine's guarantees. An embedded engine is not opened, since that would create files."""
     kind = find_storage(url)
     for ports in configurations(kind).values():
         for each in ports:
             if isinstance(each, StoreGuarantees) and each.scope < SharingScope.NETWORK:
                 return EngineFacts(each)
     try:
-        async with AsyncExitStack() as stack, asyncio.timeout(_PATIENCE_S):
+        async with AsyncExitStack() as stack, asyncio.timeout(_TIMEOUT_S):
             if kind.describe:
                 describe: DescribeEngine = load_reference(kind, kind.describe)
                 return EngineFacts(*await describe(url, entropy=SystemEntropy()))
@@ -48,4 +48,4 @@ async def look_at_engine(url: str) -> EngineFacts:
     except CoterieError as error:
         return EngineFacts(trouble=f"the engine cannot be asked: {error.message}")
     except TimeoutError:
-        return EngineFacts(trouble=f"{mask_url(url)} has not answered within {_PATIENCE_S:g} s")
+        return EngineFacts(trouble=f"{mask_url(url)} has not answered within {_TIMEOUT_S:g} s")

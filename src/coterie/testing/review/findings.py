@@ -1,4 +1,4 @@
-"""`DesignFinding`: a mistake, its place and its remedy; and the comment that silences one."""
+"""The findings of the design review, and the `# coterie: ignore[rule]` comment that silences one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _COMMENT = re.compile(r"#\s*coterie:\s*ignore\[([^\]]*)\]([^#]*)")
 
 
 class Place(NamedTuple):
-    """Where something stands in the source."""
+    """A source location: a file and a range of lines."""
 
     file: str
     line: int
@@ -32,15 +32,15 @@ class DesignFinding(NamedTuple):
     problem: str
     remedy: str
     related: tuple[Place, ...] = ()
-    """Other lines that take part in it. A comment on any of them silences it as well."""
+    """Other source lines involved in the mistake. An ignore comment on any of them silences the finding."""
 
     def reason(self) -> str | None:
-        """Return why a comment silences it: an empty text if the comment does not say, None without one."""
-        reasons = [
-            comment[2].strip(" \n:-") if re.search(r"\w", comment[2]) else ""
-            for file, first, last in (self.place, *self.related)
-            for line in range(first, last + 1)
-            for comment in _COMMENT.finditer(linecache.getline(file, line))
-            if self.rule in comment[1].replace(",", " ").split()
-        ]
+        """Return the reason in this finding's ignore comment: "" if it gives none, None without a comment."""
+        reasons: list[str] = []
+        for file, first, last in (self.place, *self.related):
+            for line in range(first, last + 1):
+                for rules, reason in _COMMENT.findall(linecache.getline(file, line)):
+                    if self.rule in rules.replace(",", " ").split():
+                        has_words = re.search(r"\w", reason) is not None
+                        reasons.append(reason.strip(" \n:-") if has_words else "")
         return max(reasons, default=None)

@@ -1,4 +1,4 @@
-"""The model of a program: its parts, and what each of them calls, also through the program's own helpers."""
+"""The review's model of an app: its entry points (`Part`), and the calls that each one makes (`Use`)."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ __all__ = [
 
 
 def place_of(code: Code, node: ast.AST) -> Place:
-    """Return the place of an expression. Of a function or a loop, that is the line of its head."""
+    """Return the source location of an AST node. For a statement, this is only its first line."""
     line: int = getattr(node, "lineno", code.node.lineno)
     return Place(code.file, line, (node.end_lineno or line) if isinstance(node, ast.expr) else line)
 
 
 def catches_outages(code: Code, caught: ast.expr | None) -> bool:
-    """Return whether an `except` for these errors catches a call that has got no answer."""
+    """Return whether `except caught:` catches the errors of an outage, such as `Unavailable`."""
     if isinstance(caught, ast.Tuple):
         return any(catches_outages(code, each) for each in caught.elts)
     broad = (*OUTAGES, CoterieError, Exception, BaseException)
@@ -81,7 +81,7 @@ class Callee(NamedTuple):
 
     method: DeclaredMethod
     runs: str
-    """`here` for a service of this app, which each node calls in process; `actor`; or `elsewhere`."""
+    """Where the method runs: `here` (a service of this app, called in process), `actor` or `elsewhere`."""
     attempts: int
     timeout_s: float | None
     has_default_timeout: bool
@@ -90,17 +90,17 @@ class Callee(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Use:
-    """One call in the source."""
+    """One call site in the application's source."""
 
     code: Code
     call: ast.Call
     function: ast.expr
-    """How the source names what is called. In `step(f)` or `remember(key, f)`, that is also `f`."""
+    """The expression for the called function. `step(f)` and `remember(key, f)` also count as calls of `f`."""
     target: object
-    """What is called, or None if that is not certain."""
+    """The live object that is called, or None if it cannot be determined."""
     callee: Callee | None
     outer: Use | None
-    """The call that has led to this function, if it is a helper."""
+    """If this call is inside a helper function, the call of that helper."""
 
     @property
     def place(self) -> Place:
@@ -108,13 +108,15 @@ class Use:
 
     @property
     def around(self) -> tuple[ast.AST, ...]:
-        """The nodes around the call in its function, innermost first."""
+        """The AST nodes that enclose the call within its function, innermost first."""
         return self.code.nodes[self.call]
 
     @property
     def handle(self) -> object:
         """The object whose method is called."""
-        return getattr(self.target, "__self__", None) if inspect.isroutine(self.target) else None
+        if inspect.isroutine(self.target):
+            return getattr(self.target, "__self__", None)
+        return None
 
     @property
     def method(self) -> str:
@@ -132,34 +134,34 @@ class Use:
         return self.code.value_of(next((each.value for each in self.call.keywords if each.arg == name), None))
 
     def chain(self) -> list[Use]:
-        """Return this call and those that have led to it, innermost first."""
+        """Return this call and the calls of the helper functions that contain it, innermost first."""
         return [self, *(self.outer.chain() if self.outer else ())]
 
 
 @dataclass(eq=False)
 class Part:
-    """A function that Coterie runs: a method, a message, a workflow, a step, a task, a handler and so on."""
+    """An entry point that Coterie runs: a method, actor message, workflow, step, task, handler and so on."""
 
     kind: str
     name: str
     timeout_s: float | None = None
     is_repeatable: bool = False
-    """Whether the program says that it may run again from the top, with all its effects."""
+    """Whether the function is declared safe to run again from the top, with all its effects."""
     method: DeclaredMethod | None = None
     attempts: int = 1
-    """How often its callers try it, unless their client has a policy of its own."""
+    """The maximum attempts per call of this method, unless the client has its own retry policy."""
     codes: list[Code] = field(default_factory=list)
-    """The function and its helpers."""
+    """The parsed source of this entry point, followed by that of the helpers that it calls."""
     uses: list[Use] = field(default_factory=list)
 
     @property
     def service(self) -> str:
-        """The service or the actor that it is a method of, if it is one."""
+        """The name of the service or actor that this method belongs to, or "" if this is not a method."""
         return self.method.service if self.method else ""
 
     @property
     def is_retried(self) -> bool:
-        """Whether Coterie may run it again after it has had an effect. A workflow's body has none."""
+        """Whether Coterie may run this function again after a side effect. A workflow's body has none."""
         is_plain_call = self.kind == "method" and not (self.method and self.method.idempotent)
         return not is_plain_call and self.kind not in {"workflow", "leader"}
 
@@ -168,14 +170,14 @@ class Part:
 
 
 DeclaredPart: TypeAlias = tuple[Part, object, tuple[object, ...]]
-"""A part, its function, and the first arguments of that function."""
+"""An entry point, its function, and placeholders for that function's first arguments, such as `self`."""
 
 
 class Support:
     """What the review knows about one extension. A module in `extensions` offers an instance as `SUPPORT`."""
 
     batches: Sequence[tuple[type, str, str]] = ()
-    """Classes of handles, each with a method for one item and the method for many."""
+    """The batch methods to suggest for calls in a loop, as (class, single-item method, batch method)."""
 
     def actors(self, app: App) -> Mapping[str, DeclaredActor]:
         """Return the services that are types of actors, by name."""
@@ -212,7 +214,7 @@ def supports_for(*apps: App) -> list[Support]:
 
 
 class ReviewedProgram:
-    """An app with its settings. `store` is what its engine guarantees, if that is known."""
+    """An app under review, with its entry points and their calls. `store` has the engine's guarantees."""
 
     def __init__(self, app: App, config: NodeConfig, store: StoreGuarantees | None) -> None:
         self.app: App = app
@@ -224,10 +226,11 @@ class ReviewedProgram:
             self.actors |= support.actors(app)
         self.parts: list[Part] = []
         self.unread: list[Part] = []
-        """The parts whose source was not found."""
+        """The entry points whose source was not found, and which were therefore not checked."""
         linecache.checkcache()
         for part, function, given in self._declared():
-            if (code := code_of(function, *given)) is not None:
+            code = code_of(function, *given)
+            if code is not None:
                 self.parts.append(part)
                 self._read(part, code, None, set())
             elif library_of(function) != "coterie":  # Such as a view, or the leader of an outbox.
@@ -235,8 +238,11 @@ class ReviewedProgram:
         self.methods: dict[str, Part] = {each.name: each for each in self.parts if each.method}
 
     def uses(self, *kinds: str) -> Iterator[tuple[Part, Use]]:
-        """Yield each call of all parts, or of those of some kinds."""
-        return ((part, use) for part in self.parts if not kinds or part.kind in kinds for use in part.uses)
+        """Yield each entry point with each of its call sites. `kinds`, if given, filters the entry points."""
+        for part in self.parts:
+            if not kinds or part.kind in kinds:
+                for use in part.uses:
+                    yield part, use
 
     def calls(self, *kinds: str) -> Iterator[tuple[Part, Use, Callee]]:
         """Yield the calls of services and actors."""
@@ -259,7 +265,7 @@ class ReviewedProgram:
     def _read(self, part: Part, code: Code, outer: Use | None, followed: set[ast.Call]) -> None:
         part.codes.append(code)
         for call in (each for each in code.nodes if isinstance(each, ast.Call)):
-            use = self._note(part, code, call, call.func, outer)
+            use = self._record_call(part, code, call, call.func, outer)
             if call in followed:  # So recursion ends, and the work does not grow with the number of paths.
                 continue
             followed.add(call)
@@ -267,25 +273,36 @@ class ReviewedProgram:
                 self._read_step(use, "step", call.args[0])
                 for undo in (each.value for each in call.keywords if each.arg == "undo"):
                     self._read_step(use, "undo", undo)
-            elif function := _passed_on(use):
-                if helper := _helper(passed := self._note(part, code, call, function, use)):
+                continue
+            function = _passed_on(use)
+            if function:
+                passed = self._record_call(part, code, call, function, use)
+                helper = _helper(passed)
+                if helper:
                     self._read(part, helper, passed, followed)
-            elif helper := _helper(use):
-                self._read(part, helper.called(call, code), use, followed)
+            else:
+                helper = _helper(use)
+                if helper:
+                    self._read(part, helper.called(call, code), use, followed)
 
     def _read_step(self, use: Use, kind: str, function: ast.expr) -> None:
         part = Part(kind, ast.unparse(function))
         if kind == "step":
-            timeout_s, part.is_repeatable = use.option("timeout_s"), use.option("repeatable") is True
+            timeout_s = use.option("timeout_s")
+            part.is_repeatable = use.option("repeatable") is True
             part.timeout_s = timeout_s if isinstance(timeout_s, int | float) else None
         self.parts.append(part)
-        first = self._note(part, use.code, use.call, function, None)
+        first = self._record_call(part, use.code, use.call, function, None)
         if first.target is None:
             self.unread.append(part)
-        elif helper := _helper(first):
+            return
+        helper = _helper(first)
+        if helper:
             self._read(part, helper, None, set())
 
-    def _note(self, part: Part, code: Code, call: ast.Call, function: ast.expr, outer: Use | None) -> Use:
+    def _record_call(
+        self, part: Part, code: Code, call: ast.Call, function: ast.expr, outer: Use | None
+    ) -> Use:
         target = code.value_of(function)
         callee = next(filter(None, (support.callee(self, target) for support in self.supports)), None)
         part.uses.append(Use(code, call, function, target, callee, outer))
@@ -294,7 +311,8 @@ class ReviewedProgram:
 
 def _passed_on(use: Use) -> ast.expr | None:
     """Return the argument that a call such as `asyncio.to_thread(f)` calls in turn."""
-    function, arguments = function_of(use.target), use.call.args
+    function = function_of(use.target)
+    arguments = use.call.args
     if function is remember:
         return next(iter(arguments[1:]), None)
     passes_on = function is asyncio.to_thread or is_ours(use.target, "Guard.run")
@@ -302,9 +320,12 @@ def _passed_on(use: Use) -> ast.expr | None:
 
 
 def _helper(use: Use) -> Code | None:
-    """Return the function that is called, if it is the program's own. That may be an installed package."""
-    library, own = library_of(use.target), library_of(use.code)
+    """Return the called function's source if it belongs to the application, even to an installed one."""
+    library = library_of(use.target)
+    own = library_of(use.code)
     if library not in {own, "coterie"} and is_installed(library):  # Its source need not even be parsed.
         return None
     code = code_of(use.target)
-    return code if code and (library_of(code) == own or not is_installed(code.module)) else None
+    if code and (library_of(code) == own or not is_installed(code.module)):
+        return code
+    return None

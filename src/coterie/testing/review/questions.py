@@ -1,4 +1,4 @@
-"""The nine questions of a review.
+"""Answers the nine design questions of `coterie check`, such as "Do nested deadlines fit?".
 
 Source code can show that something is wrong, but never that all is well. So no answer is "yes". Each has
 the facts that were found, and says what the review cannot see.
@@ -19,7 +19,6 @@ from coterie._core.maps import StrongMap
 from coterie._core.ports.guarantees import Durability, SharingScope
 from coterie._core.sql.tables import BaseTables
 from coterie._core.telemetry.tracing import is_tracing
-from coterie._ops.reports import otlp
 
 from ..declarations import SimulationDeclarations
 from .engine import EngineFacts
@@ -31,9 +30,9 @@ __all__ = ["DesignAnswer", "answers"]
 
 _UNKNOWN = "cannot tell"
 _NETWORK = {"ftplib", "http", "smtplib", "socket", "sqlite3", "_sqlite3", "subprocess", "urllib"}
-"""The parts of Python that act on other systems. Of a library, it is never known that it does not."""
+"""The standard modules that act on external systems. Any third-party library is assumed to do so."""
 _WRITES = {"add", "publish", "publish_many", "start", "update"}
-"""The methods of handles that have a further effect each time."""
+"""The methods of Coterie's maps, topics and tasks that are not idempotent."""
 _IN_A_PARTITION = {
     "strong": "a node that is cut off from the engine refuses to read or write",
     "causal": "each side reads and writes, but a token that is ahead of its replica waits; then they merge",
@@ -52,11 +51,11 @@ class DesignAnswer(NamedTuple):
     """What the review cannot see, and which could change the answer."""
 
 
-_Said = tuple[str, Iterable[str]]
+_AnswerAndEvidence = tuple[str, Iterable[str]]
 
 
 def answers(program: ReviewedProgram, engine: EngineFacts) -> list[DesignAnswer]:
-    """Answer all questions."""
+    """Return the answer to each of the review's nine design questions."""
     missing = [f"the source of {each} was not found" for each in program.unread]
     said = {
         "Can parts fail alone?": (_isolation(program), "databases, caches and APIs that parts share"),
@@ -90,18 +89,21 @@ def answers(program: ReviewedProgram, engine: EngineFacts) -> list[DesignAnswer]
     ]
 
 
-def _isolation(program: ReviewedProgram) -> _Said:
+def _isolation(program: ReviewedProgram) -> _AnswerAndEvidence:
     coupled = []
     for part, use in program.uses("method", "message"):
         if any(map(_is_caught, use.chain())):
             continue
+        callee = use.callee
         if use.awaited_run:
             coupled.append(f"{part} fails when {use.awaited_run} does ({use.place})")
-        elif (callee := use.callee) and not callee.has_fallback and callee.method.service != part.service:
+        elif callee and not callee.has_fallback and callee.method.service != part.service:
             coupled.append(f"{part} fails when {callee.method.target} does ({use.place})")
     shared = "all parts share each node's process; other nodes take over the work of one that crashes"
     alone = "no method waits for another service or a workflow without a fallback or a `try`"
-    return ("no", [*coupled, shared]) if coupled else (_UNKNOWN, [alone, shared])
+    if coupled:
+        return ("no", [*coupled, shared])
+    return (_UNKNOWN, [alone, shared])
 
 
 def _is_caught(use: Use) -> bool:
@@ -112,12 +114,14 @@ def _is_caught(use: Use) -> bool:
 def _within(use: Use, manager: object) -> Iterator[ast.expr]:
     """Yield the arguments of each `with manager(...)` around a call."""
     for item in (item for each in use.around if isinstance(each, ast.With) for item in each.items):
-        if isinstance(call := item.context_expr, ast.Call) and use.code.value_of(call.func) is manager:
+        call = item.context_expr
+        if isinstance(call, ast.Call) and use.code.value_of(call.func) is manager:
             yield from call.args
 
 
-def _single_point(program: ReviewedProgram, engine: EngineFacts) -> _Said:
-    if (store := engine.store) is None:
+def _single_point(program: ReviewedProgram, engine: EngineFacts) -> _AnswerAndEvidence:
+    store = engine.store
+    if store is None:
         return _UNKNOWN, [engine.trouble]
     has_topics = any(support.has_topics(program.app) for support in program.supports)
     log = ["the engine for events was not asked"] if program.config.events and has_topics else []
@@ -129,19 +133,21 @@ def _single_point(program: ReviewedProgram, engine: EngineFacts) -> _Said:
     return _UNKNOWN, [replicated, *store.notes, *log]
 
 
-def _repeats(program: ReviewedProgram) -> _Said:
+def _repeats(program: ReviewedProgram) -> _AnswerAndEvidence:
     retried = [part for part in program.parts if part.is_retried]
-    doubts = [doubt for part in retried for doubt in _doubts(program, part)]
+    doubts = [doubt for part in retried for doubt in _repeated_effects(program, part)]
     facts = ["what tasks, steps, handlers, schedules and idempotent methods do through handles happens once"]
     if program.app.declared(BaseTables):
         facts.append("so does the SQL of a db.transaction; what else such a function does was not read")
     if doubts:
         return _UNKNOWN, [*doubts, *facts]
-    return _UNKNOWN, [*facts, "no call of another system was found"] if retried else ["nothing is retried"]
+    if not retried:
+        return _UNKNOWN, ["nothing is retried"]
+    return _UNKNOWN, [*facts, "no call of another system was found"]
 
 
-def _doubts(program: ReviewedProgram, part: Part) -> Iterator[str]:
-    """Yield the first effect of a part, or of the methods that it calls, which Coterie cannot make once."""
+def _repeated_effects(program: ReviewedProgram, part: Part) -> Iterator[str]:
+    """Describe the first side effect that a retry of `part` could repeat, also in the methods it calls."""
     reached = [part]
     for each in reached:
         called = (program.methods.get(use.callee.method.target) for use in each.uses if use.callee)
@@ -152,7 +158,7 @@ def _doubts(program: ReviewedProgram, part: Part) -> Iterator[str]:
         if part.is_repeatable and use.method in _WRITES and library_of(use.target) == "coterie":
             yield f"{part} is declared safe to run again from the top, and that repeats {what}"
             return
-        if _may_leave(use):
+        if _may_have_external_effect(use):
             yield f"{part} may repeat {what}; if that changes another system, it needs a key that stays"
             for new in (each for each in uses if is_unique(each.target)):
                 if not any(up.target is remember for up in new.chain()):
@@ -160,10 +166,10 @@ def _doubts(program: ReviewedProgram, part: Part) -> Iterator[str]:
             return
 
 
-def _may_leave(use: Use) -> bool:
+def _may_have_external_effect(use: Use) -> bool:
     if use.callee:
         return use.callee.runs == "elsewhere" and not use.callee.method.idempotent
-    if use.target is None:  # What only works on a local value, as `name.title()` does, is no doubt.
+    if use.target is None:  # A method of a local value, such as `name.title()`, is assumed to be harmless.
         root, *path = ast.unparse(use.function).split(".")
         is_of_self = isinstance(use.code.value_of(ast.Name(root)), SelfPlaceholder) and path[:1] != ["state"]
         is_shared = root.isidentifier() and (is_of_self or not use.code.is_local(root))
@@ -174,14 +180,14 @@ def _may_leave(use: Use) -> bool:
     return is_installed(library)
 
 
-def _deadlines(program: ReviewedProgram) -> _Said:
-    cut, open_ended = [], []
+def _deadlines(program: ReviewedProgram) -> _AnswerAndEvidence:
+    cut = []
+    open_ended = []
     for part, use in program.uses():
         inner_s = use.callee.timeout_s if use.callee else None
         limits: list[object] = [part.timeout_s]
-        if not (
-            use.callee and use.callee.has_default_timeout
-        ):  # To shorten the default is what `deadline` is for.
+        # Shortening the default timeout is the purpose of `deadline`, so that is not reported.
+        if not (use.callee and use.callee.has_default_timeout):
             limits += [up.code.value_of(each) for up in use.chain() for each in _within(up, deadline)]
         outer_s = min((each for each in limits if isinstance(each, int | float)), default=math.inf)
         has = f"{part} has {outer_s:g} s"
@@ -190,30 +196,33 @@ def _deadlines(program: ReviewedProgram) -> _Said:
         if part.method and use.awaited_run and outer_s < math.inf:
             open_ended.append(f"{has}, and waits for {use.awaited_run}, which may take longer ({use.place})")
     inherited = "a call ends by the deadline of its caller, if that is earlier than its own"
-    return "no" if cut else _UNKNOWN, [*cut, *open_ended, inherited]
+    answer = "no" if cut else _UNKNOWN
+    return answer, [*cut, *open_ended, inherited]
 
 
-def _fallbacks(program: ReviewedProgram) -> _Said:
+def _fallbacks(program: ReviewedProgram) -> _AnswerAndEvidence:
     calls = [(part, use, callee) for part, use, callee in program.calls() if not callee.has_fallback]
     if not calls:
         return _UNKNOWN, ["no part calls a service or an actor without one"]
-    return ", ".join(sorted({callee.method.target for _, _, callee in calls})), [
-        f"{part} calls {callee.method.target} ({use.place})" for part, use, callee in calls
-    ]
+    targets = sorted({callee.method.target for _, _, callee in calls})
+    evidence = [f"{part} calls {callee.method.target} ({use.place})" for part, use, callee in calls]
+    return ", ".join(targets), evidence
 
 
-def _monitoring(program: ReviewedProgram) -> _Said:
-    config = program.config
-    is_served, is_pushed, is_traced = config.http != "off", otlp.wanted(), is_tracing()
+def _monitoring(program: ReviewedProgram) -> _AnswerAndEvidence:
+    answer = _UNKNOWN
+    traces = "the program sets a TracerProvider"
     metrics = "metrics are at /metrics of each node"
-    unserved = "http is off and no OTEL_EXPORTER_OTLP_ENDPOINT is set, so the metrics stay inside the nodes"
-    return _UNKNOWN if is_traced and (is_served or is_pushed) else "no", [
-        "the program sets a TracerProvider" if is_traced else "importing the program sets no TracerProvider",
-        "metrics are exported by OTLP" if is_pushed else metrics if is_served else unserved,
-    ]
+    if not is_tracing():
+        answer = "no"
+        traces = "importing the program sets no TracerProvider"
+    if program.config.http == "off":
+        answer = "no"
+        metrics = "http is off, so the metrics stay inside the nodes"
+    return answer, [traces, metrics]
 
 
-def _capacity(engine: EngineFacts) -> _Said:
+def _capacity(engine: EngineFacts) -> _AnswerAndEvidence:
     if engine.store is None:
         return _UNKNOWN, [engine.trouble]
     if engine.store.scope < SharingScope.NETWORK:
@@ -227,7 +236,7 @@ def _capacity(engine: EngineFacts) -> _Said:
     ]
 
 
-def _partitions(program: ReviewedProgram) -> _Said:
+def _partitions(program: ReviewedProgram) -> _AnswerAndEvidence:
     kinds = dict.fromkeys(program.app.declared(StrongMap), "strong")
     for support in program.supports:
         kinds |= support.maps(program.app)
@@ -237,7 +246,7 @@ def _partitions(program: ReviewedProgram) -> _Said:
     return counts or "there is none", told or ["the app declares no map"]
 
 
-def _simulated(program: ReviewedProgram) -> _Said:
+def _simulated(program: ReviewedProgram) -> _AnswerAndEvidence:
     app = program.app
     if app.presence.target.startswith("coterie.django"):
         return _UNKNOWN, ["only `manage.py coterie sim` loads the simulation.py of a Django project"]

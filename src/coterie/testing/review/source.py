@@ -1,6 +1,6 @@
-"""Reads a function of the program, and says which live object an expression in it stands for.
+"""Parses a function of the application, and resolves its expressions to the live objects that they name.
 
-None of the program's code runs for that, not even a property. What is not certain has the value None.
+No application code runs for this, not even a property. An expression that cannot be resolved gives None.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ __all__ = [
 ]
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
-_OURS = Transaction
-"""Stands for whatever Coterie gives to the program: a transaction, the handle of a run, a stored value."""
-_MAKERS = ("client", "Policy", "Retry")
-"""What is really called to learn its result, if all arguments are known."""
+_COTERIE_VALUE = Transaction
+"""A placeholder for any value that Coterie passes to the program, such as a transaction or a run's handle."""
+_EVALUATED = ("client", "Policy", "Retry")
+"""The Coterie callables that the review really calls to get their result, if all arguments are known."""
 _CONTAINERS = (dict, list, set, defaultdict, deque)
 
 
@@ -48,11 +48,12 @@ class Code:
     ) -> None:
         self.node: _Function = node
         self.file: str = file
-        self._outer, self._given = outer, given
+        self._outer = outer
+        self._given = given
         self.module: str = outer.module if isinstance(outer, Code) else outer.__module__
         self.nodes: dict[ast.AST, tuple[ast.AST, ...]] = dict(_walk(node, ()))
-        """Each node but those in nested functions, with the nodes around it, innermost first."""
-        self.globals: set[str] = {n for each in self.nodes if type(each) is ast.Global for n in each.names}
+        """The function's AST nodes, each with its ancestors, innermost first. Nested bodies are left out."""
+        self.globals: set[str] = set()
         self._keywords: Mapping[str | None, object] = {}
         self._pending: set[str] = set()
         self._bound: dict[str, list[ast.AST]] = defaultdict(list)
@@ -60,19 +61,25 @@ class Code:
             match each:
                 case ast.Name(id=name, ctx=ast.Store()) | ast.arg(arg=name) | ast.alias(asname=str(name)):
                     self._bound[name].append(each)
-                case _ if isinstance(named := getattr(each, "name", None), str):
-                    self._bound[named.partition(".")[0]].append(each)
+                case ast.Global(names=names):
+                    self.globals.update(names)
+                case _:
+                    named = getattr(each, "name", None)
+                    if isinstance(named, str):
+                        self._bound[named.partition(".")[0]].append(each)
 
     def called(self, call: ast.Call, caller: Code) -> Code:
-        """Return this function with the arguments that `caller` gives to it."""
+        """Return a copy of this function whose parameters are bound to the arguments of `call`."""
         is_spread = any(isinstance(each, ast.Starred) for each in call.args)
-        given = (*self._given, *(() if is_spread else map(caller.value_of, call.args)))
+        given = list(self._given)
+        if not is_spread:
+            given.extend(map(caller.value_of, call.args))
         code = Code(self.node, self.file, self._outer, given)
         code._keywords = {each.arg: caller.value_of(each.value) for each in call.keywords}
         return code
 
     def value_of(self, node: ast.AST | None) -> object:
-        """Return what an expression stands for. Of a new container, only the kind and the length are true."""
+        """Resolve an expression to a live object, or None. A container literal gives a list of Nones."""
         match node:
             case ast.Constant(value=value):
                 return value
@@ -96,21 +103,28 @@ class Code:
     def assigned(self, target: ast.AST) -> ast.expr | None:
         """Return the right side of the simple assignment that has this target."""
         parent = self.nodes[target][0]
-        return parent.value if isinstance(parent, ast.Assign | ast.AnnAssign | ast.NamedExpr) else None
+        if isinstance(parent, ast.Assign | ast.AnnAssign | ast.NamedExpr):
+            return parent.value
+        return None
 
     def only_value(self, name: str) -> ast.expr | None:
         """Return what is assigned to a local variable, if that happens in one place."""
-        return self.assigned(self._bound[name][0]) if len(self._bound.get(name, ())) == 1 else None
+        if len(self._bound.get(name, ())) == 1:
+            return self.assigned(self._bound[name][0])
+        return None
 
     def is_local(self, name: str) -> bool:
-        """Return whether a name belongs to this function, or to one around it that was read as well."""
+        """Return whether `name` is a local variable of this function, or of an enclosing parsed function."""
         is_outer = isinstance(self._outer, Code) and self._outer.is_local(name)
         return name not in self.globals and (name in self._bound or is_outer)
 
     def _named(self, name: str) -> object:
         if name in self._bound and name not in self.globals:
-            return self._local(*self._bound[name]) if len(self._bound[name]) == 1 else None
-        if isinstance(outer := self._outer, Code):
+            if len(self._bound[name]) == 1:
+                return self._local(*self._bound[name])
+            return None
+        outer = self._outer
+        if isinstance(outer, Code):
             return outer.value_of(ast.Name(name))
         if name in outer.__code__.co_freevars:
             with suppress(ValueError):  # The cell is empty.
@@ -137,18 +151,20 @@ class Code:
         maker = self.value_of(call.func)
         if any(maker is each for each in _CONTAINERS):
             return []
-        if maker is partial and call.args and callable(function := self.value_of(call.args[0])):
-            return partial(function, *map(self.value_of, call.args[1:]))
+        if maker is partial and call.args:
+            function = self.value_of(call.args[0])
+            if callable(function):
+                return partial(function, *map(self.value_of, call.args[1:]))
         if isinstance(maker, MethodType) and maker.__name__ == "for_key":
             return maker.__self__
-        if callable(maker) and is_ours(maker, *_MAKERS):
+        if callable(maker) and is_ours(maker, *_EVALUATED):
             given = [*call.args, *(each.value for each in call.keywords)]
             if all(isinstance(each, ast.Constant) or self.value_of(each) is not None for each in given):
                 keywords = {str(each.arg): self.value_of(each.value) for each in call.keywords}
                 with suppress(CoterieError, TypeError):
                     return maker(*map(self.value_of, call.args), **keywords)
             return None
-        return _OURS if library_of(maker) == "coterie" else None
+        return _COTERIE_VALUE if library_of(maker) == "coterie" else None
 
 
 class SelfPlaceholder:
@@ -160,7 +176,8 @@ class SelfPlaceholder:
 
     def attribute(self, name: str) -> object:
         """Return a method, an attribute of the class, or what the only assignment to `self.name` gives."""
-        if values := self.assigned(name):
+        values = self.assigned(name)
+        if values:
             return values[0] if len(values) == 1 else None
         found = _attribute(self.cls, name)
         is_method = isinstance(inspect.getattr_static(self.cls, name, None), FunctionType)
@@ -170,15 +187,22 @@ class SelfPlaceholder:
         """Return the values of all assignments to `self.name`."""
         if name not in self._assigned:
             self._assigned[name] = []  # An assignment may mention the attribute itself.
-            functions = (f for base in self.cls.__mro__ for f in vars(base).values() if inspect.isfunction(f))
-            self._assigned[name] = [
-                code.value_of(code.assigned(node))
-                for code in filter(None, (code_of(MethodType(each, self)) for each in functions))
-                for node in code.nodes
-                if isinstance(node, ast.Attribute) and node.attr == name and isinstance(node.ctx, ast.Store)
-                if code.value_of(node.value) is self
-            ]
+            values: list[object] = []
+            for base in self.cls.__mro__:
+                for function in filter(inspect.isfunction, vars(base).values()):
+                    values.extend(self._assigned_in(function, name))
+            self._assigned[name] = values
         return self._assigned[name]
+
+    def _assigned_in(self, method: FunctionType, name: str) -> Iterator[object]:
+        code = code_of(MethodType(method, self))
+        if code is None:
+            return
+        for node in code.nodes:
+            match node:
+                case ast.Attribute(value=owner, attr=attribute, ctx=ast.Store()):
+                    if attribute == name and code.value_of(owner) is self:
+                        yield code.value_of(code.assigned(node))
 
 
 def code_of(value: object, *given: object) -> Code | None:
@@ -188,16 +212,19 @@ def code_of(value: object, *given: object) -> Code | None:
     if isinstance(value, partial):
         return code_of(value.func, *value.args)
     if isinstance(value, Transactional):
-        return code_of(value.function, _OURS)
+        return code_of(value.function, _COTERIE_VALUE)
     if value is None or library_of(value) == "coterie":
         return None
     if isinstance(value, MethodType):
         return code_of(value.__func__, value.__self__, *given)
-    if (wrapped := _attribute(value, "__wrapped__")) is not None:
+    wrapped = _attribute(value, "__wrapped__")
+    if wrapped is not None:
         return code_of(wrapped, *given)
     if not isinstance(value, FunctionType):
         return None
-    file, line, name = value.__code__.co_filename, value.__code__.co_firstlineno, value.__code__.co_name
+    file = value.__code__.co_filename
+    line = value.__code__.co_firstlineno
+    name = value.__code__.co_name
     found = _functions(tree_of(file)).get((line, name), [])
     return Code(found[0], file, value, given) if len(found) == 1 else None
 
@@ -275,16 +302,20 @@ def _walk(node: ast.AST, around: tuple[ast.AST, ...]) -> Iterator[tuple[ast.AST,
 def _attribute(owner: object, name: str) -> object:
     if isinstance(owner, SelfPlaceholder):
         return owner.attribute(name)
-    if owner is None or owner is _OURS or (name == "sync" and library_of(owner) == "coterie"):
+    if owner is None or owner is _COTERIE_VALUE or (name == "sync" and library_of(owner) == "coterie"):
         return owner
     found = inspect.getattr_static(owner, name, None)
     if issubclass(type(found), FunctionType | classmethod | staticmethod | ClassMethodDescriptorType):
         return getattr(owner, name)
     if inspect.ismethoddescriptor(_unless_proxy(found)) and not isinstance(found, partial):
-        return getattr(owner, name) if library_of(type(found)) == "builtins" else None
+        if library_of(type(found)) == "builtins":
+            return getattr(owner, name)
+        return None
     return None if inspect.isdatadescriptor(_unless_proxy(found)) else found
 
 
 def _unless_proxy(value: object) -> object:
     """Return None for a lazy object, such as Django's settings. Even `isinstance` would run its code."""
-    return None if any("__class__" in vars(each) for each in type(value).__mro__[:-1]) else value
+    if any("__class__" in vars(each) for each in type(value).__mro__[:-1]):
+        return None
+    return value

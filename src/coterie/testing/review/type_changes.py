@@ -1,4 +1,4 @@
-"""Finds the values of one type that another type cannot read."""
+"""Checks schema compatibility: whether values that were encoded with one type can be decoded with another."""
 
 from __future__ import annotations
 
@@ -24,21 +24,23 @@ def unreadable(reader: Any, writer: Any, above: frozenset[tuple[int, int]] = fro
     if isinstance(writer, inspect.UnionType) or isinstance(reader, inspect.UnionType):
         yield from _unreadable_choices(reader, writer, above)
         return
-    values, known = _values(writer), _values(reader)
+    values = _values(writer)
+    known = _values(reader)
+    element_types = _element_types(reader, writer)
     if values is not None and known is not None:
         for value in sorted(values - known, key=repr):
-            yield f"there is no {value!r} in {_shown(reader)}"
+            yield f"there is no {value!r} in {_type_label(reader)}"
     elif fields_of(reader) or fields_of(writer):
         yield from _unreadable_object(reader, writer, above)
-    elif (inside := _inside(reader, writer)) is not None:
-        for inner, written in inside:
+    elif element_types is not None:
+        for inner, written in element_types:
             yield from unreadable(inner, written, above)
     elif not _same_kind(reader, writer):
-        yield f"{_shown(writer)} is not {_shown(reader)}"
+        yield f"{_type_label(writer)} is not {_type_label(reader)}"
     for name in _LIMITS:
         limit = getattr(reader, name, None)
         if limit is not None and limit != getattr(writer, name, None):
-            yield f"{_shown(reader)} has the limit {name}={limit!r}"
+            yield f"{_type_label(reader)} has the limit {name}={limit!r}"
 
 
 def removed_fields(
@@ -63,12 +65,12 @@ def removed_fields(
                 yield from removed_fields(known[field.encode_name], field.type, above)
             elif _rejects_field(reader, field.encode_name):
                 yield field.encode_name
-        for inner, written in _inside(reader, writer) or ():
+        for inner, written in _element_types(reader, writer) or ():
             yield from removed_fields(inner, written, above)
 
 
 def _rejects_field(info: Any, name: str) -> bool:
-    """Return whether a node leaves a run to another version if an argument has this undeclared field."""
+    """Return whether a node refuses to execute a run whose argument has the undeclared field `name`."""
     if _forbids_fields(info) or _by_position(info):
         return True
     find = field_finder(info)
@@ -80,18 +82,20 @@ def _unreadable_choices(reader: Any, writer: Any, above: frozenset[tuple[int, in
     for part in writer.types if isinstance(writer, inspect.UnionType) else (writer,):
         problems = [next(unreadable(choice, part, above), "") for choice in choices]
         if all(problems):
-            yield problems[0] if len(problems) == 1 else f"it may be {_shown(part)}"
+            yield problems[0] if len(problems) == 1 else f"it may be {_type_label(part)}"
 
 
-def _inside(reader: Any, writer: Any) -> list[tuple[Any, Any]] | None:
-    """Return the types of what is in two containers, in pairs; None unless both are of the same kind."""
+def _element_types(reader: Any, writer: Any) -> list[tuple[Any, Any]] | None:
+    """Pair up the element types of two container types. Return None if they are of different kinds."""
     if isinstance(reader, inspect.CollectionType) and isinstance(writer, inspect.CollectionType):
         return [(reader.item_type, writer.item_type)]
     if isinstance(reader, inspect.DictType) and isinstance(writer, inspect.DictType):
         return [(reader.key_type, writer.key_type), (reader.value_type, writer.value_type)]
     if isinstance(reader, inspect.TupleType) and isinstance(writer, inspect.TupleType):
         same = len(reader.item_types) == len(writer.item_types)
-        return list(zip(reader.item_types, writer.item_types, strict=True)) if same else None
+        if same:
+            return list(zip(reader.item_types, writer.item_types, strict=True))
+        return None
     return None
 
 
@@ -99,17 +103,15 @@ def _unreadable_object(reader: Any, writer: Any, above: frozenset[tuple[int, int
     written = {field.encode_name: field for field in fields_of(writer)}
     known = {field.encode_name: field for field in fields_of(reader)}
     if not written or not known:
-        yield f"{_shown(writer)} is not {_shown(reader)}"
+        yield f"{_type_label(writer)} is not {_type_label(reader)}"
         return
-    if (getattr(reader, "tag", None), _by_position(reader)) != (
-        getattr(writer, "tag", None),
-        _by_position(writer),
-    ):
-        yield f"{_shown(writer)} has another tag or form"
+    has_same_tag = getattr(reader, "tag", None) == getattr(writer, "tag", None)
+    if not has_same_tag or _by_position(reader) != _by_position(writer):
+        yield f"{_type_label(writer)} has another tag or form"
     if _by_position(reader) and list(known)[: len(written)] != list(written)[: len(known)]:
-        yield f"the fields of {_shown(reader)} travel by position, and their order has changed"
+        yield f"the fields of {_type_label(reader)} travel by position, and their order has changed"
     if _forbids_fields(reader) and written.keys() - known.keys():
-        yield f"{_shown(reader)} forbids fields that it does not know"
+        yield f"{_type_label(reader)} forbids fields that it does not know"
     for name, field in known.items():
         if name in written:
             for problem in unreadable(field.type, written[name].type, above):
@@ -119,12 +121,12 @@ def _unreadable_object(reader: Any, writer: Any, above: frozenset[tuple[int, int
 
 
 def _by_position(info: Any) -> bool:
-    """Return whether the fields of a type of objects travel without their names."""
+    """Return whether a type is encoded as an array, without the names of its fields."""
     return getattr(info, "array_like", False) or isinstance(info, inspect.NamedTupleType)
 
 
 def _forbids_fields(info: Any) -> bool:
-    """Return whether a type of objects refuses fields that it does not know, instead of ignoring them."""
+    """Return whether decoding a type rejects unknown fields, instead of ignoring them."""
     model_config = getattr(getattr(info, "cls", None), "model_config", {})
     forbids = getattr(info, "forbid_unknown_fields", False) or model_config.get("extra") == "forbid"
     return forbids or isinstance(info, inspect.NamedTupleType)
@@ -149,6 +151,8 @@ def _same_kind(reader: Any, writer: Any) -> bool:
     return isinstance(reader, inspect.StrType) and isinstance(writer, _TEXT)
 
 
-def _shown(info: Any) -> str:
+def _type_label(info: Any) -> str:
     cls = getattr(info, "cls", None)
-    return type_name(cls) if cls is not None else type(info).__name__.removesuffix("Type").lower()
+    if cls is not None:
+        return type_name(cls)
+    return type(info).__name__.removesuffix("Type").lower()

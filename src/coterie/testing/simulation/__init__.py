@@ -36,6 +36,9 @@ Start with `world` and `tape`:
 * `nodes` and `standin`: Coterie nodes as processes on simulated hosts, and a simulated engine for them.
 * `program`: runs a whole app under faults, and checks its guarantees.
 * `diagram`: draws a universe as an HTML page.
+* `database`: PostgreSQL, SQLite and Redis for the app's own data.
+
+The design is explained in docs/decisions 0063 to 0068.
 """
 
 from . import faults as faults

@@ -1,4 +1,4 @@
-"""What a simulation raises, and where in a program it happened."""
+"""The errors of a simulation, and helpers that find the source location to blame for one."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ __all__ = [
 
 _SIMULATOR = str(Path(__file__).parent)
 _COTERIE = f"{Path(__file__).parents[2]}{os.sep}"
-_SYNC = str(Path(__file__).parents[2] / "kernel" / "synchronous")
+_SYNC = str(Path(__file__).parents[2] / "_core" / "concurrency" / "synchronous")
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 
 
 class SimulationError(CoterieError):
-    """The root of what only a simulation raises."""
+    """The base class of the errors that only a simulation raises."""
 
     code = "simulation"
     default_outcome = Outcome.NOT_APPLIED
 
 
 class Deadlock(SimulationError):
-    """Nothing is left to do while tasks still wait: no event can ever wake them."""
+    """Tasks are still waiting, but no callback, timer or packet is left that could wake them."""
 
     code = "simulation_deadlock"
 
 
 class BudgetExhausted(SimulationError):
-    """The universe used more events, or more virtual time, than it was given."""
+    """The simulation ran more callbacks, or used more virtual time, than its limit allows."""
 
     code = "simulation_budget"
 
@@ -57,7 +57,7 @@ class BudgetExhausted(SimulationError):
 class Refused(SimulationError):
     """The program did something that cannot be simulated, or would differ from run to run.
 
-    The message names what it was and the line of the program that did it.
+    The message names the operation and the source line that attempted it.
     """
 
     code = "simulation_refused"
@@ -70,9 +70,9 @@ class ProcessFailed(SimulationError):
 
 
 def refuse(what: str, hint: str) -> Refused:
-    """Return the error to raise for `what`, naming the line that did it.
+    """Return the error for the operation `what`, which cannot be simulated, with its source location.
 
-    The universe remembers it, so that a program that catches it does not pass for right.
+    On a host the error is also recorded, so that the simulation fails even if the program catches it.
     """
     places = ", from ".join(filter(None, dict.fromkeys((_call_site(), own_place()))))
     error = Refused(f"{what} cannot be simulated, at {places}", hint=hint)
@@ -83,10 +83,9 @@ def refuse(what: str, hint: str) -> Refused:
 
 
 def _call_site() -> str:
-    """Return `file:line in function` of the innermost frame that is the program's own.
+    """Return `file:line in function` of the innermost frame outside the simulator and the standard library.
 
-    Frames of the simulator and of the standard library are passed over; those of installed
-    libraries are not, for it may be a library that does it.
+    Frames of installed libraries count, because a library may have attempted the refused operation.
     """
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - the way to a caller's line
     while frame is not None:
@@ -111,26 +110,30 @@ def is_own(file: str) -> bool:
 
 
 def own_place(frame: FrameType | None = None) -> str:
-    """Return the program's own line that has led here, as `file:line in function`, or nothing.
+    """Return the innermost line of user code on the stack as `file:line in function`, or an empty string.
 
-    For what a thread has asked for with `.sync`, that is the line on which the thread waits.
+    If the code serves a `.sync` call, the search continues on the stack of the calling thread.
     """
     frame = frame or sys._getframe(1)  # noqa: SLF001 - the way to a caller's line
-    asked = False
+    has_switched_threads = False
     while frame is not None:
         code = frame.f_code
         if is_own(code.co_filename):
             return f"{code.co_filename}:{frame.f_lineno} in {code.co_name}"
-        if not asked and (request := _request_of(frame)) is not None:
-            frame, asked = _waiting_for(request), True
+        request = None if has_switched_threads else _request_of(frame)
+        if request is not None:
+            frame = _waiting_for(request)
+            has_switched_threads = True
         else:
             frame = frame.f_back
     return ""
 
 
 def _request_of(frame: FrameType) -> object:
-    """Return the request that a frame of a `Portal` makes or answers, or None."""
-    return frame.f_locals.get("request") if frame.f_code.co_filename == portal.__file__ else None
+    """Return the `.sync` request that `frame` sends or serves, or None if it is not a frame of `Portal`."""
+    if frame.f_code.co_filename == portal.__file__:
+        return frame.f_locals.get("request")
+    return None
 
 
 def _waiting_for(request: object) -> FrameType | None:
@@ -143,18 +146,20 @@ def _waiting_for(request: object) -> FrameType | None:
 def without_simulator(trace: str) -> str:
     """Return the text of a traceback without the frames of the simulator, unless there are no others."""
     kept: list[str] = []
-    frames = skipping = 0
+    has_other_frames = False
+    skipping = False
     for line in trace.splitlines():
         if line.startswith('  File "'):
             skipping = line.startswith(f'  File "{_SIMULATOR}')
-            frames += not skipping
+            if not skipping:
+                has_other_frames = True
         elif not line.startswith("   "):
-            skipping = 0
+            skipping = False
         if not skipping:
             kept.append(line)
-    return "\n".join(kept) if frames else trace.rstrip()
+    return "\n".join(kept) if has_other_frames else trace.rstrip()
 
 
 def os_error(number: int, text: str = "") -> OSError:
-    """Return the exception that the kernel's error `number` is in Python."""
+    """Return the `OSError`, or its subclass, for the errno `number`."""
     return OSError(number, text or os.strerror(number))

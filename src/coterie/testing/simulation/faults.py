@@ -1,15 +1,16 @@
-"""The classes of faults that a storm draws from.
+"""The classes of faults that `World.storm` injects at random: partitions, kills, clock skew and others.
 
-To add a class, register a function with `@fault_class`. It takes the world, the fault's stream and the
-names of the hosts, injects the fault, and returns what it did and how to undo it.
+To add a class, register a function with `@fault_class`. The function takes the world, the fault's random
+stream and the names of the hosts. It injects the fault and returns an `Injected`, or None if the fault is not
+possible at the moment.
 """
 
 from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
+from .host.disk import Disk
 from .network.links import Disturbance
 from .storms import Injected
 from .tape import Stream
@@ -28,10 +29,10 @@ def fault_class(name: str) -> Callable[[Inject], Inject]:
     return register
 
 
-# The classes. Each draws first whom it hits, and then how hard.
+# The fault classes. Most draw their target first, and then their severity.
 
 
-def _some(stream: Stream, names: Sequence[str]) -> set[str]:
+def _draw_group(stream: Stream, names: Sequence[str]) -> set[str]:
     """Draw a group of hosts that is neither empty nor all of them."""
     chosen = {name for name in names if stream.chance(0.5)}
     if not chosen or len(chosen) == len(names):
@@ -47,7 +48,7 @@ def _list(names: Iterable[str]) -> str:
 def _partition(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
     if len(names) < 2:
         return None
-    group = _some(stream, names)
+    group = _draw_group(stream, names)
     rest = set(names) - group
     kind = stream.choose(("split", "one-way", "partial"))
     if kind == "one-way":
@@ -55,8 +56,9 @@ def _partition(world: World, stream: Stream, names: Sequence[str]) -> Injected |
         what = f"nothing passes from {_list(group)} to {_list(rest)}"
     elif kind == "partial" and len(names) > 2:
         bridge = stream.choose(sorted(rest))
-        cuts = world.partition(group, rest - {bridge}) if rest - {bridge} else world.partition(group, rest)
-        what = f"{_list(group)} and {_list(rest - {bridge} or rest)} are cut apart"
+        far_side = (rest - {bridge}) or rest
+        cuts = world.partition(group, far_side)
+        what = f"{_list(group)} and {_list(far_side)} are cut apart"
     else:
         cuts = world.partition(group, rest)
         what = f"{_list(group)} and {_list(rest)} are cut apart"
@@ -64,11 +66,12 @@ def _partition(world: World, stream: Stream, names: Sequence[str]) -> Injected |
 
 
 def _disturb_links(
-    world: World, stream: Stream, names: Sequence[str], what: str, **conditions: Any
+    world: World, stream: Stream, names: Sequence[str], what: str, **conditions: object
 ) -> Injected | None:
     """Change the conditions on all links of one host."""
     victim = stream.choose(names)
-    pairs = [pair for other in names if other != victim for pair in ((victim, other), (other, victim))]
+    others = [name for name in names if name != victim]
+    pairs = [(victim, other) for other in others] + [(other, victim) for other in others]
     if not pairs:
         return None
     disturbance = Disturbance(frozenset(pairs), conditions)
@@ -111,7 +114,9 @@ def _fragment(world: World, stream: Stream, names: Sequence[str]) -> Injected | 
 def _reset(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
     victim = stream.choose(names)
     broken = sum(world.reset(victim, other) for other in world.hosts if other != victim)
-    return Injected(f"{broken} connections of {victim} are reset") if broken else None
+    if broken:
+        return Injected(f"{broken} connections of {victim} are reset")
+    return None
 
 
 @fault_class("pause")
@@ -156,7 +161,8 @@ def _clock(world: World, stream: Stream, names: Sequence[str]) -> Injected | Non
     victim = stream.choose(names)
     sign = stream.choose((1, -1))
     if stream.chance(0.3):
-        before_ppm, drift_ppm = world.host(victim).clock.drift_ppm, sign * stream.spread(10, 5_000)
+        before_ppm = world.host(victim).clock.drift_ppm
+        drift_ppm = sign * stream.spread(10, 5_000)
         world.clock(victim, drift_ppm=drift_ppm)
         return Injected(
             f"the clocks of {victim} drift by {drift_ppm:+.0f} ppm",
@@ -175,13 +181,16 @@ def _disk(world: World, stream: Stream, names: Sequence[str]) -> Injected | None
     disk = world.host(victim).disk
     if stream.chance(0.5):
         disk.failing = True
-        return Injected(f"the disk of {victim} fails with {errno.errorcode[errno.EIO]}", lambda: _mend(disk))
+        return Injected(
+            f"the disk of {victim} fails with {errno.errorcode[errno.EIO]}", lambda: _repair(disk)
+        )
     disk.capacity = disk.used
-    return Injected(f"the disk of {victim} is full", lambda: _mend(disk))
+    return Injected(f"the disk of {victim} is full", lambda: _repair(disk))
 
 
-def _mend(disk: Any) -> None:
-    disk.failing, disk.capacity = False, None
+def _repair(disk: Disk) -> None:
+    disk.failing = False
+    disk.capacity = None
 
 
 NOWHERE = "192.0.2.1"
@@ -191,7 +200,8 @@ NOWHERE = "192.0.2.1"
 @fault_class("dns")
 def _dns(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
     victim = stream.choose(names)
-    silenced, table = world.network.without_dns, world.network.dns
+    silenced = world.network.without_dns
+    table = world.network.dns
     if not stream.chance(0.5) or victim in table:
         silenced.add(victim)
         return Injected(f"{victim} gets no answer from its name server", lambda: silenced.discard(victim))
@@ -213,8 +223,8 @@ def _schedule(world: World, stream: Stream, names: Sequence[str]) -> Injected | 
 def _engine(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
     if not world.engine_faults:
         return None
-    weakness = stream.choose(tuple(world.engine_faults.values()))
-    return weakness(stream)
+    inject = stream.choose(tuple(world.engine_faults.values()))
+    return inject(stream)
 
 
 @fault_class("scale")

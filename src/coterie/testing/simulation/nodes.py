@@ -42,21 +42,21 @@ __all__ = ["WIRE_PORT", "HostWatcher", "connected", "load_app", "open_ports", "r
 
 WIRE_PORT = 7400
 DATA = "/simulated"
-"""Not the default: hosts can read real files, and must not find the replicas of real nodes."""
+"""The data folder of simulated nodes. In the default folder they could read the files of real nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostWatcher:
-    """What watches the app on one host."""
+    """The hooks through which a simulation observes the app on one host, and handles its startup errors."""
 
     ports: Callable[[Ports], Ports] = lambda ports: ports
-    """Puts something between the app and its ports."""
+    """Wraps the node's ports, for example to record calls or to inject faults."""
     observers: Sequence[Observer] = ()
     blocks: Sequence[type[Block]] = ()
     forgives: Callable[[Exception], bool] = lambda _: False
-    """Whether a node starts again after this exception of a lifespan, rather than failing its process."""
+    """Returns whether the node restarts after a lifespan's exception, instead of failing its process."""
     fatal: tuple[type[CoterieError], ...] = (Unsupported,)
-    """The errors at a start after which no other attempt can succeed."""
+    """The startup errors that are not retried, because another attempt would fail too."""
 
     def is_fatal(self, error: CoterieError) -> bool:
         """Return whether `error` is one of `fatal`, and not caused by the name server or the disk."""
@@ -72,7 +72,8 @@ import_module("coterie._ops.node")
 _tcp = import_module("coterie.peers.tcp") if find_spec("coterie.peers") else None
 
 _CLUSTER_KEY = "the hosts of one universe"
-_EDGE_PORT, _EDGE_TOKEN = 8000, "the-edges-of-one-universe"
+_EDGE_PORT = 8000
+_EDGE_TOKEN = "the-edges-of-one-universe"  # noqa: S105 - only simulated hosts accept it
 _RESTART_S = 0.5
 """How long a service manager waits before it restarts a node that could not start."""
 
@@ -96,7 +97,7 @@ def load_app(engine: StandIn, app: App | str) -> App:
 
 
 def _without_brokers(app: App) -> App:
-    """Make external topics ordinary ones. A universe must not reach the real brokers of other programs."""
+    """Make external topics ordinary ones, because a simulation must not reach real brokers."""
     for _, declared in app.state(Inventory):
         if isinstance(declared, _External):
             declared.make_internal()
@@ -113,8 +114,9 @@ def _open_wire(entropy: Entropy) -> Wire:
 
 @asynccontextmanager
 async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports, None]:
-    """Open the ports of this host: its clocks, its entropy, TCP, and the engine, or else one of its own."""
-    clock, entropy = SystemClock(), SystemEntropy()
+    """Open this host's clock, entropy, wire and engine client. Without `engine`, use a memory engine."""
+    clock = SystemClock()
+    entropy = SystemEntropy()
     wire = _open_wire(entropy)
     here = cast("SimulationLoop", asyncio.get_running_loop()).environment
     client = MemoryEngine(clock=here.clock.without_jumps()) if engine is None else engine.open()
@@ -143,11 +145,12 @@ async def run_node(
     watch: HostWatcher | None = None,
     edge_maps: str = "",
 ) -> None:
-    """Run one node until it is told to stop, as `coterie run` does; start it again when it cannot start.
+    """Run one node until SIGTERM, as `coterie run` does. Retry if the node fails to start.
 
     With `edge_maps`, it serves those maps to the hosts of `run_edge`.
     """
-    name, loaded = socket.gethostname(), load_app(engine, app)
+    name = socket.gethostname()
+    loaded = load_app(engine, app)
     config = NodeConfig(
         name=name,
         listen=f"{name}:{WIRE_PORT}",
@@ -171,11 +174,12 @@ async def run_edge(
     every_s: float = 0,
     watch: HostWatcher | None = None,
 ) -> None:
-    """Run an edge node of the hosts `centre`, as `coterie run --edge` does. It never talks to the engine.
+    """Run an edge node that syncs with the hosts `centre`, as `coterie run --edge` does.
 
     Its maps are on the host's disk. Its engine is in memory, so its schedules start over with each process.
     """
-    name, urls = socket.gethostname(), ",".join(f"ws://{host}:{_EDGE_PORT}" for host in centre)
+    name = socket.gethostname()
+    urls = ",".join(f"ws://{host}:{_EDGE_PORT}" for host in centre)
     config = NodeConfig(name=name, listen=f"localhost:{WIRE_PORT}", http="off", tls="mesh", gossip_s=0)
     loaded = load_app(engine, app)
     extensions = settings_for(loaded, edge=urls, edge_token=_EDGE_TOKEN, sync=sync, sync_every_s=every_s)
@@ -222,8 +226,9 @@ async def _forgiving(watch: HostWatcher) -> AsyncGenerator[None, None]:
 async def connected(
     engine: StandIn, app: App | str, *, watch: HostWatcher | None = None
 ) -> AsyncGenerator[App, None]:
-    """Let the app's handles work in this block. The caller does not join the cluster."""
-    loaded, watch = load_app(engine, app), watch or HostWatcher()
+    """Connect the app as a client, so that its handles work in the `async with` block."""
+    loaded = load_app(engine, app)
+    watch = watch or HostWatcher()
     async with open_ports(engine) as ports:
         config = NodeConfig(name=socket.gethostname(), http="off", cluster_key=_CLUSTER_KEY)
         while True:

@@ -19,24 +19,27 @@ _MAX_SEEDS = 20
 
 def _failed_seeds(config: pytest.Config) -> dict[str, list[int]]:
     """Return the seeds with which tests have failed, from pytest's own cache."""
-    cache: Any = getattr(config, "cache", None)
+    cache: pytest.Cache | None = getattr(config, "cache", None)
     found: dict[str, list[int]] = {} if cache is None else cache.get(_CACHE, {})
     return found
 
 
 def _remember(config: pytest.Config, test: str, seed: int, failed: bool) -> None:
-    cache: Any = getattr(config, "cache", None)
+    cache: pytest.Cache | None = getattr(config, "cache", None)
     if cache is None:
         return
-    every = _failed_seeds(config)
-    others = [known for known in every.pop(test, ()) if known != seed]
-    kept = [seed, *others][:_MAX_SEEDS] if failed else others
-    cache.set(_CACHE, {**every, test: kept} if kept else every)
+    seeds_by_test = _failed_seeds(config)
+    seeds = [known for known in seeds_by_test.pop(test, ()) if known != seed]
+    if failed:
+        seeds = [seed, *seeds][:_MAX_SEEDS]
+    if seeds:
+        seeds_by_test[test] = seeds
+    cache.set(_CACHE, seeds_by_test)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, Any]:
-    """Pass the options of the command line to tests in universes."""
+    """Pass pytest's command-line options to `@universe` tests."""
     config = item.config
     token = OPTIONS.set(
         PytestOptions(
@@ -56,7 +59,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, Any]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, Any, Any]:
-    """Show the message of a universe, without the traceback of our own code."""
+    """Report a failed `@universe` test by its message alone, without the simulator's traceback."""
     report = yield
     if call.excinfo is not None and isinstance(call.excinfo.value, UniverseFailed):
         error = call.excinfo.value

@@ -1,4 +1,4 @@
-"""Storms: which faults happen when, as the tape decides.
+"""Plans and runs storms, which are periods of random fault injection.
 
 The faults of a storm are planned before it begins. Each draws from its own stream, `fault/<n>`, so one
 can be removed without changing the others.
@@ -19,7 +19,7 @@ Undo = Callable[[], object]
 
 @dataclass(frozen=True, slots=True)
 class Injected:
-    """What a fault did: a sentence for people, and how to undo it."""
+    """The result of injecting a fault: a description for reports, and a function that undoes the fault."""
 
     what: str
     undo: Undo | None = None
@@ -27,10 +27,10 @@ class Injected:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One planned fault. It begins `at_s` seconds after its storm and lasts `duration_s`."""
+    """One planned fault. It begins `at_s` seconds after fault injection starts, and lasts `duration_s`."""
 
     label: str
-    """The stream that it draws from. If an edit makes the stream calm, the fault does not happen."""
+    """The label of the fault's random stream. Shrinking removes the fault by editing that stream."""
     kind: str
     at_s: float
     duration_s: float
@@ -44,7 +44,7 @@ class Fired:
     kind: str
     at_s: float
     duration_s: float
-    """How long it lasted; 0 for a fault of a moment, such as a reset."""
+    """How long the fault lasted, or 0 for an instantaneous fault such as a connection reset."""
     what: str
 
     def __str__(self) -> str:
@@ -54,7 +54,7 @@ class Fired:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """All faults of a storm, in the order of their time."""
+    """The faults of one period of fault injection, sorted by their start time."""
 
     faults: tuple[Fault, ...]
 
@@ -62,7 +62,7 @@ class Plan:
     def draw(
         cls, tape: Tape, classes: Sequence[str], duration_s: float, *, most: int = 12, name: str = "fault"
     ) -> Plan:
-        """Draw up to `most` faults of `classes` within `duration_s`; `name` begins their labels."""
+        """Draw up to `most` faults of `classes` within `duration_s`. Their labels are `<name>/<index>`."""
         if not classes:
             return cls(())
         count = tape.stream(f"{name}s").below(most + 1)
@@ -71,7 +71,7 @@ class Plan:
             label = f"{name}/{index}"
             stream = tape.stream(label)
             if stream.fraction() is None:
-                continue  # It was edited away.
+                continue  # Shrinking has removed this fault.
             kind = stream.choose(classes)
             at_s = stream.uniform(0.0, duration_s)
             lasts_s = min(stream.spread(0.2, max(0.4, duration_s / 3), calm=1.0), duration_s - at_s)
@@ -80,7 +80,7 @@ class Plan:
 
 
 class Storm:
-    """Lets `inject` bring about each fault of a plan at its time, and undoes them."""
+    """A period of fault injection. Calls `inject` for each planned fault at its time, and undoes it later."""
 
     def __init__(self, loop: VirtualLoop, plan: Plan, inject: Callable[[Fault], Injected | None]) -> None:
         self.plan = plan
@@ -94,18 +94,21 @@ class Storm:
         injected = self._inject(fault)
         if injected is None:
             return
-        self.note(fault.label, fault.kind, injected.what, 0.0 if injected.undo is None else fault.duration_s)
-        if injected.undo is not None:
+        if injected.undo is None:
+            self.note(fault.label, fault.kind, injected.what, 0.0)
+        else:
+            self.note(fault.label, fault.kind, injected.what, fault.duration_s)
             self.undo_after(fault.label, fault.duration_s, injected.undo)
 
     def note(self, label: str, kind: str, what: str, lasts_s: float) -> None:
         """Record a fault that happens now."""
-        loop, now = self._loop, self._loop.time()
+        loop = self._loop
+        now = self._loop.time()
         self.fired.append(Fired(label, kind, now, lasts_s, what))
         loop.trace.mark(now, loop.world.name, "fault", fault=kind, what=what, duration_s=lasts_s)
 
     def undo_after(self, label: str, lasts_s: float, undo: Undo) -> None:
-        """Undo a fault after `lasts_s`, or when the storm ends."""
+        """Undo a fault after `lasts_s`, or earlier if `end` is called."""
         self._undo[label] = undo
         self._timers.append(self._loop.call_in_world(self._loop.time() + lasts_s, self._heal, label))
 
@@ -115,7 +118,7 @@ class Storm:
             undo()
 
     def end(self) -> None:
-        """Undo the faults that still last, and cancel the others. Idempotent."""
+        """Undo the active faults, and cancel the faults that have not begun. Idempotent."""
         for timer in self._timers:
             timer.cancel()
         self._timers.clear()

@@ -1,13 +1,13 @@
-"""The tape: every choice that a universe leaves to chance, labelled, repeatable and editable.
+"""The tape: the source of all random choices in a simulation. It is seeded, and can be edited.
 
-A tape is a set of independent streams, one for each label ("link/a>b", "fault/3", ...). A stream is
-a sequence of fractions in [0, 1); whoever draws maps a fraction onto its own domain, so any fraction
-is legal anywhere and an edited tape never fails to replay. A draw may also be *calm*: then it takes
-the choice that disturbs least (no loss, the shortest latency, no fault), which is what shrinking
-moves towards. Streams do not share a generator, so editing one leaves the draws of all others as
-they were, the idea of splittable generators (Claessen and Pałka, 2013) put to the use that
-Hypothesis makes of its choice sequence (MacIver and Donaldson, "Test-Case Reduction via Test-Case
-Generation", 2020).
+A tape is a set of independent streams, one for each label ("link/a>b", "fault/3", ...). A stream is a
+sequence of fractions in [0, 1). The caller maps each fraction onto its own range, so any fraction is legal
+anywhere, and an edited tape always replays. An edit can also make a draw *calm*, which selects the least
+disruptive choice: no loss, the shortest latency, no fault. Shrinking makes as many draws calm as it can.
+
+Each stream has its own generator, so editing one stream does not change the others. This combines splittable
+generators (Claessen and Pałka, 2013) with the choice sequence of Hypothesis (MacIver and Donaldson,
+"Test-Case Reduction via Test-Case Generation", 2020).
 
     tape = Tape(7)
     link = tape.stream("link/a>b")
@@ -23,7 +23,7 @@ import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from coterie.errors import InvalidArgument
 
@@ -31,16 +31,17 @@ __all__ = ["Edit", "Edits", "Stream", "Tape"]
 
 T = TypeVar("T")
 
-_SHOWN = 60
-"""How much is shown of a text that is refused."""
+_MAX_QUOTED = 60
+"""How many characters of invalid JSON an error message quotes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """What is changed in one stream: calm from the draw `calm_from` on, and single draws by index.
+    """Overrides the draws of one random stream.
 
-    `values` maps the index of a draw to a fraction in [0, 1), or to None for a calm draw; it has
-    precedence over `calm_from`. `Edit()` makes the whole stream calm.
+    From the index `calm_from` on, each draw is calm: it takes the least disruptive choice. `values` maps the
+    index of a draw to a fraction in [0, 1), or to None for a calm draw, and has precedence over `calm_from`.
+    `Edit()` makes the whole stream calm.
     """
 
     calm_from: int | None = 0
@@ -55,7 +56,7 @@ class Edit:
 
 
 class Edits:
-    """Edits by label. A label that ends with `*` stands for all that begin so; the longest match wins."""
+    """The `Edit` of each stream, by label. A label that ends with `*` is a prefix; the longest match wins."""
 
     def __init__(self, edits: Mapping[str, Edit] | None = None) -> None:
         self._edits: dict[str, Edit] = dict(edits or {})
@@ -84,7 +85,7 @@ class Edits:
         return None
 
     def calm(self, labels: Iterable[str]) -> Edits:
-        """Return these edits with the streams of `labels` calm as well."""
+        """Return a copy in which the streams of `labels` always take the least disruptive choice."""
         return Edits({**self._edits, **{label: Edit() for label in labels}})
 
     def with_edit(self, label: str, edit: Edit) -> Edits:
@@ -93,7 +94,7 @@ class Edits:
 
     def to_json(self) -> str:
         """Return one line that `from_json` reads; short enough for a command line."""
-        plain: dict[str, Any] = {}
+        plain: dict[str, object] = {}
         for label, edit in sorted(self._edits.items()):
             values = {str(index): value for index, value in sorted(edit.values.items())}
             plain[label] = [edit.calm_from, values] if values else edit.calm_from
@@ -101,7 +102,7 @@ class Edits:
 
     @classmethod
     def from_json(cls, text: str) -> Edits:
-        """Raise `InvalidArgument` when `text` is not what `to_json` writes."""
+        """Parse the output of `to_json`. Raises `InvalidArgument` for any other text."""
         try:
             edits = {}
             for label, plain in json.loads(text).items():
@@ -110,13 +111,16 @@ class Edits:
                     raise TypeError(f"{label!r} is calm from {calm_from!r}")
                 edits[label] = Edit(calm_from, {int(index): value for index, value in values.items()})
         except (AttributeError, TypeError, ValueError) as error:
-            short = text if len(text) <= _SHOWN else f"{text[:_SHOWN]}..."
+            short = text if len(text) <= _MAX_QUOTED else f"{text[:_MAX_QUOTED]}..."
             raise InvalidArgument(f"{short!r} holds no edits of a tape: {error}") from error
         return cls(edits)
 
 
 class Stream:
-    """The draws of one label. Each method makes one draw and names its calm choice."""
+    """One seeded sequence of random draws. Each method makes exactly one draw.
+
+    An `Edit` can make a draw calm, which selects the least disruptive choice.
+    """
 
     __slots__ = ("_drawn", "_edit", "_fraction", "_random")
 
@@ -127,51 +131,54 @@ class Stream:
         self._fraction: Callable[[], float | None] = self._random if edit is None else self._edited
 
     def _edited(self) -> float | None:
-        index, edit = self._drawn, self._edit
+        index = self._drawn
+        edit = self._edit
         self._drawn += 1
-        drawn = self._random()  # also when it is edited away, so that later draws stay as they are
+        drawn = self._random()  # Even an overridden draw is consumed, so that later draws do not shift.
         if index in edit.values:
             return edit.values[index]
-        return None if edit.calm_from is not None and index >= edit.calm_from else drawn
+        if edit.calm_from is not None and index >= edit.calm_from:
+            return None
+        return drawn
 
     def fraction(self) -> float | None:
-        """Return the next draw itself: a fraction in [0, 1), or None when it is calm."""
+        """Return a random fraction in [0, 1), or None if an edit has disabled this draw (made it calm)."""
         return self._fraction()
 
     def uniform(self, low: float, high: float, *, calm: float | None = None) -> float:
-        """Return a float in [low, high); calm is `calm`, or `low`."""
+        """Return a random float in [low, high). A draw disabled by an edit returns `calm`, or else `low`."""
         fraction = self._fraction()
         if fraction is None:
             return low if calm is None else calm
         return low + (high - low) * fraction
 
     def spread(self, low: float, high: float, *, calm: float | None = None) -> float:
-        """Return a float in [low, high), each order of magnitude as likely as another; `low` > 0."""
+        """Like `uniform`, but log-uniform: each order of magnitude is equally likely. Requires `low` > 0."""
         fraction = self._fraction()
         if fraction is None:
             return low if calm is None else calm
         return low * math.exp(math.log(high / low) * fraction)
 
     def chance(self, probability: float) -> bool:
-        """Return True with this probability; calm is False."""
+        """Return True with this probability. A draw disabled by an edit returns False."""
         fraction = self._fraction()
         return fraction is not None and fraction < probability
 
     def below(self, bound: int) -> int:
-        """Return an int in [0, bound); calm is 0."""
+        """Return a random int in [0, bound). A draw disabled by an edit returns 0."""
         return int((self._fraction() or 0.0) * bound)
 
     def choose(self, options: Sequence[T]) -> T:
-        """Return one of `options`; calm is the first."""
+        """Return a random item of `options`. A draw disabled by an edit returns the first."""
         return options[self.below(len(options))]
 
     def seed(self) -> int:
-        """Return an int in [0, 2**53) to seed another generator with; calm is 0."""
+        """Return an int in [0, 2**53) to seed another generator. A draw disabled by an edit returns 0."""
         return self.below(1 << 53)
 
 
 class Tape:
-    """All streams of one universe. `seed` and `edits` determine every draw of every label."""
+    """All random streams of one simulation. `seed` and `edits` determine every draw."""
 
     def __init__(self, seed: int, edits: Edits | None = None) -> None:
         self.seed = seed
@@ -187,5 +194,5 @@ class Tape:
 
     @property
     def labels(self) -> tuple[str, ...]:
-        """The labels drawn from, in the order of their first use."""
+        """The labels of the streams that have been used, in the order of their first use."""
         return tuple(self._streams)

@@ -1,4 +1,4 @@
-"""The trace of a universe: a rolling 64-bit hash of everything that happened, and on demand the events.
+"""The trace of a simulation: a rolling 64-bit hash of all events, and optionally the events themselves.
 
 Two runs of one seed must have the same hash. It mixes integers and floats with the hash of tuples
 (xxHash with a fixed seed since CPython 3.8), which does not depend on PYTHONHASHSEED, and costs a
@@ -17,7 +17,7 @@ __all__ = ["Trace", "TraceEvent"]
 
 @dataclass(frozen=True, slots=True)
 class TraceEvent:
-    """Something that happened: for diagrams and for finding where two runs part."""
+    """One event of a simulation, recorded for diagrams and for finding where two runs diverge."""
 
     time_s: float
     host: str
@@ -27,7 +27,7 @@ class TraceEvent:
 
 
 class Trace:
-    """Collects what the loop, the network and the world report.
+    """Hashes the events that the loop, the network and the world report.
 
     `events` are kept only when `keep` is above 0, and then the newest `keep` of them.
     """
@@ -40,7 +40,7 @@ class Trace:
         self.events: deque[TraceEvent] = deque(maxlen=keep or None)
 
     def mark(self, time_s: float, host: str, kind: str, **detail: Any) -> None:
-        """Mix in an event, and keep it when the trace is recorded. Details do not enter the hash."""
+        """Add an event to the hash, without its details, and store the event if recording is on."""
         self.hash = hash((self.hash, time_s, crc32(host.encode()), crc32(kind.encode())))
         if self.recording:
             self.events.append(TraceEvent(time_s, host, kind, detail))
@@ -51,9 +51,9 @@ class Trace:
             self.events.append(TraceEvent(time_s, host, kind, detail))
 
     def mix(self, number: float) -> None:
-        """Mix in a number."""
+        """Add a number to the rolling hash."""
         self.hash = hash((self.hash, number))
 
     def mix_bytes(self, data: bytes) -> None:
-        """Mix in the contents of `data`."""
+        """Add the checksum of `data` to the rolling hash."""
         self.hash = hash((self.hash, crc32(data)))

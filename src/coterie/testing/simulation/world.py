@@ -31,7 +31,7 @@ from .errors import ProcessFailed
 from .host.install import installed
 from .host.modules import PrivateModules
 from .host.process import Host, Main, Process, ProcessState, freeze
-from .host.seal import keeping_in
+from .host.seal import checking_sandbox
 from .host.sqlite_files import SqliteFiles
 from .loop.scope import ProcessScope
 from .loop.tasks import pending_tasks
@@ -52,7 +52,7 @@ CLASSES: dict[str, Inject] = {}
 
 
 class World:
-    """The hosts and network of one universe. `run`, `coterie sim` or the pytest plugin creates it.
+    """The hosts and network of one simulation. `run`, `coterie sim` or the pytest plugin creates it.
 
     `private` names the application's modules and packages of which every host gets its own copy. Operations
     on hosts take effect immediately.
@@ -99,7 +99,7 @@ class World:
 
     @property
     def time(self) -> float:
-        """The true virtual time, without clock skew, in seconds since the universe began."""
+        """The true virtual time, without clock skew, in seconds since the simulation began."""
         return self.loop.time()
 
     def note(self, kind: str, host: str = "world", **detail: Any) -> None:
@@ -335,10 +335,10 @@ class World:
         hosts. Each universe enables about half of the classes, unless `use_swarm` is false. Leaving the block
         does not wait for `duration_s` to pass, so sleep inside it.
         """
-        on = swarm(self.tape, classes) if use_swarm else _checked_classes(classes)
+        enabled = swarm(self.tape, classes) if use_swarm else _checked_classes(classes)
         names = list(self.hosts if hosts is None else self._names(hosts))
-        label = f"fault{len(self.storms) or ''}"
-        plan = Plan.draw(self.tape, on, duration_s, most=most, name=label)
+        label = f"fault{len(self.storms)}" if self.storms else "fault"
+        plan = Plan.draw(self.tape, enabled, duration_s, most=most, name=label)
         storm = Storm(self.loop, plan, partial(self._inject, names))
         self.storms.append(storm)
         try:
@@ -363,7 +363,7 @@ class World:
         Propagates any exception from `main`. If the world is `strict`, also raises `ProcessFailed` if a
         process raised an exception.
         """
-        with _freeze_old_objects(), installed(), keeping_in(), self.modules.installed():
+        with _freeze_old_objects(), installed(), checking_sandbox(), self.modules.installed():
             result: T = self.loop.run_until_complete(main(self))
         if self.strict:
             self.check_processes()
@@ -387,7 +387,7 @@ class World:
         return self.loop.digest()
 
     def close(self) -> None:
-        """End the universe, and freeze all tasks that are still running."""
+        """End the simulation. Unfinished tasks stop where they are, without running `finally` blocks."""
         for task in pending_tasks(self.loop):
             freeze(task)
             # A frozen task is never freed, so it would slow down every later listing of tasks.
@@ -461,7 +461,7 @@ class Members:
 
 
 def swarm(tape: Tape, classes: Iterable[str] | None = None) -> tuple[str, ...]:
-    """Return the fault classes that are enabled in this universe: about half of `classes`, or of all.
+    """Return the fault classes that are enabled for this seed: about half of `classes`, or of all.
 
     Faults of one class often hide bugs that another class would reveal (swarm testing, Groce et al., 2012).
     """
@@ -511,7 +511,7 @@ def run(
     edits: Edits | None = None,
     **options: Any,
 ) -> T:
-    """Run one universe in this process and return what `main(world)` returns; see `World` for `options`."""
+    """Run one simulation in this process and return the result of `main(world)`. `options` go to `World`."""
     world = World(Tape(seed, edits), **options)
     with contextlib.closing(world):
         return world.run(main)

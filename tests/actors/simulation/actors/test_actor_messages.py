@@ -249,7 +249,7 @@ async def test_a_failing_reminder_is_reported_and_retried() -> None:
 
 @virtual
 async def test_more_reminders_than_fit_in_memory_all_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.actors.agenda.MAX_EXPECTED", 8)
+    monkeypatch.setattr("coterie.actors.schedule.MAX_IN_MEMORY", 8)
     async with Pads() as c:
         await outcomes(*(c.pad("a").later(str(n), 1 + n % 3, name=str(n)) for n in range(60)))
         await asyncio.sleep(30)

@@ -14,7 +14,7 @@ from coterie._ops.doctor.doctor import doctor
 from coterie.actors import Actor, actor, admin
 from coterie.errors import Cancelled, Conflict, Outcome, Parked, Unavailable
 from coterie.events import Topic
-from coterie.events.admin import replay_dead_letters
+from coterie.events.ops.admin import replay_dead_letters
 from coterie.services import client, idempotency_key
 
 MONTH_S = 30 * 86400

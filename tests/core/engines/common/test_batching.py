@@ -81,7 +81,7 @@ async def test_a_batch_respects_its_size_limit_and_a_small_request_does_not_over
 
 
 async def test_the_number_of_batches_in_flight_is_limited() -> None:
-    server = Server(max_batch=1, max_under_way=2)
+    server = Server(max_batch=1, max_in_flight=2)
     asked = [server.batcher.ask(number) for number in range(4)]
     for _ in range(10):
         await asyncio.sleep(0)

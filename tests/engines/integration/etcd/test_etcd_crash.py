@@ -171,7 +171,7 @@ async def test_cancelled_callers_leak_nothing_and_other_callers_get_their_respon
                 store.renew(lease),
             )
         ]
-        while engine.client.under_way < 41:  # The gets share one.
+        while engine.client.pending_calls < 41:  # The gets share one.
             await asyncio.sleep(0)
         leaving, staying = callers[:30], callers[30:]
         for caller in leaving:
@@ -182,7 +182,7 @@ async def test_cancelled_callers_leak_nothing_and_other_callers_get_their_respon
         # Fences rise in no order here, so some of these are refused: an answer too.
         answers = await asyncio.gather(*staying, return_exceptions=True)
         assert all(answer is None or isinstance(answer, int | Entry | Fenced) for answer in answers)
-        assert engine.client.under_way == 0
+        assert engine.client.pending_calls == 0
         await store.commit(Commit((Put("key", b"1"),), fences=(Fence("lock", 50),)))
         entry = await store.get("key")
         assert entry is not None

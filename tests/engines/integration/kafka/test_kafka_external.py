@@ -220,7 +220,7 @@ async def test_a_missing_topic_is_not_created(cluster: lab.Cluster) -> None:
 
 
 async def test_added_partitions_are_consumed(cluster: lab.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.events.external._REFRESH_S", 0.2)
+    monkeypatch.setattr("coterie.events.external.log._REFRESH_S", 0.2)
     owner, app = await Owner(cluster).create(1), App("site")
     numbers = Topic(app, "numbers", int, at=owner.url)
     events = collect(numbers)

@@ -18,7 +18,8 @@ from coterie import App, Retry, Transaction
 from coterie._core.system import SystemEntropy
 from coterie.engines.rabbitmq.queue import open_topic
 from coterie.errors import InvalidConfiguration, Overloaded, Unavailable
-from coterie.events import CloudEvents, Event, Topic, queues
+from coterie.events import CloudEvents, Event, Topic
+from coterie.events.external import queues
 from coterie.testing import Cluster
 
 pytestmark = [

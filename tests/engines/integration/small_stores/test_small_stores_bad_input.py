@@ -256,7 +256,7 @@ async def test_a_watch_does_not_busy_poll_after_another_program_has_written(
 ) -> None:
     asked: list[str] = []
 
-    @around(monkeypatch, ConsulClient, "ask")
+    @around(monkeypatch, ConsulClient, "request")
     async def _(ask: Any, self: ConsulClient, path: str, *body: bytes, **options: float) -> Any:
         asked.append(path)
         return await ask(self, path, *body, **options)

@@ -36,7 +36,7 @@ from coterie._core.ports.log import Record
 from coterie.engines.api.external import as_bytes, as_text
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 from coterie.events import Avro, CloudEvents, Format, Protobuf, Raw, Topic
-from coterie.events.formats import when_ready
+from coterie.events.formats.base import when_ready
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # `make test` does not install what this file imports.

@@ -14,8 +14,9 @@ from core.worker.test_plain_functions import QUICK, attempts_never_overlap, unti
 from coterie import App, Transaction
 from coterie._core.ports.context import current
 from coterie.errors import InvalidConfiguration
-from coterie.events import Topic, consumer
-from coterie.events.delegation import is_on_a_thread
+from coterie.events import Topic
+from coterie.events.consuming import consumer
+from coterie.events.consuming.delegation import is_on_a_thread
 from coterie.peers import PeersBlock
 from coterie.testing import Cluster
 

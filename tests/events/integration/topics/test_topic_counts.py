@@ -6,8 +6,8 @@ import asyncio
 
 from coterie import App
 from coterie.events import Topic
-from coterie.events.facts import facts_of, with_rates
-from coterie.events.rewinding import plan_rewind, rewind
+from coterie.events.ops.facts import facts_of, with_rates
+from coterie.events.ops.rewinding import plan_rewind, rewind
 from coterie.testing import Cluster
 
 

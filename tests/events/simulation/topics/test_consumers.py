@@ -342,7 +342,7 @@ async def test_a_full_outbox_refuses_events_until_the_log_is_back(monkeypatch: p
 
     async with FaultyCluster(app) as cluster:
         cluster.once("append", ("slow", 10))
-        monkeypatch.setattr("coterie.events.outbox._MAX_EVENTS", 1200)  # Still more than a page of a scan.
+        monkeypatch.setattr("coterie.events.publishing.outbox._MAX_EVENTS", 1200)  # More than a scan's page.
         with pytest.raises(Overloaded, match="outbox"):  # noqa: PT012
             while len(accepted) < 1500:
                 accepted += await publish()

@@ -33,7 +33,7 @@ KEYS = 3
 @pytest.fixture(autouse=True)
 def little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """A consumer holds six events, so a few are enough to park a key."""
-    monkeypatch.setattr("coterie.events.progress.MAX_EVENTS", 6)
+    monkeypatch.setattr("coterie.events.consuming.progress.MAX_EVENTS", 6)
 
 
 @pytest.fixture(autouse=True)

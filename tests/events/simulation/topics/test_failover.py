@@ -12,7 +12,7 @@ from coterie import App, Transaction
 from coterie._core.cluster.node_requests import PING
 from coterie._core.ports.context import current
 from coterie.events import Event, Topic
-from coterie.events.admin import topics
+from coterie.events.ops.admin import topics
 from coterie.peers import PeersBlock
 from coterie.peers.detection import DetectionBlock
 

@@ -18,7 +18,7 @@ from coterie import App, Retry, StrongMap, Transaction
 from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument, Unavailable
 from coterie.events import Event, Topic, View
-from coterie.events.dead_letters import DeadLetters
+from coterie.events.storage.dead_letters import DeadLetters
 
 KEYS = 12
 WAYS = ("plain", "many", "id", "transaction")

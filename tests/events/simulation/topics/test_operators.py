@@ -23,8 +23,8 @@ from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.ports.store import Commit
 from coterie._core.system import SystemClock
 from coterie.events import Event, Topic, Tumbling, View
-from coterie.events.admin import dead_letters, replay_dead_letters
-from coterie.events.rewinding import plan_rewind, rewind
+from coterie.events.ops.admin import dead_letters, replay_dead_letters
+from coterie.events.ops.rewinding import plan_rewind, rewind
 
 EVENTS = 30
 KINDS = ("transaction", "plain", "batch")
@@ -33,7 +33,7 @@ KINDS = ("transaction", "plain", "batch")
 @pytest.fixture(autouse=True)
 def little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """A consumer holds six events, so a few are enough to park a key."""
-    monkeypatch.setattr("coterie.events.progress.MAX_EVENTS", 6)
+    monkeypatch.setattr("coterie.events.consuming.progress.MAX_EVENTS", 6)
 
 
 class Ledger:

@@ -21,7 +21,7 @@ from coterie._core.system import SystemClock
 from coterie._ops.doctor.doctor import doctor
 from coterie.actors import Actor, actor
 from coterie.errors import Unavailable
-from coterie.events.admin import dead_letters, drop_dead_letters, replay_dead_letters
+from coterie.events.ops.admin import dead_letters, drop_dead_letters, replay_dead_letters
 from coterie.peers import PeersBlock
 from coterie.services import client, service
 

@@ -10,7 +10,7 @@ import pytest
 
 from coterie import App, CoterieError
 from coterie.events import Event, Topic
-from coterie.events.reading import Position
+from coterie.events.consuming.reading import Position
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, World, explore_pinned
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
@@ -22,7 +22,7 @@ async def resuming(world: World) -> None:
     app, engine = App("news"), StandIn(world)
     posts = Topic(app, "posts", tuple[str, int], key=lambda post: post[0], partitions=2)
     # Readers fall behind their cache after two events. The universe has its own process.
-    pytest.MonkeyPatch().setattr("coterie.events.reading._PAGE", 2)
+    pytest.MonkeyPatch().setattr("coterie.events.consuming.reading._PAGE", 2)
 
     async def publish(key: str) -> None:
         number = 0

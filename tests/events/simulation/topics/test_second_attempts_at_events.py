@@ -15,7 +15,7 @@ from coterie import App, Transaction
 from coterie._core.storage.commits import erase
 from coterie.errors import Unavailable
 from coterie.events import Event, Topic, Tumbling, View
-from coterie.events.dead_letters import DeadLetters
+from coterie.events.storage.dead_letters import DeadLetters
 from coterie.testing import Cluster
 
 

@@ -16,7 +16,7 @@ from virtual import FaultyCluster, deploy, simulate, until, virtual
 from coterie import App, StrongMap, Transaction
 from coterie.errors import InvalidConfiguration, Unavailable
 from coterie.events import Hopping, Join, Latest, SessionWindow, Sliding, Topic, Tumbling, View
-from coterie.events.dead_letters import DeadLetters
+from coterie.events.storage.dead_letters import DeadLetters
 
 LATE_S, WINDOW_S, EVERY_S, MOST = 3, 6, 2, 16
 START = 1_000_000_002

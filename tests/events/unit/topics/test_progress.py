@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from coterie._core.ports.log import Record, Segment, Stored
+from coterie.events.consuming.progress import Cursor, GroupProgress, read_cursor
 from coterie.events.events import NUMBER, ONLY, encode
-from coterie.events.progress import Cursor, GroupProgress, read_cursor
 
 
 def partition(random: Random) -> tuple[list[Stored], list[Stored]]:

@@ -15,8 +15,8 @@ from coterie import App, Retry, Transaction
 from coterie._core.node import Node
 from coterie.errors import Unavailable
 from coterie.events import Event, Topic
-from coterie.events.admin import DeadLetterSummary, dead_letters, replay_dead_letters, topics
-from coterie.events.rewinding import plan_rewind, rewind
+from coterie.events.ops.admin import DeadLetterSummary, dead_letters, replay_dead_letters, topics
+from coterie.events.ops.rewinding import plan_rewind, rewind
 from coterie.testing import Cluster
 
 

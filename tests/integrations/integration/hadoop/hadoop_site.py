@@ -20,7 +20,7 @@ from xml.sax.saxutils import escape
 import httpx
 from isolation import is_isolated
 from lab import servers as lab
-from lab.servers.process import KeeperHandle, tail
+from lab.servers.keeper_client import KeeperHandle, tail
 
 START_S = 300
 RESOURCE_MANAGER = "http://127.0.0.1:8088"

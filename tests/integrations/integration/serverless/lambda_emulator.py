@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from lab import servers as lab
+from lab.servers.keeper_client import KeeperHandle
 from lab.servers.network import reserve_port
-from lab.servers.process import KeeperHandle
 
 ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).parent), "PATH": os.environ["PATH"]}
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from coterie import App
 from coterie._core.ports.context import current
@@ -57,15 +56,11 @@ class Shop:
             await asyncio.sleep(0.05)
         return await paid.get("all", 0)
 
+    async def starts(self) -> int:
+        """Return how often this process has started the app."""
+        return len(opened)
+
     async def refund(self) -> None: ...
 
 
 shop = client(app, Shop)
-_handlers: list[Any] = []
-
-
-def handler(event: Any, context: Any) -> Any:
-    from mangum import Mangum
-
-    _handlers[:] = _handlers or [Mangum(app.asgi(member=False), lifespan="off")]
-    return _handlers[0](event, context)

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import re
+import runpy
 import signal
+import sys
 from base64 import b64decode
 from pathlib import Path
 from typing import Any
@@ -13,7 +17,7 @@ import httpx
 import psutil
 import pytest
 from lab import servers as lab
-from lambda_emulator import Emulator, until
+from lambda_emulator import ENVIRONMENT, Emulator, until
 from requirements import not_tested
 from serverless import app, opened, paid
 
@@ -23,6 +27,14 @@ from coterie.errors import InvalidConfiguration
 
 TOKEN = "a-token-of-some-length"
 HEADERS = {"host": "shop.example", "content-type": "application/json", "authorization": f"Bearer {TOKEN}"}
+GUIDE = Path(__file__).parents[4] / "docs" / "tasks.md"
+
+
+def copy_from_guide(name: str, folder: Path) -> Path:
+    """Write the guide's snippet `name` into `folder`, unchanged, and return its path."""
+    [snippet] = re.findall(rf"```python\n(# {re.escape(name)}\n.*?)```", GUIDE.read_text(), re.DOTALL)
+    (folder / name).write_text(snippet)
+    return folder / name
 
 
 @pytest.mark.servers("postgres")
@@ -64,13 +76,18 @@ async def test_an_engine_in_the_sandbox_is_refused(tmp_path: Path) -> None:
 
 
 async def pay(emulator: Emulator, hold: Path, key: str) -> dict[str, Any]:
+    return await invoke(emulator, "/Shop/pay", {"hold": str(hold)}, HEADERS | {"idempotency-key": key})
+
+
+async def invoke(
+    emulator: Emulator, path: str, arguments: dict[str, str], headers: dict[str, str]
+) -> dict[str, Any]:
     """Invoke a sandbox as API Gateway would."""
-    headers = HEADERS | {"idempotency-key": key}
     event = {
         "version": "2.0",
-        "requestContext": {"http": {"method": "POST", "path": "/Shop/pay", "sourceIp": "192.0.2.1"}},
+        "requestContext": {"http": {"method": "POST", "path": path, "sourceIp": "192.0.2.1"}},
         "headers": headers | {"coterie-timeout": "60"},
-        "body": json.dumps({"hold": str(hold)}),
+        "body": json.dumps(arguments),
     }
     async with httpx.AsyncClient(timeout=200) as client:
         return (await client.post(emulator.url, json=event)).json()
@@ -82,10 +99,13 @@ async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
     tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     (hold := tmp_path / "hold").touch()
+    copy_from_guide("lambda_function.py", tmp_path)
+    (tmp_path / "shop.py").write_text("from serverless import app\n")
     one, other = (Emulator(request) for _ in range(2))
     async with lab.start("postgres") as server, app.connect(server.engine_url):
         options = {
-            "handler": "serverless.handler",
+            "handler": "lambda_function.handler",
+            "PYTHONPATH": os.pathsep.join([str(tmp_path), ENVIRONMENT["PYTHONPATH"]]),
             "COTERIE_ENGINE": server.engine_url,
             "COTERIE_HTTP_TOKEN": TOKEN,
         }
@@ -106,22 +126,25 @@ async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
             assert late["body"] == "1" or json.loads(b64decode(late["body"]))["outcome"] == "unknown"
             assert (await pay(one, hold, "order-7"))["body"] == "1"
             assert (await pay(one, hold, "order-8"))["body"] == "2"
+            assert (await invoke(one, "/Shop/starts", {}, HEADERS))["body"] == "1"  # Due to lifespan="off".
         assert await paid.get("all") == 2
 
 
 @pytest.mark.exhaustive
 @pytest.mark.servers("postgres")
-async def test_azure_functions_serve_the_app_through_their_adapter(tmp_path: Path) -> None:
+async def test_azure_functions_serve_the_app_through_their_adapter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     try:
         from azure import functions
     except ModuleNotFoundError:
         not_tested("azure-functions is not installed; run pip install azure-functions")
 
     async with lab.start("postgres") as server:
-        served = app.asgi(
-            config=NodeConfig(engine=server.engine_url, http="off", http_token=TOKEN), member=False
-        )
-        function_app = functions.AsgiFunctionApp(served)
+        monkeypatch.setenv("COTERIE_ENGINE", server.engine_url)
+        monkeypatch.setenv("COTERIE_HTTP_TOKEN", TOKEN)
+        monkeypatch.setitem(sys.modules, "shop", sys.modules["serverless"])
+        function_app = runpy.run_path(str(copy_from_guide("function_app.py", tmp_path)))["function_app"]
         (function,) = function_app.get_functions()
         request = functions.HttpRequest(
             "POST",

@@ -11,7 +11,7 @@ import lab
 import pytest
 from lab.conformance import store_fixture
 from lab.conformance.store.fixture import contents, put
-from lab.verify.suites import Places
+from lab.verify.suites import ScratchNamespaces
 
 from coterie._core.node.engines import open_engine
 from coterie.errors import InvalidArgument
@@ -37,7 +37,7 @@ async def test_each_check_gets_a_fresh_namespace_and_existing_data_is_untouched(
             assert await contents(used.store) == {}
             assert await put(used.store, "key") > 2  # The check had this place.
 
-        places = Places(cluster.url)
+        places = ScratchNamespaces(cluster.url)
         places.stem = told["left_behind"].removeprefix("schema=").removesuffix("*")
         async with store_fixture(open_engine, f"{cluster.url}?schema={places.stem}0") as taken:
             await put(taken.store, "key")

@@ -17,5 +17,5 @@ async def test_redis_loses_acknowledged_writes_when_a_replica_is_promoted() -> N
     assert lost.standing is Standing.OBSERVED
     assert lost.verdict.anomaly in {"vanished-element", "lost-element", "stale-read"}
     assert lost.why_not.startswith("failover: writes outlive power loss here")
-    assert "promoting a replica loses acknowledged writes" in " ".join(report.terms.notes)
+    assert "promoting a replica loses acknowledged writes" in " ".join(report.guarantees.notes)
     assert (report.exit_code(), report.exit_code(strict=True)) == (0, 1)

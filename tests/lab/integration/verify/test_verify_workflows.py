@@ -8,7 +8,7 @@ import pytest
 from lab.verify import Fault, Standing, System, VerifyConfig, verify
 from lab.verify.judge import PROGRESS
 from lab.verify.systems.nodes import NodeSystem
-from lab.verify.systems.processes import ProcessSystem
+from lab.verify.systems.sqlite import ProcessSystem
 from seeds import exhaustive
 
 NODES = Path(__file__).with_name("broken_nodes.py")

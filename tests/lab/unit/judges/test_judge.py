@@ -19,10 +19,10 @@ from coterie._core.ports.context import CURRENT, Call
 from coterie._core.ports.store import ChangeBatch, Check, Commit, Entry, Fence, Put
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import Conflict, Fenced, Outcome, Unavailable
-from coterie.testing.simulation.program.broken import Broken
-from coterie.testing.simulation.program.notebook import Notebook
-from coterie.testing.simulation.program.recording import RecordedStore
-from coterie.testing.simulation.program.watching import Holders, recorders
+from coterie.testing.simulation.program.checks.broken import BrokenPromise
+from coterie.testing.simulation.program.recording.history import SimulationHistory
+from coterie.testing.simulation.program.recording.observers import LockHolders, recorders
+from coterie.testing.simulation.program.recording.ports import RecordedStore
 
 PREFIX = "shop/map/stock/"
 A, B = PREFIX + "a", PREFIX + "b"
@@ -33,14 +33,14 @@ class Lab:
 
     def __init__(self) -> None:
         ticks = itertools.count()
-        self.book = Notebook("shop", lambda: next(ticks))
+        self.book = SimulationHistory("shop", lambda: next(ticks))
         self.inner = MemoryStore(clock=SystemClock())
         self.store = RecordedStore(self.inner, self.book, "node-1", None)
 
     async def put(self, key: str, value: bytes, *checks: Check) -> int:
         return await self.store.commit(Commit((Put(key, value),), (), checks))
 
-    def verdict(self) -> Broken | None:
+    def verdict(self) -> BrokenPromise | None:
         return judge(self.book)
 
 
@@ -181,7 +181,9 @@ def app_on(lab: Lab) -> tuple[App, Any, Transactional[[], None], Call]:
         txn.put(stock, "a", one + other + 1)
 
     interleaved: list[Callable[[], Any]] = []
-    operations = Operations(recorders("node-1", lab.book, Holders(lambda prefix: ChangeBatch(0, (), True))))
+    operations = Operations(
+        recorders("node-1", lab.book, LockHolders(lambda prefix: ChangeBatch(0, (), True)))
+    )
     entropy = SystemEntropy()
     bindings = {
         (MapBinding, stock): MapBinding(stock, lab.store, PREFIX, entropy, operations),
@@ -203,7 +205,7 @@ async def test_a_transaction_that_runs_again_after_a_conflict_is_right(lab: Lab)
 def test_calls_reach_their_handler_at_most_once_and_not_when_they_are_refused() -> None:
     def verdict(*handlers: str, outcome: str = "ok", refused: bool = False) -> str | None:
         ticks = itertools.count()
-        book = Notebook("shop", lambda: next(ticks))
+        book = SimulationHistory("shop", lambda: next(ticks))
         call = book.call("buyer-1", "Shop.buy", "node-1", quiet=False)
         for host in handlers:
             ran = book.begin(host, "handle", call.key)
@@ -227,7 +229,7 @@ def test_calls_reach_their_handler_at_most_once_and_not_when_they_are_refused() 
 
 
 def test_a_full_recording_is_inconclusive() -> None:
-    book = Notebook("shop", lambda: 0, limit=1)
+    book = SimulationHistory("shop", lambda: 0, limit=1)
     for _ in range(3):
         book.keep(book.begin("node-1", "get", "stock/a"))
     broken = judge(book)
@@ -237,9 +239,9 @@ def test_a_full_recording_is_inconclusive() -> None:
 
 @pytest.mark.parametrize("ends_late", [False, True])
 def test_a_read_of_an_unrecorded_write_is_not_a_violation(ends_late: bool) -> None:
-    """A read that is under way when the notebook is full may see a write that began later."""
+    """A read that is under way when the history is full may see a write that began later."""
     ticks = itertools.count()
-    book = Notebook("shop", lambda: next(ticks), limit=1)
+    book = SimulationHistory("shop", lambda: next(ticks), limit=1)
     read = book.begin("node-1", "get", "stock/a")
     book.keep(read)
     if not ends_late:
@@ -274,11 +276,11 @@ async def test_a_write_that_a_fence_should_have_refused_is_found(lab: Lab) -> No
 
 
 class Till:
-    """Calls of one idempotent method, and its runs, as a notebook has them."""
+    """Calls of one idempotent method, and its runs, as a history has them."""
 
     def __init__(self) -> None:
         ticks = itertools.count()
-        self.book = Notebook("shop", lambda: next(ticks))
+        self.book = SimulationHistory("shop", lambda: next(ticks))
 
     def run(self, host: str, key: str = "k") -> Callable[[], None]:
         ran = self.book.begin(host, "run", "Till.spend", key)
@@ -295,7 +297,7 @@ class Till:
 
         return end
 
-    def verdict(self) -> Broken | None:
+    def verdict(self) -> BrokenPromise | None:
         return judge(self.book)
 
 

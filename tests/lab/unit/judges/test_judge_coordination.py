@@ -8,28 +8,33 @@ import pytest
 from lab.judges.notebook import judge
 
 from coterie._core.ports.store import Fence
-from coterie.testing.simulation.program.evidence import Acquired, FencedWrite, Noted, Ran
-from coterie.testing.simulation.program.notebook import Notebook
+from coterie.testing.simulation.program.recording.entries import (
+    FencedWrite,
+    LockAcquisition,
+    RecordedOperation,
+    TickRun,
+)
+from coterie.testing.simulation.program.recording.history import SimulationHistory
 
 
-class Book(Notebook):
-    """A notebook with one operation after the other."""
+class Book(SimulationHistory):
+    """A history with one operation after the other."""
 
     def __init__(self, *, limit: int = 500_000) -> None:
         ticks = itertools.count()
         super().__init__("shop", lambda: next(ticks), limit=limit)
 
-    def done(self, host: str, f: str, key: str, result: object = None) -> Noted:
+    def done(self, host: str, f: str, key: str, result: object = None) -> RecordedOperation:
         noted = self.begin(host, f, key)
         self.ok(noted, result)
         return noted
 
     def acquire(self, host: str, token: int) -> None:
         noted = self.done(host, "acquire", "lock/till", token)
-        self.add(Acquired(noted, token, False, 1, "shop/lock/lock/till"), self.acquired)
+        self.add(LockAcquisition(noted, token, False, 1, "shop/lock/lock/till"), self.acquired)
 
     def run(self, host: str, due: float, token: int, *, attempt: int = 1, again: bool = True) -> None:
-        self.add(Ran(self.done(host, "run", "report"), due, attempt, token, again), self.ran)
+        self.add(TickRun(self.done(host, "run", "report"), due, attempt, token, again), self.ran)
 
     def sentence(self) -> str | None:
         broken = judge(self)
@@ -77,8 +82,8 @@ def test_a_tick_that_is_left_alone_after_a_crash_is_run_once() -> None:
 def test_a_tick_whose_run_is_over_is_not_run_again() -> None:
     book = Book()
     book.run("node-1", 10.0, 3)
-    book.note_over("report", 10.0, 5)
-    book.note_over("report", 10.0, 9)  # It stays in the record for a while.
+    book.record_tick_finished("report", 10.0, 5)
+    book.record_tick_finished("report", 10.0, 9)  # It stays in the record for a while.
     assert book.sentence() is None
     book.run("node-2", 10.0, 7, attempt=2)
     assert book.sentence() == "schedules: node-2 ran 'report' for the tick 10.000, whose run was over"
@@ -87,10 +92,10 @@ def test_a_tick_whose_run_is_over_is_not_run_again() -> None:
 def test_ticks_that_are_over_are_kept_up_to_a_limit() -> None:
     book = Book(limit=3)
     for tick in range(3):
-        book.note_over("report", tick, tick + 1)
-        book.note_over("report", tick, tick + 2)
+        book.record_tick_finished("report", tick, tick + 1)
+        book.record_tick_finished("report", tick, tick + 2)
     assert (len(book.over), book.sentence()) == (3, None)
-    book.note_over("report", 3.0, 9)
+    book.record_tick_finished("report", 3.0, 9)
     assert len(book.over) == 3
     assert "evidence: the universe had more operations than are recorded" in str(book.sentence())
 
@@ -104,7 +109,7 @@ def test_a_tick_is_tried_again_only_under_a_new_claim_and_after_a_failure(
     book = Book()
     failed = book.begin("node-1", "run", "report")
     book.error(failed, ConnectionError())
-    book.add(Ran(failed, 10.0, 1, 3, True), book.ran)
+    book.add(TickRun(failed, 10.0, 1, 3, True), book.ran)
     book.run(host, 10.0, token)
     assert (book.sentence() is None) == accepted
     book.run(host, 10.0, token)

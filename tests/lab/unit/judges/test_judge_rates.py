@@ -11,8 +11,8 @@ from lab.judges.rates import not_judged
 
 from coterie.services.resilience import Rate
 from coterie.testing.simulation.host.environment import Stretch
-from coterie.testing.simulation.program.evidence import Passed
-from coterie.testing.simulation.program.notebook import Notebook
+from coterie.testing.simulation.program.recording.entries import RateGrant
+from coterie.testing.simulation.program.recording.history import SimulationHistory
 
 RATE = Rate(rate=10, per=1.0, burst=8)
 HOSTS = 2
@@ -20,8 +20,8 @@ AT_ONCE = 8 + HOSTS * 2 + 1
 """The burst, a batch of a quarter of it for each host, and what is forgiven for rounding."""
 
 
-class Book(Notebook):
-    """A notebook with a clock that is set by hand."""
+class Book(SimulationHistory):
+    """A history with a clock that is set by hand."""
 
     def __init__(self, *, rate: Rate = RATE, limit: int = 500_000) -> None:
         super().__init__("shop", lambda: round(self.now_s * 1e9), limit=limit)
@@ -33,7 +33,7 @@ class Book(Notebook):
         rated = self.asked("api", key, self.rate, host, units)
         noted = self.begin(host, "acquire", f"api/{key}", units)
         self.ok(noted)
-        self.let_through(rated, Passed(noted, units))
+        self.let_through(rated, RateGrant(noted, units))
 
     def set_off(self, host: str, *stretches: tuple[float, float]) -> None:
         """Let the clock of a host be off by so much from such a time on."""

@@ -9,19 +9,23 @@ from lab.judges.notebook import judge
 
 from coterie._core.ports.store import Commit, Put
 from coterie.errors import Outcome, Unavailable
-from coterie.testing.simulation.program.evidence import Committed, Noted, Scanned
-from coterie.testing.simulation.program.notebook import Notebook
+from coterie.testing.simulation.program.recording.entries import (
+    ObservedCommit,
+    ObservedScan,
+    RecordedOperation,
+)
+from coterie.testing.simulation.program.recording.history import SimulationHistory
 
 
-class Book(Notebook):
-    """A notebook of the map `stock`, with a Store that gives revisions from 1."""
+class Book(SimulationHistory):
+    """A history of the map `stock`, with a Store that gives revisions from 1."""
 
     def __init__(self) -> None:
         ticks = itertools.count()
         super().__init__("shop", lambda: next(ticks))
         self.revision = 0
 
-    def write(self, name: str, value: bytes | None) -> tuple[list[Noted], Committed]:
+    def write(self, name: str, value: bytes | None) -> tuple[list[RecordedOperation], ObservedCommit]:
         """Begin to put or delete an entry."""
         key = f"shop/map/stock/{name}"
         commit = Commit((), (key,)) if value is None else Commit((Put(key, value),))
@@ -33,21 +37,21 @@ class Book(Notebook):
     def delete(self, name: str) -> int:
         return self.acknowledge(*self.write(name, None))
 
-    def acknowledge(self, parts: list[Noted], whole: Committed) -> int:
+    def acknowledge(self, parts: list[RecordedOperation], whole: ObservedCommit) -> int:
         self.revision += 1
         self.committed(parts, whole, self.revision)
         return self.revision
 
-    def lose(self, parts: list[Noted], whole: Committed) -> None:
+    def lose(self, parts: list[RecordedOperation], whole: ObservedCommit) -> None:
         self.not_committed(parts, whole, Unavailable("gone", outcome=Outcome.UNKNOWN))
 
-    def scan(self, prefix: str = "") -> Scanned:
+    def scan(self, prefix: str = "") -> ObservedScan:
         """Begin a scan."""
-        scan = Scanned(self.begin("node-2", "scan", f"stock/{prefix}"), f"shop/map/stock/{prefix}")
+        scan = ObservedScan(self.begin("node-2", "scan", f"stock/{prefix}"), f"shop/map/stock/{prefix}")
         self.add(scan, self.scanned)
         return scan
 
-    def find(self, scan: Scanned, *found: tuple[str, int], whole: bool = True) -> None:
+    def find(self, scan: ObservedScan, *found: tuple[str, int], whole: bool = True) -> None:
         """Let a scan find entries, and come to its end."""
         for name, version in found:
             super().found(scan, f"shop/map/stock/{name}", version)

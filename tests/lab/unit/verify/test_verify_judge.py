@@ -7,15 +7,15 @@ from dataclasses import replace
 import msgspec
 import pytest
 from lab.verify import WORKLOADS, Standing
+from lab.verify.guarantees import DeclaredGuarantees
 from lab.verify.judge import judge, judge_progress
-from lab.verify.terms import Terms
 
 from coterie._core.ports import Consistency, Durability
 from coterie.testing.history import History, HistoryRecord
 
-FULL = Terms(store_durability=Durability.MACHINE_LOSS, log_durability=Durability.MACHINE_LOSS)
-SYNCED = Terms(store_durability=Durability.POWER_LOSS, log_durability=Durability.POWER_LOSS)
-VOLATILE = Terms(store_durability=Durability.NONE, log_durability=Durability.POWER_LOSS)
+FULL = DeclaredGuarantees(store_durability=Durability.MACHINE_LOSS, log_durability=Durability.MACHINE_LOSS)
+SYNCED = DeclaredGuarantees(store_durability=Durability.POWER_LOSS, log_durability=Durability.POWER_LOSS)
+VOLATILE = DeclaredGuarantees(store_durability=Durability.NONE, log_durability=Durability.POWER_LOSS)
 
 
 def history(*operations: tuple[str, str, object]) -> History:
@@ -37,7 +37,7 @@ LOST = history(("add", "1", None), ("read", "", []))
 
 
 @pytest.mark.parametrize(
-    ("recorded", "terms", "faults", "standing"),
+    ("recorded", "guarantees", "faults", "standing"),
     [
         (GOOD, FULL, {"kill", "failover"}, Standing.KEPT),
         (LOST, FULL, {"kill", "failover"}, Standing.BROKEN),
@@ -51,9 +51,9 @@ LOST = history(("add", "1", None), ("read", "", []))
     ],
 )
 def test_a_lost_write_is_judged_by_the_promised_durability(
-    recorded: History, terms: Terms, faults: set[str], standing: Standing
+    recorded: History, guarantees: DeclaredGuarantees, faults: set[str], standing: Standing
 ) -> None:
-    [judgement] = judge(WORKLOADS["set"], recorded, terms, faults)
+    [judgement] = judge(WORKLOADS["set"], recorded, guarantees, faults)
     assert judgement.standing is standing
     assert bool(judgement.why_not) is (standing in {Standing.OBSERVED, Standing.NOT_OBSERVED})
 

@@ -143,4 +143,4 @@ def test_the_final_reads_cover_everything_that_was_written(workload: str) -> Non
             return {key for action in some for _, key, _ in action.value}
         return {action.key or "" for action in some}
 
-    assert keys(WORKLOADS[workload].closing(used)) == keys(used)
+    assert keys(WORKLOADS[workload].final_reads(used)) == keys(used)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 from lab.verify.judge import judge
-from verify_kit import FAILOVER, TERMS, report
+from verify_kit import FAILOVER, GUARANTEES, report
 
 from coterie.testing.history import History
 
@@ -65,7 +65,7 @@ def test_an_undecided_or_interrupted_run_is_not_ok() -> None:
     assert report(interrupted=True).to_json()["verdict"] == "inconclusive"
     told = report()
     [part] = told.parts
-    nothing = replace(part, judgements=tuple(judge(part.workload, History([]), TERMS, ())))
+    nothing = replace(part, judgements=tuple(judge(part.workload, History([]), GUARANTEES, ())))
     assert replace(told, parts=(nothing,)).to_json()["verdict"] == "inconclusive"
 
 

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from lab.verify import WORKLOADS, Report, VerifyConfig
+from lab.verify.guarantees import DeclaredGuarantees
 from lab.verify.judge import judge, judge_progress
 from lab.verify.nemesis import InjectedFault
-from lab.verify.report import Part
+from lab.verify.report import WorkloadReport
 from lab.verify.tally import Tally
-from lab.verify.terms import Terms
 
 from coterie._core.ports import Durability
 from coterie.errors import Outcome, Unavailable
 from coterie.testing.history import History, HistoryRecord
 
-TERMS = Terms(
+GUARANTEES = DeclaredGuarantees(
     store_durability=Durability.POWER_LOSS, log_durability=Durability.POWER_LOSS, notes=("A <note>.",)
 )
 SECOND = 1_000_000_000
@@ -43,11 +43,14 @@ def report(
     """Return the report of a run of one workload."""
     workload, history = WORKLOADS["set"], set_history(lost=lost)
     kinds = {done.kind for done in faults}
-    part = Part(
+    part = WorkloadReport(
         workload=workload,
         history=history,
         tally=Tally.of(history.intervals, until_s=5.0, worked_s=4.0),
-        judgements=(*judge(workload, history, TERMS, kinds), judge_progress("set", [], 30, TERMS, kinds)),
+        judgements=(
+            *judge(workload, history, GUARANTEES, kinds),
+            judge_progress("set", [], 30, GUARANTEES, kinds),
+        ),
         recovered_s=0.5,
     )
     return Report(
@@ -56,7 +59,7 @@ def report(
         version="7.0",
         origin="a wheel",
         members=3,
-        terms=TERMS,
+        guarantees=GUARANTEES,
         plan=(),
         faults=faults,
         parts=(part,),

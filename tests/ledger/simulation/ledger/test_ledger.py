@@ -34,8 +34,8 @@ from coterie.errors import (
     Unavailable,
 )
 from coterie.events import Event, Topic
-from coterie.events.facts import facts_of
-from coterie.events.formats import CloudEvents, Json
+from coterie.events.formats.base import CloudEvents, Json
+from coterie.events.ops.facts import facts_of
 from coterie.ledger import Ledger, verify_receipt
 from coterie.ledger.receipts import Proof
 from coterie.ledger.records import id_key

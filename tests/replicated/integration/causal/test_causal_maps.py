@@ -20,9 +20,9 @@ from coterie._core.concurrency.background import cancel_and_wait
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotHereYet, Outcome, Unavailable
 from coterie.replicated import CausalMap, PNCounter, Register, ReplicationBlock
 from coterie.replicated.crdt import Delta
-from coterie.replicated.merged import frontier
-from coterie.replicated.merged.changes import ReplicaChange
+from coterie.replicated.merged.access import frontier
 from coterie.replicated.merged.spec import CAUSAL
+from coterie.replicated.merged.state.changes import ReplicaChange
 from coterie.testing import Cluster
 
 LONG_S = 300

@@ -18,7 +18,7 @@ from coterie.actors import Actor, actor
 from coterie.errors import Conflict
 from coterie.replicated import AddWinsSet, EventualMap, PNCounter, edge_of
 from coterie.replicated.merged.block import ReplicationBlock
-from coterie.replicated.merged.logged import Logged
+from coterie.replicated.merged.state.log_state import LogState
 from coterie.services import Policy, client, idempotent, service
 from coterie.testing import Cluster
 
@@ -108,7 +108,7 @@ class Halls(Cluster):
     def url(self, index: int = 0) -> str:
         return self.nodes[index].http_address.replace("http", "ws")
 
-    def log(self, name: str, index: int = 0) -> Logged:
+    def log(self, name: str, index: int = 0) -> LogState:
         """Return what a node has read of a map in the engine."""
         return self.nodes[index].runtime.block(ReplicationBlock).followers[name].replica.logged
 

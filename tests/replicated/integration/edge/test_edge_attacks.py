@@ -28,11 +28,15 @@ from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import Overloaded, PermissionDenied, TooLarge, Unavailable
 from coterie.peers.tcp.links import TcpLinks
 from coterie.replicated import EdgeSettings, edge_of
-from coterie.replicated.edge import centre_block, checks, quotas, relay, session
-from coterie.replicated.edge.centre_block import CentreBlock
-from coterie.replicated.edge.connection import CentreConnection
-from coterie.replicated.edge.connection import connect as connect_as_edge
-from coterie.replicated.edge.protocol import (
+from coterie.replicated.edge.centre import block as centre_block
+from coterie.replicated.edge.centre import checks, quotas, relay, session
+from coterie.replicated.edge.centre.block import CentreBlock
+from coterie.replicated.edge.centre.session import EdgeSession
+from coterie.replicated.edge.device.connection import CentreConnection
+from coterie.replicated.edge.device.connection import connect as connect_as_edge
+from coterie.replicated.edge.device.websocket import dial
+from coterie.replicated.edge.settings import edge_directory
+from coterie.replicated.edge.shared.protocol import (
     FIRST_WRITER,
     SYNC,
     EdgeHello,
@@ -45,10 +49,7 @@ from coterie.replicated.edge.protocol import (
     SyncRequest,
     Traffic,
 )
-from coterie.replicated.edge.session import EdgeSession
-from coterie.replicated.edge.settings import edge_directory
-from coterie.replicated.edge.websocket import dial
-from coterie.replicated.merged.patches import Patch
+from coterie.replicated.merged.state.patches import Patch
 
 MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
 

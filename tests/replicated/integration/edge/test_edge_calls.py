@@ -22,7 +22,7 @@ from coterie.errors import (
     Unsupported,
 )
 from coterie.replicated import EdgesBlock, edge_of
-from coterie.replicated.edge.centre_block import CentreBlock
+from coterie.replicated.edge.centre.block import CentreBlock
 from coterie.services import client, idempotency_key
 from coterie.testing import Cluster
 

@@ -37,13 +37,14 @@ from coterie.replicated import (
     edge_of,
     this_edge,
 )
-from coterie.replicated.edge import client, copy, feeds
 from coterie.replicated.edge.admin import edges
-from coterie.replicated.edge.connection import CentreConnection
-from coterie.replicated.edge.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
+from coterie.replicated.edge.centre import feeds
+from coterie.replicated.edge.device import client, copy
+from coterie.replicated.edge.device.connection import CentreConnection
 from coterie.replicated.edge.settings import edge_directory
-from coterie.replicated.merged import keeper
-from coterie.replicated.merged.journal import FileJournal
+from coterie.replicated.edge.shared.protocol import FIRST_WRITER, MAX_UPDATE_ENTRIES
+from coterie.replicated.merged.persistence import compactor
+from coterie.replicated.merged.persistence.journal import FileJournal
 from coterie.testing import Cluster
 
 
@@ -101,7 +102,7 @@ async def test_sync_traffic_depends_on_the_difference_and_not_on_history_or_size
 
 
 async def test_an_absent_edge_holds_nothing_back_and_a_reset_stays() -> None:
-    with patch.object(keeper, "TIDY_S", 0.01):
+    with patch.object(compactor, "COMPACT_EVERY_S", 0.01):
         async with Halls() as c:
             edge, log = await c.add_edge("a", "counts=a/"), c.log("counts")
             for key in ("a/continued", "a/old"):
@@ -110,7 +111,7 @@ async def test_an_absent_edge_holds_nothing_back_and_a_reset_stays() -> None:
             await edge_of(edge).sleep()
             for key in ("a/continued", "a/old"):
                 await counts.delete(key, durable=True)
-            with patch.object(keeper, "MARK_S", 0):
+            with patch.object(compactor, "MARK_S", 0):
                 await until(lambda: not len(log.table))
             await on(edge, add("a/continued", 1))
             await resync(edge)

@@ -12,8 +12,8 @@ from seeds import exhaustive
 from coterie.replicated.crdt import EMPTY, CrdtEntries
 from coterie.testing.simulation import UniverseRequest, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
-from coterie.testing.simulation.program.evidence import Noted
-from coterie.testing.simulation.program.merged import DeltaWrite, KeyHistory, Past
+from coterie.testing.simulation.program.checks.merged_oracle import CausalPast, DeltaWrite, KeyHistory
+from coterie.testing.simulation.program.recording.entries import RecordedOperation
 
 HERE = Path(__file__).parent
 PATH = (str(HERE), *sys.path)
@@ -61,29 +61,31 @@ def test_the_oracle_forgets_a_write_whose_dot_is_used_again() -> None:
     history, (refused, stored) = KeyHistory(), (CrdtEntries.of([(path, 7, 1, b"")]) for path in (b"a", b"b"))
     history.add((7, 1), EMPTY, refused, 0)
     history.add((7, 1), EMPTY, stored, 1)
-    assert history.check(Noted("a", "get", "k", None, 0, 0), stored, history.writes.values()) is None
+    assert (
+        history.check(RecordedOperation("a", "get", "k", None, 0, 0), stored, history.writes.values()) is None
+    )
 
 
-def _after(past: Past, bit: int = 2) -> Past:
+def _after(past: CausalPast, bit: int = 2) -> CausalPast:
     """Return the past of a new session that has read a write made with `past`."""
-    return Past().after_reading(DeltaWrite(bit, set(), set(), past=past))
+    return CausalPast().after_reading(DeltaWrite(bit, set(), set(), past=past))
 
 
 @pytest.mark.parametrize(
     ("past", "guarantee"),
     [
-        (Past(written=1), "read-your-writes"),
-        (Past(read=1), "monotonic-reads"),
-        (_after(Past(written=1)), "monotonic-writes"),
-        (_after(Past(read=1)), "writes-follow-reads"),
-        (_after(_after(Past(read=1)), 4), "causal-order"),
+        (CausalPast(written=1), "read-your-writes"),
+        (CausalPast(read=1), "monotonic-reads"),
+        (_after(CausalPast(written=1)), "monotonic-writes"),
+        (_after(CausalPast(read=1)), "writes-follow-reads"),
+        (_after(_after(CausalPast(read=1)), 4), "causal-order"),
     ],
 )
-def test_the_oracle_names_the_guarantee(past: Past, guarantee: str) -> None:
+def test_the_oracle_names_the_guarantee(past: CausalPast, guarantee: str) -> None:
     history, written, read = (
         KeyHistory(),
         CrdtEntries.of([(b"path", 7, 1, b"")]),
-        Noted("a", "get", "k", None, 0, 0),
+        RecordedOperation("a", "get", "k", None, 0, 0),
     )
     history.add((7, 1), EMPTY, written, 0)
     assert history.check_session(read, written, past) is None

@@ -26,8 +26,10 @@ from coterie.replicated import (
     RemoveWinsSet,
     Seen,
 )
-from coterie.replicated.merged import changes, follower, frontier, journal, keeper, replica
-from coterie.replicated.merged.follower import ReplicaFollower
+from coterie.replicated.merged.access import frontier
+from coterie.replicated.merged.persistence import compactor, follower, journal
+from coterie.replicated.merged.persistence.follower import ReplicaFollower
+from coterie.replicated.merged.state import changes, replica
 from coterie.services import client, service
 from coterie.testing import Simulation
 
@@ -39,7 +41,7 @@ SMALL_LIMITS: tuple[tuple[Any, dict[str, float]], ...] = (
     (follower, {"_STUCK_S": 0.05}),  # Nodes gossip although the engine is only slow.
     (replica, {"_RECENT_BYTES": 1500}),  # A peer that is behind needs the engine.
     (journal, {"MIN_CHECKPOINT_BYTES": 500}),
-    (keeper, {"TIDY_S": 0.3, "MIN_LOG_BYTES": 0}),  # A node that is behind needs a snapshot.
+    (compactor, {"COMPACT_EVERY_S": 0.3, "MIN_LOG_BYTES": 0}),  # A node that is behind needs a snapshot.
     (frontier, {"_MAX_DOTS": 1}),
 )
 

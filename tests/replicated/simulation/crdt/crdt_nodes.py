@@ -68,7 +68,7 @@ class Nodes(Cluster):
         logs = self.block(index).storage.logs.values()
         return sum(len(log.view.get(key)) for log in logs for key, _ in log.view.snapshot().items())
 
-    def keeper(self) -> int:
+    def compactor(self) -> int:
         return min(range(len(self.nodes)), key=lambda index: self.nodes[index].runtime.id)
 
     def link(self, name: str, *, up: bool) -> None:

@@ -17,8 +17,8 @@ from virtual import simulate, until
 
 from coterie.errors import InvalidConfiguration
 from coterie.replicated import AddWinsSet, PNCounter, Register, RemoveWinsSet, crdt
-from coterie.replicated.merged import keeper
 from coterie.replicated.merged.block import ReplicationBlock
+from coterie.replicated.merged.persistence import compactor
 from coterie.testing.review.compatibility import Compatibility, compare
 
 YEAR_S = 365 * 86_400
@@ -27,13 +27,13 @@ YEAR_S = 365 * 86_400
 @pytest.fixture(autouse=True)
 def short_horizon(monkeypatch: pytest.MonkeyPatch) -> None:
     """The horizon is five seconds."""
-    monkeypatch.setattr(keeper, "MARK_S", 0.5)
-    monkeypatch.setattr(keeper, "TIDY_S", 0.7)
+    monkeypatch.setattr(compactor, "MARK_S", 0.5)
+    monkeypatch.setattr(compactor, "COMPACT_EVERY_S", 0.7)
 
 
 @pytest.mark.parametrize("options", [{}, {"consistency": "causal"}])
 def test_deleted_keys_leave_nothing(options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "_SLICE", 3)
+    monkeypatch.setattr(compactor, "_BATCH_KEYS", 3)
 
     async def scenario() -> None:
         async with Nodes(New, 3, **options) as nodes:
@@ -50,7 +50,7 @@ def test_deleted_keys_leave_nothing(options: dict[str, Any], monkeypatch: pytest
 
 async def tombstones_wait_for_a_node_that_is_cut_off() -> None:
     async with Nodes(New) as nodes:
-        lead, other = nodes.keeper(), 1 - nodes.keeper()
+        lead, other = nodes.compactor(), 1 - nodes.compactor()
         await nodes.on(other).put("k", {"likes": 10}, durable=True)
         await nodes.on(lead).get("k", fresh=True)
         nodes.link(nodes.nodes[other].name, up=False)
@@ -70,7 +70,7 @@ async def tombstones_wait_for_a_node_that_is_cut_off() -> None:
 
 async def a_node_that_returns_after_the_horizon_adds_only_what_is_new(**options: Any) -> None:
     async with Nodes(New, **options) as nodes:
-        lead, other = nodes.keeper(), 1 - nodes.keeper()
+        lead, other = nodes.compactor(), 1 - nodes.compactor()
         late = nodes.nodes[other].name
         await nodes.on(other).put("k", {"likes": 10, "members": ["bob"], "body": "hi"}, durable=True)
         await nodes.on(lead).get("k", fresh=True)

@@ -13,7 +13,8 @@ from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.kernel.runtime import Block
 from coterie._core.ports.context import CURRENT, Call
 from coterie.replicated import AddWinsSet, Edge, EventualMap, PNCounter, Record
-from coterie.replicated.edge import client, copy, feeds
+from coterie.replicated.edge.centre import feeds
+from coterie.replicated.edge.device import client, copy
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import HostWatcher, run_edge, run_node
 from coterie.testing.simulation.standin import StandIn

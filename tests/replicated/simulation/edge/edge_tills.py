@@ -47,6 +47,6 @@ async def no_order_counts_twice() -> bool:
 def never_uploads(trial: Trial) -> Scenario:
     """A mutant: an edge reports its updates as sent, but leaves out their entries."""
     pytest.MonkeyPatch().setattr(
-        "coterie.replicated.edge.copy._with_removals", lambda _pending, _added: ([], False)
+        "coterie.replicated.edge.device.copy._with_removals", lambda _pending, _added: ([], False)
     )
     return scenario(trial)

@@ -17,8 +17,8 @@ from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.store import Commit, Put
 from coterie.replicated import AddWinsSet, EventualMap, MergedMap, PNCounter
 from coterie.replicated.merged.block import ReplicationBlock
-from coterie.replicated.merged.replica import Replica
-from coterie.replicated.merged.storage import Storage
+from coterie.replicated.merged.persistence.storage import Storage
+from coterie.replicated.merged.state.replica import Replica
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import DATA, connected, open_ports
 from coterie.testing.simulation.standin import StandIn

@@ -12,9 +12,9 @@ from replicated_kit import copied_map
 from coterie import App
 from coterie.errors import CorruptData, InvalidConfiguration
 from coterie.replicated import EventualMap, MergedMap, PNCounter
-from coterie.replicated.edge.client import PATIENCE_S
-from coterie.replicated.edge.protocol import SILENCE_S
-from coterie.replicated.merged import follower, keeper
+from coterie.replicated.edge.device.client import PATIENCE_S
+from coterie.replicated.edge.shared.protocol import SILENCE_S
+from coterie.replicated.merged.persistence import compactor, follower
 
 YEAR_S = 365 * 86_400
 RESTORED = "the engine was restored or replaced"
@@ -22,8 +22,8 @@ RESTORED = "the engine was restored or replaced"
 
 @pytest.fixture(autouse=True)
 def frequent_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "TIDY_S", 1)
-    monkeypatch.setattr(keeper, "MIN_LOG_BYTES", 0)
+    monkeypatch.setattr(compactor, "COMPACT_EVERY_S", 1)
+    monkeypatch.setattr(compactor, "MIN_LOG_BYTES", 0)
 
 
 @simulated
@@ -83,7 +83,7 @@ async def test_keys_expire_on_all_nodes(site: Site, consistency: str) -> None:
     await asyncio.sleep(12)
     await site.on("x", visits.update("busy", PNCounter.add))
     await asyncio.sleep(11)
-    assert await site.contents("c", visits) == {}  # It needs no keeper for that.
+    assert await site.contents("c", visits) == {}  # It needs no compactor for that.
     assert await site.on("c", visits.update("again", PNCounter.add)) == 1
     site.world.heal()
     await site.agree("abcx", {"busy": 6, "again": 1}, visits)
@@ -96,7 +96,8 @@ async def test_keys_expire_on_all_nodes(site: Site, consistency: str) -> None:
 async def test_a_key_that_is_written_during_an_outage_does_not_expire(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie.replicated.merged.changes._BATCH_BYTES", 1)  # The tail takes many records.
+    # The undelivered changes take many records.
+    monkeypatch.setattr("coterie.replicated.merged.state.changes._BATCH_BYTES", 1)
     program, visits = expiring(ttl_s=8)
     await site.start("a", program)
     await site.on("a", visits.put("k", 100, durable=True))
@@ -123,7 +124,7 @@ async def test_a_write_without_ttl_ends_an_earlier_deadline(site: Site) -> None:
 
 
 async def fall_behind(site: Site, visits: MergedMap[PNCounter], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pause the keeper, while the Log gets many pages of records. The last one adds 1 to the key `k`."""
+    """Pause the compactor, while the Log gets many pages of records. The last one adds 1 to the key `k`."""
     monkeypatch.setattr(follower, "_PAGE", 4)
     site.world.pause("a")
     for key in "x" * 40 + "k":
@@ -131,7 +132,7 @@ async def fall_behind(site: Site, visits: MergedMap[PNCounter], monkeypatch: pyt
 
 
 @simulated
-async def test_a_keeper_that_lags_does_not_expire_a_key_that_was_written_again(
+async def test_a_compactor_that_lags_does_not_expire_a_key_that_was_written_again(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program, visits = expiring(ttl_s=8)
@@ -147,7 +148,7 @@ async def test_a_keeper_that_lags_does_not_expire_a_key_that_was_written_again(
 
 
 @simulated
-async def test_a_keeper_that_lags_does_not_lose_the_deletion_of_a_step(
+async def test_a_compactor_that_lags_does_not_lose_the_deletion_of_a_step(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program, visits = expiring()
@@ -280,10 +281,10 @@ async def test_a_fold_that_a_restore_has_interrupted_is_completed(
     def entries() -> int:
         return len(site.storage("a").logs["likes"].view.get("likes/k"))
 
-    monkeypatch.setattr(keeper, "MARK_S", 0.5)
+    monkeypatch.setattr(compactor, "MARK_S", 0.5)
     await site.start("ab", spread)
     await asyncio.gather(*(site.on(host, like("k", durable=True)) for host in "ab"))
-    await until(lambda: entries() == 3)  # The keeper has claimed both totals.
+    await until(lambda: entries() == 3)  # The compactor has claimed both totals.
     restore_store, restore_log = site.back_up()
     await site.on("a", like("lost", durable=True))
     await restore_store()
@@ -293,7 +294,7 @@ async def test_a_fold_that_a_restore_has_interrupted_is_completed(
 
 
 async def outgrow_the_snapshot(site: Site) -> dict[str, int]:
-    """Write so much that the keeper saves a snapshot and trims the Log. Return what was written."""
+    """Write so much that the compactor saves a snapshot and trims the Log. Return what was written."""
     keys = [f"{number}/{'x' * 200}" for number in range(10)]
     await site.on("a", like(*keys, durable=True))
     await asyncio.sleep(6)
@@ -343,7 +344,7 @@ async def test_nodes_continue_from_the_snapshot_if_the_end_of_the_log_is_lost(
 async def test_steps_count_once_after_the_log_has_lost_the_only_relay(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keeper, "TIDY_S", 3600)  # No snapshot has the relay either.
+    monkeypatch.setattr(compactor, "COMPACT_EVERY_S", 3600)  # No snapshot has the relay either.
     program, visits = expiring(ttl_s=None)
 
     @program.task
@@ -438,7 +439,7 @@ async def test_an_edge_counts_exactly_after_the_horizon(
     await asyncio.sleep(3 * SILENCE_S)  # No connection outlasts a real horizon.
     if reset:
         await site.on("a", likes.delete("k"))
-    monkeypatch.setattr(keeper, "MARK_S", 0.5)
+    monkeypatch.setattr(compactor, "MARK_S", 0.5)
     await until(lambda: len(site.storage("a").logs["likes"].view.get("likes/k")) == (0 if reset else 1))
     site.world.heal()
     await asyncio.sleep(60)

@@ -23,7 +23,7 @@ from seeds import exhaustive
 from coterie import App, CoterieError, step
 from coterie.replicated import AddWinsSet, EventualMap, MultiValue, PNCounter, Record
 from coterie.replicated.crdt.counters import spent_resets, totals
-from coterie.replicated.merged import journal, keeper
+from coterie.replicated.merged.persistence import compactor, journal
 
 HOSTS, KEYS, TICKS, TICK_S = "abc", "xy", 140, 0.25
 FAULTS = ("kill", "crash", "disk", "clone", "cut", "cut", "outage", "answers", "late", "restore", "restore")
@@ -222,8 +222,8 @@ async def universe(site: Site, seed: int) -> None:
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let snapshots, trims, checkpoints and the horizon all come within seconds."""
-    for name, value in (("MARK_S", 0.5), ("TIDY_S", 0.7), ("MIN_LOG_BYTES", 0)):
-        monkeypatch.setattr(keeper, name, value)
+    for name, value in (("MARK_S", 0.5), ("COMPACT_EVERY_S", 0.7), ("MIN_LOG_BYTES", 0)):
+        monkeypatch.setattr(compactor, name, value)
     monkeypatch.setattr(journal, "MIN_CHECKPOINT_BYTES", 2000)
 
 

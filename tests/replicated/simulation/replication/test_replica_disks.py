@@ -20,13 +20,13 @@ from coterie._core.system import SystemEntropy
 from coterie.errors import AlreadyExists, CorruptData, Outcome, ProtocolError, Unavailable
 from coterie.replicated import EventualMap, Register
 from coterie.replicated.crdt import EMPTY, delete
-from coterie.replicated.merged.changes import Layer, Mutator, ReplicaChange
-from coterie.replicated.merged.gossip import News
-from coterie.replicated.merged.keeper import TIDY_S
-from coterie.replicated.merged.logged import Delivered, Logged
-from coterie.replicated.merged.messenger import Contact
-from coterie.replicated.merged.replica import Replica
-from coterie.replicated.merged.storage import Storage
+from coterie.replicated.merged.peers.gossip import GossipMessage
+from coterie.replicated.merged.peers.messenger import Contact
+from coterie.replicated.merged.persistence.compactor import COMPACT_EVERY_S
+from coterie.replicated.merged.persistence.storage import Storage
+from coterie.replicated.merged.state.changes import Mutator, Overlay, ReplicaChange
+from coterie.replicated.merged.state.log_state import Delivered, LogState
+from coterie.replicated.merged.state.replica import Replica
 
 
 def adding(element: str) -> Mutator:
@@ -165,7 +165,7 @@ async def test_files_and_the_engine_are_encrypted_and_need_their_key(site: Site)
         return cards
 
     await site.on("a", (await start("o")).put("secret key", "secret value", durable=True))
-    await asyncio.sleep(TIDY_S)
+    await asyncio.sleep(COMPACT_EVERY_S)
     engine = site.engine.memory
     stored = [each.value or b"" for each in engine.store.snapshot("shop/").changes]
     stored += [each.record.value for each in (await engine.log.read("shop._copies.cards", 0, 0)).records]
@@ -203,8 +203,11 @@ async def test_malformed_messages_change_nothing(site: Site) -> None:
     for question in ("gossip", "read", "update", "page", "subscribe", "poll", "type", "report"):
         with pytest.raises(ProtocolError):
             await send(question, [{"x": None}])
-    forged = [News(position, {}, changes=[each]) for each in forgeries()]
-    for news in (*forged, News(position, {}, position, [Stored(position.offset + 1, Record(b"\xc1"), 0)])):
+    forged = [GossipMessage(position, {}, changes=[each]) for each in forgeries()]
+    for news in (
+        *forged,
+        GossipMessage(position, {}, position, [Stored(position.offset + 1, Record(b"\xc1"), 0)]),
+    ):
         await send("gossip", (Contact("a", "a:7400"), {"carts": news}))
     with pytest.raises(CorruptData):
         await send("update", ("carts", "carts/ann", forgeries()[0], False, 0))
@@ -235,9 +238,9 @@ async def opened() -> Storage[Replica]:
     return storage
 
 
-def state_of_the_engine() -> Logged:
-    logged = Logged()
-    draft = Layer(logged)
+def state_of_the_engine() -> LogState:
+    logged = LogState()
+    draft = Overlay(logged)
     for key in "abc":
         draft.write(key, adding("loaded"), 7)
     for change in draft.changes.values():

@@ -23,7 +23,7 @@ from coterie.actors import Actor, actor
 from coterie.errors import InvalidArgument, Outcome, Unavailable
 from coterie.events import Topic
 from coterie.replicated import AddWinsSet, EventualMap, MergedMap, PNCounter
-from coterie.replicated.merged.outbox import ReplicaOutbox
+from coterie.replicated.merged.access.outbox import ReplicaOutbox
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
@@ -194,7 +194,7 @@ async def test_an_update_in_a_step_takes_one_commit_and_one_append() -> None:
         cluster.writes.clear()
         await count(times)
         await asyncio.sleep(1)
-        # Nobody waits for the commits in which the keeper empties the outbox.
+        # Nobody waits for the commits in which the compactor empties the outbox.
         awaited = (each for each in cluster.writes if "/outbox/-" not in each)
         return collections.Counter("append" if each.startswith("append") else "commit" for each in awaited)
 
@@ -204,12 +204,12 @@ async def test_an_update_in_a_step_takes_one_commit_and_one_append() -> None:
 
 
 @virtual
-async def test_late_appends_of_the_keeper_count_nothing_twice() -> None:
+async def test_late_appends_of_the_compactor_count_nothing_twice() -> None:
     (app, counts, count), draw = counting(), random.Random(0)
 
     def fault(write: str) -> Fault | None:
-        is_of_the_keeper = write.startswith("append shop._copies") or "/outbox/-" in write
-        return ("late", draw.uniform(0, 2)) if is_of_the_keeper and draw.random() < 0.4 else None
+        is_of_the_compactor = write.startswith("append shop._copies") or "/outbox/-" in write
+        return ("late", draw.uniform(0, 2)) if is_of_the_compactor and draw.random() < 0.4 else None
 
     async with FaultyCluster(app, nodes=2) as cluster:
         cluster.fault = fault
@@ -240,7 +240,7 @@ async def test_a_step_removes_what_only_its_own_node_has_seen() -> None:
 
     async with Cluster(app, nodes=2) as cluster:
         outside = contextvars.copy_context()
-        for node in cluster.nodes:  # One of them is not the keeper.
+        for node in cluster.nodes:  # One of them is not the compactor.
             with cluster.on(node), idempotency_key(node.name):
                 assert await client(app, Tags).remove() == node.name
             await asyncio.sleep(3)

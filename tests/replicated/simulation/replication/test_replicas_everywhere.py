@@ -22,7 +22,9 @@ from coterie.errors import (
 )
 from coterie.events import Topic
 from coterie.replicated import AddWinsSet, CausalMap, EventualMap, PNCounter, Register
-from coterie.replicated.merged import journal, keeper, local, replica
+from coterie.replicated.merged.access import local
+from coterie.replicated.merged.persistence import compactor, journal
+from coterie.replicated.merged.state import replica
 
 
 @simulated
@@ -127,8 +129,8 @@ async def test_a_start_without_the_engine_defers_what_needs_it(site: Site) -> No
 async def test_a_node_that_returns_after_the_log_was_trimmed_revives_nothing(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keeper, "TIDY_S", 1)
-    monkeypatch.setattr(keeper, "MIN_LOG_BYTES", 0)
+    monkeypatch.setattr(compactor, "COMPACT_EVERY_S", 1)
+    monkeypatch.setattr(compactor, "MIN_LOG_BYTES", 0)
     await site.start("ab")
     await site.on("b", add("old", "x", durable=True))
     site.world.partition("b")
@@ -374,7 +376,7 @@ async def test_queues_watches_and_tails_are_bounded(site: Site, monkeypatch: pyt
     await site.agree("a", {"ann": {"apple"}})
 
     with monkeypatch.context() as patch:
-        patch.setattr(replica, "MAX_TAIL_BYTES", 100)
+        patch.setattr(replica, "MAX_UNDELIVERED_BYTES", 100)
         cuts = site.world.partition("a", ["engine"])
         await site.on("a", add("large", "x" * 100))
         with pytest.raises(Overloaded, match="wait for the engine"):

@@ -12,9 +12,10 @@ from replica_site import Site, like, likes, simulated, spread, until
 from coterie import App
 from coterie.errors import Overloaded, Unavailable
 from coterie.replicated import EventualMap, PNCounter
-from coterie.replicated.merged import changes, journal
-from coterie.replicated.merged.follower import ReplicaFollower
-from coterie.replicated.merged.logged import Redone
+from coterie.replicated.merged.persistence import journal
+from coterie.replicated.merged.persistence.follower import ReplicaFollower
+from coterie.replicated.merged.state import changes
+from coterie.replicated.merged.state.log_state import Redone
 
 with_steps = App("shop")
 visits = EventualMap(with_steps, "visits", PNCounter)
@@ -156,7 +157,7 @@ async def test_a_removal_takes_what_steps_had_added_before_the_backup(site: Site
 
 @pytest.mark.slow
 @simulated
-async def test_a_distant_node_gets_through_while_steps_keep_the_keeper_busy(site: Site) -> None:
+async def test_a_distant_node_gets_through_while_steps_keep_the_compactor_busy(site: Site) -> None:
     async def keep_visiting() -> None:
         while True:
             await visit.start("hot", 1)

@@ -12,7 +12,7 @@ from test_replica_disks import fail_from
 
 from coterie import App
 from coterie.replicated import EventualMap, PNCounter, Record, RemoveWinsSet
-from coterie.replicated.merged import keeper
+from coterie.replicated.merged.persistence import compactor
 
 
 class Post(Record):
@@ -28,8 +28,8 @@ EXPECTED = {"k": {"likes": 2, "views": 0, "members": {"ada"}}}
 
 @pytest.fixture(autouse=True)
 def short_horizon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "MARK_S", 0.2)
-    monkeypatch.setattr(keeper, "TIDY_S", 0.3)
+    monkeypatch.setattr(compactor, "MARK_S", 0.2)
+    monkeypatch.setattr(compactor, "COMPACT_EVERY_S", 0.3)
 
 
 async def leave_garbage(site: Site) -> None:

@@ -9,10 +9,10 @@ import pytest
 
 from coterie._core.ports.log import Record, Stored
 from coterie.replicated.crdt import EMPTY, CrdtEntries, PNCounter, kind_of, unpack
-from coterie.replicated.merged import table
-from coterie.replicated.merged.changes import Layer
-from coterie.replicated.merged.logged import KeeperTurn, Logged, Uploaded
-from coterie.replicated.merged.patches import Patch
+from coterie.replicated.merged.state import table
+from coterie.replicated.merged.state.changes import Overlay
+from coterie.replicated.merged.state.log_state import CompactionRound, LogState, Uploaded
+from coterie.replicated.merged.state.patches import Patch
 
 
 def test_a_table_and_its_snapshots_behave_like_sorted_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -32,7 +32,7 @@ def test_a_table_and_its_snapshots_behave_like_sorted_dicts(monkeypatch: pytest.
 
 
 def test_an_upload_that_comes_twice_revives_nothing() -> None:
-    logged, entries = Logged(), kind_of(PNCounter).update(EMPTY, PNCounter.add, (7, 1), 0)[1]
+    logged, entries = LogState(), kind_of(PNCounter).update(EMPTY, PNCounter.add, (7, 1), 0)[1]
     addition = Uploaded(0, [Patch.between("k", EMPTY, entries)], {7: (0, 1)})
     removal = Uploaded(0, [Patch.between("k", entries, EMPTY)], {7: (1, 2)})
     for offset, (record, expected) in enumerate([(addition, entries), (removal, EMPTY), (addition, EMPTY)]):
@@ -40,14 +40,16 @@ def test_an_upload_that_comes_twice_revives_nothing() -> None:
         assert logged.get("k") == expected
 
 
-def test_only_one_of_two_keepers_relays_the_same_intent() -> None:
-    logged, kind = Logged(), kind_of(PNCounter)
+def test_only_one_of_two_compactors_relays_the_same_intent() -> None:
+    logged, kind = LogState(), kind_of(PNCounter)
 
-    def relay(*keys: str) -> KeeperTurn:
-        draft = Layer(logged)
+    def relay(*keys: str) -> CompactionRound:
+        draft = Overlay(logged)
         for key in keys:
-            draft.write(key, lambda entries, dot: kind.update(entries, PNCounter.add, dot, 0), logged.keeper)
-        return KeeperTurn(0, logged.head.turn, list(draft.changes.values()), list(keys))
+            draft.write(
+                key, lambda entries, dot: kind.update(entries, PNCounter.add, dot, 0), logged.compactor_writer
+            )
+        return CompactionRound(0, logged.head.turn, list(draft.changes.values()), list(keys))
 
     for offset, turn in enumerate([relay("b"), relay("a", "b")]):
         list(logged.take(Stored(offset, Record(b"%d" % offset), 0), turn))

@@ -12,7 +12,7 @@ from service_place import PLACES, Place, eventually, open_place
 
 from coterie._core.ports.context import current
 from coterie.errors import DeadlineExceeded, InvalidArgument, Outcome, Unavailable
-from coterie.services.binding import ServiceBinding
+from coterie.services.calling.binding import ServiceBinding
 from coterie.services.catalog import services_of
 from coterie.services.directory import ServiceDirectory
 from coterie.services.resilience import Breaker, BreakerState, idempotency_key

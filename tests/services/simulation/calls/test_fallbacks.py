@@ -25,13 +25,13 @@ from coterie.services import (
     Policy,
     client,
     fallback,
-    fallbacks,
     idempotent,
     last_good,
     on_policy,
     service,
     set_defaults,
 )
+from coterie.services.calling import fallbacks
 from coterie.services.resilience import Guard, PolicyEvent
 
 DOWN = Unavailable("down", outcome=Outcome.NOT_APPLIED)

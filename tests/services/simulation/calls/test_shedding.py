@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable
 
@@ -17,13 +18,13 @@ from coterie.testing import Cluster
 
 
 async def outcomes(
-    work: Callable[[], Awaitable[None]], phases: list[tuple[int, float]]
+    work: Callable[[], Awaitable[None]], phases: list[tuple[int, float]], limit: int | None = None
 ) -> list[Counter[str]]:
     """Make so many calls with such a pause between them, for each phase. Return how the calls have ended."""
     app, counts = App("shop"), [Counter[str]() for _ in phases]
     set_defaults(app, policy=Policy(retry=None))
 
-    @service(app)
+    @service(app, limit=limit)
     class Reports:
         async def build(self) -> None:
             await work()
@@ -112,3 +113,21 @@ async def test_refusals_end_when_a_slow_method_has_stopped_hanging() -> None:
     during, after = await outcomes(work, [(600, 0.05), (200, 0.05)])
     assert during["overloaded not_applied"]
     assert after == {"ok": 200}
+
+
+@pytest.mark.parametrize(
+    ("limit", "timeout_s", "is_shed"), [(None, None, True), (100, None, False), (None, 2.0, False)]
+)
+@virtual
+async def test_a_limit_or_an_inner_timeout_saves_the_healthy_calls_of_a_method_that_mostly_hangs(
+    limit: int | None, timeout_s: float | None, is_shed: bool
+) -> None:
+    durations_s = itertools.cycle([60, 60, 60, 0.01])
+
+    async def work() -> None:
+        async with asyncio.timeout(timeout_s):
+            await asyncio.sleep(next(durations_s))
+
+    (count,) = await outcomes(work, [(100, 0.2)], limit)
+    assert ("overloaded not_applied" in count) is is_shed
+    assert (count["ok"] < 25) is is_shed

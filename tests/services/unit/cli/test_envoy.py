@@ -8,7 +8,7 @@ import pytest
 
 from coterie._core.cluster.members import Member
 from coterie.errors import InvalidArgument
-from coterie.services.cli.envoy import assignment, parse_shares
+from coterie.services.ops.cli.envoy import assignment, parse_shares
 
 CANARY = {"old": 90.0, "new": 10.0}
 

@@ -211,7 +211,7 @@ async def test_a_bulkhead_limits_running_and_waiting_calls() -> None:
     assert refused.value.outcome is Outcome.NOT_APPLIED
     limiter.leave()
     await waiting
-    assert limiter.under_way == 2
+    assert limiter.in_flight == 2
     assert limiter.refused == 1
 
 
@@ -249,7 +249,7 @@ async def test_a_cancelled_waiter_holds_no_slot(how: str) -> None:
         await waiting
     assert limiter.waiting == 0
     limiter.leave()
-    assert limiter.under_way == 0
+    assert limiter.in_flight == 0
 
 
 async def test_a_waiter_admitted_while_it_is_cancelled_releases_its_slot() -> None:
@@ -261,7 +261,7 @@ async def test_a_waiter_admitted_while_it_is_cancelled_releases_its_slot() -> No
     waiting.cancel()  # ... and in the same turn of the loop it is cancelled.
     with pytest.raises(asyncio.CancelledError):
         await waiting
-    assert limiter.under_way == 0
+    assert limiter.in_flight == 0
     assert limiter.enter_nowait()
 
 

@@ -11,7 +11,7 @@ import pytest
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.bindings import Bindings
 from coterie.errors import DeadlineExceeded, Outcome
-from coterie.services.dispatch import CallDispatcher
+from coterie.services.serving.dispatch import CallDispatcher
 from coterie.services.spec import describe
 
 

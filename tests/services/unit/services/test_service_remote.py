@@ -10,11 +10,11 @@ import pytest
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.system import SystemEntropy
 from coterie.errors import Outcome, Unavailable
+from coterie.services.calling.plans import MethodPlan
+from coterie.services.calling.remote import PendingCall, Remote
+from coterie.services.calling.routing import Router
 from coterie.services.directory import ServiceEndpoint
-from coterie.services.plans import MethodPlan
-from coterie.services.remote import PendingCall, Remote
 from coterie.services.resilience import Breaker, Policy
-from coterie.services.routing import Router
 from coterie.services.spec import describe
 
 

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.services.calling.routing import Peer, Router
 from coterie.services.directory import ServiceEndpoint
 from coterie.services.resilience import BreakerConfig, BreakerState, LeastRequests, PolicyEventKind
-from coterie.services.routing import Peer, Router
 
 BREAKER = BreakerConfig(min_calls=4, open_s=1.0)
 
@@ -58,7 +58,7 @@ def test_the_router_finds_an_untried_endpoint_if_there_is_one(
 
 def test_an_endpoint_that_fails_is_left_out_and_comes_back() -> None:
     told: list[tuple[PolicyEventKind, str]] = []
-    routes = router("abc", tell=lambda kind, address: told.append((kind, address)))
+    routes = router("abc", emit=lambda kind, address: told.append((kind, address)))
     for step in range(4):
         play(routes, [("b", "fails", step / 10)])
     assert {routes.choose((), now=1.0, chance=n / 30).address for n in range(30)} == {"a", "c"}  # type: ignore[union-attr]
@@ -98,7 +98,7 @@ def test_quick_successes_that_were_only_counted_reach_the_breaker() -> None:
     peer = routes.choose({"b"}, now=0.0, chance=0.0)
     assert peer is not None
     assert peer.breaker is not None
-    peer.fine += 100
+    peer.batched_successes += 100
     for _ in range(60):
         end(routes, peer, "fails", 0.1)
     assert peer.breaker.state is BreakerState.CLOSED, "60 of 160 failed"

@@ -13,7 +13,7 @@ import pytest
 from requirements import program
 
 from coterie import App, CoterieError
-from coterie.events.registry import Registry
+from coterie.events.formats.registry import Registry
 
 pytestmark = pytest.mark.slow
 

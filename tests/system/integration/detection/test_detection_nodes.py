@@ -13,7 +13,7 @@ from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.kernel.runtime import Runtime
 from coterie.peers.detection import DetectionBlock
 from coterie.services import ServiceBlock
-from coterie.services.binding import ServiceBinding
+from coterie.services.calling.binding import ServiceBinding
 from coterie.services.catalog import services_of
 from coterie.services.directory import ServiceEndpoint
 

@@ -17,7 +17,7 @@ from coterie import App, CoterieError, services
 from coterie._core.node.extensions import Extension
 from coterie._core.telemetry import Reading, WorkKind
 from coterie._ops.admin.metrics import history, top
-from coterie.services.admin import topology
+from coterie.services.ops.admin import topology
 from coterie.testing import Cluster
 
 
@@ -104,7 +104,7 @@ async def test_top_adds_up_the_nodes_and_says_who_calls_whom(monkeypatch: Any) -
 
 
 async def test_lag_shows_without_a_scrape_and_idle_partitions_cost_no_reads(monkeypatch: Any) -> None:
-    from coterie.events import facts
+    from coterie.events.ops import facts
 
     read, reads = facts._partition, []
     monkeypatch.setattr(facts, "_SAMPLE_S", 0.01)

@@ -19,7 +19,7 @@ from coterie import App, PayloadCodec, Retry, Transaction, receive, remember, st
 from coterie.actors import Actor, actor
 from coterie.errors import CorruptData, InvalidConfiguration, Unavailable, Unsupported
 from coterie.events import Topic, Tumbling, View
-from coterie.events.admin import replay_dead_letters
+from coterie.events.ops.admin import replay_dead_letters
 from coterie.ledger import Ledger
 from coterie.replicated import AddWinsSet, CausalMap, EventualMap, LargeMap, Register
 from coterie.services import client, idempotency_key, idempotent, service

@@ -19,11 +19,12 @@ from coterie import App
 from coterie.services import service
 from coterie.replicated import CausalMap, EventualMap, PNCounter, Record, Register, RemoveWinsSet
 from coterie._core.ports.context import bound
-from coterie.replicated.merged import keeper, replica
-from coterie.replicated.merged.access import MergedBinding
+from coterie.replicated.merged.persistence import compactor
+from coterie.replicated.merged.state import replica
+from coterie.replicated.merged.access.binding import MergedBinding
 
 if "NO_HORIZON" in os.environ:
-    keeper.MARK_S, keeper.TIDY_S = 0, 0.05
+    compactor.MARK_S, compactor.COMPACT_EVERY_S = 0, 0.05
 if "NO_DELIVERY" in os.environ:
     replica.Replica.undelivered = lambda _: ()
 time.time = lambda real=time.time: real() + float(os.environ.get("AHEAD_S", 0))

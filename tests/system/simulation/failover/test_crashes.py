@@ -224,7 +224,7 @@ def scans_for_orphans(nodes: int) -> float:
             for _ in range(nodes):
                 await linger.start()
                 cluster.nodes.append(cluster.nodes.pop(0))
-                cluster._lead()
+                cluster._use_first_node()
             await asyncio.sleep(10)
             scan, seen = cluster.store.scan, Counter[str]()
 

@@ -9,18 +9,18 @@ from lab.judges.notebook import judge
 
 from coterie.errors import Unavailable
 from coterie.testing.simulation import Verdict
-from coterie.testing.simulation.program.evidence import Streamed
-from coterie.testing.simulation.program.notebook import Notebook
+from coterie.testing.simulation.program.recording.entries import ObservedStream
+from coterie.testing.simulation.program.recording.history import SimulationHistory
 
 from .test_campaign import explored
 
 
-class Book(Notebook):
+class Book(SimulationHistory):
     def __init__(self) -> None:
         ticks = itertools.count()
         super().__init__("shop", lambda: next(ticks))
 
-    def streaming(self, *items: bytes, handlers: int = 1) -> Streamed:
+    def streaming(self, *items: bytes, handlers: int = 1) -> ObservedStream:
         """Begin a stream of which `items` were sent."""
         streamed = self.stream("client", "Numbers.count", "node-1")
         for _ in range(handlers):
@@ -29,9 +29,9 @@ class Book(Notebook):
         streamed.under_way.extend(items)
         return streamed
 
-    def end(self, streamed: Streamed) -> None:
+    def end(self, streamed: ObservedStream) -> None:
         self.ok(streamed.noted, streamed.received)
-        streamed.came_to_its_end()
+        streamed.check_complete()
 
     def sentence(self) -> str | None:
         broken = judge(self)

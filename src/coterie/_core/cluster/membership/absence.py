@@ -47,18 +47,21 @@ class EngineOutages:
     def watching(self) -> Generator[None, None, None]:
         """Record whether the request inside the `with` block fails or is slow."""
         loop = asyncio.get_running_loop()
-        began, failed = loop.time(), False
+        began = loop.time()
+        failed = False
 
         def late() -> None:
             # If this timer is late too, then the node was paused, and the engine is not to blame.
             if self._since is None and loop.time() < began + 1.25 * _AWAY_S:
-                self._since, self._error = began, "it gave no answer"
+                self._since = began
+                self._error = "it gave no answer"
 
         timer = loop.call_later(_AWAY_S, late)
         try:
             yield
         except OUTAGES as error:
-            failed, self._error = True, error.message
+            failed = True
+            self._error = error.message
             self._since = began if self._since is None else self._since
             raise
         finally:

@@ -61,7 +61,7 @@ class MembershipBlock(Block):
             on_replaced=runtime.fail,
         )
         self.liveness: Liveness = Liveness(runtime, self.membership, contact)
-        self.followers.append(self.liveness.note_event)
+        self.followers.append(self.liveness.on_member_event)
         runtime.bindings[MemberView] = self.membership.view
         self._clock = runtime.bindings[ClusterClock] = ClusterClock(runtime)
         PING.answer(runtime, lambda _: runtime.id)
@@ -176,7 +176,8 @@ class MembershipBlock(Block):
 
     def status(self) -> Mapping[str, Any]:
         status: dict[str, Any] = {"members": len(self.membership.view.members)}
-        if (problem := "".join(self._problems())) and not any(self.not_ready()):
+        problem = "".join(self._problems())
+        if problem and not any(self.not_ready()):
             status["warning"] = problem
         return status
 
@@ -193,7 +194,8 @@ class MembershipBlock(Block):
     def suspect(self, ids: frozenset[str]) -> None:
         """Replace the set of suspected nodes with `ids`."""
         if ids != self.suspected:
-            new, self.suspected = ids - self.suspected, ids
+            new = ids - self.suspected
+            self.suspected = ids
             self._changed()
             for id_ in sorted(new):
                 for notify in self.on_suspicion:

@@ -125,7 +125,7 @@ class Liveness:
         """Evict a node in the background, unless it objects. The caller must have evidence of its death."""
         self._background.run("evicting a crashed node", partial(self._evict_reported, id_))
 
-    def note_event(self, event: MemberEvent) -> None:
+    def on_member_event(self, event: MemberEvent) -> None:
         """React to a change of the members."""
         if event.kind is EventKind.JOINED:
             self._missed_at.pop(event.member.id, None)

@@ -101,7 +101,8 @@ class Membership:
         self._on_replaced = on_replaced
         self._lease: StoreLease | None = None
         self._background = Background(entropy.random)
-        self._changed, self._challenged = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._challenged = asyncio.Event()
         self._confirming = asyncio.Lock()
         self._certain_until = 0.0
 
@@ -273,15 +274,18 @@ class Membership:
 
     async def _claim_name(self, member: Member, lease: StoreLease) -> None:
         """Claim the member's name for the duration of `lease`. Raises `AlreadyExists` if it is taken."""
-        key, version = self._names + member.name, ABSENT
+        key = self._names + member.name
+        version = ABSENT
         while self._is_named:
             with suppress(Conflict):
                 put = Put(key, _encode(member), lease.id)
                 await self._store.commit(Commit((put,), (), (Check(key, version),)))
                 return
             held = await self._store.get(key)
-            if held is not None and (holder := _decode(held.value)).id != member.id:
-                raise name_taken(holder, member.id)
+            if held is not None:
+                holder = _decode(held.value)
+                if holder.id != member.id:
+                    raise name_taken(holder, member.id)
             version = version_of(held)  # The name is free again, or an earlier attempt has claimed it.
 
     async def _keep_membership(self) -> None:
@@ -333,13 +337,15 @@ class Membership:
             while self.me is not None and lease is self._lease:
                 if unless_certain_at < self._certain_until:
                     return
-                began, record = self._clock.boottime(), _encode(self.me)
+                began = self._clock.boottime()
+                record = _encode(self.me)
                 entry = await self._store.get(self._prefix + self.me.id)
                 if entry is None or entry.lease != lease.id:
                     break
                 with suppress(Conflict):
                     if entry.value != record:
-                        put, check = Put(entry.key, record, lease.id), Check(entry.key, entry.version)
+                        put = Put(entry.key, record, lease.id)
+                        check = Check(entry.key, entry.version)
                         await self._store.commit(Commit((put,), (), (check,)))
                     self._certain_until = began + _CERTAIN_S
                     return

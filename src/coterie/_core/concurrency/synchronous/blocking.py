@@ -155,7 +155,8 @@ def on_own_loop(manager: AbstractAsyncContextManager[Any], presence: Presence) -
 
 def blocking(presence: Presence, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call `function` on the app's event loop, await its result, and adapt that for synchronous code."""
-    args, kwargs = tuple(map(unwrapped, args)), {name: unwrapped(each) for name, each in kwargs.items()}
+    args = tuple(map(unwrapped, args))
+    kwargs = {name: unwrapped(each) for name, each in kwargs.items()}
 
     async def call() -> Any:
         result = function(*args, **kwargs)

@@ -50,7 +50,8 @@ def require_event_loop(method: F, presence: Presence | None = None) -> F:
     def checked(self: _Handle, /, *args: Any, **kwargs: Any) -> Any:
         if not has_loop() and not _awaits_or_hands_over(sys._getframe(1).f_code):  # noqa: SLF001 - the caller
             call = "" if method.__name__ == "__call__" else f".{method.__name__}"
-            name = name if isinstance(name := getattr(self, "name", None), str) else "handle"
+            name = getattr(self, "name", None)
+            name = name if isinstance(name, str) else "handle"
             raise InvalidArgument(
                 f"{name}{call}(...) is for async code, and would do nothing here",
                 hint=f"go through .sync: write {name}.sync{call}(...)",

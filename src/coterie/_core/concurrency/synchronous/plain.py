@@ -74,7 +74,8 @@ class _TimedOut(NamedTuple):
 async def in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a plain function on one of the node's threads. The current task performs its `.sync` calls."""
     bindings = current().bindings
-    threads, around = bindings[ProgramThreads], bindings[Presence].around
+    threads = bindings[ProgramThreads]
+    around = bindings[Presence].around
     portal = Portal(threads.loop, threads)
 
     def call() -> T:

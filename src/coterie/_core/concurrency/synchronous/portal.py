@@ -208,7 +208,8 @@ class Portal:
         return bool(self._held) and self._threads is not None and not self._threads.is_closed
 
     async def _answer(self, request: _Request) -> None:
-        task, serving = asyncio.current_task(), set() if self._threads is None else self._threads.serving
+        task = asyncio.current_task()
+        serving = set() if self._threads is None else self._threads.serving
         if self._cancelled is not None and not request.is_exit:
             request.reply.set_exception(_refusal(Outcome.NOT_APPLIED))
             return
@@ -229,8 +230,12 @@ class Portal:
             self._cancelled = None
 
     async def _end(self, own: Call | None, *, for_good: bool) -> None:
-        cancelled, held = self._cancelled, self._held
-        self._task, self._cancelled, self._held, self._is_over = None, None, [], for_good
+        cancelled = self._cancelled
+        held = self._held
+        self._task = None
+        self._cancelled = None
+        self._held = []
+        self._is_over = for_good
         while not self._requests.empty():
             if (request := self._requests.get_nowait()) is not None:
                 request.reply.set_exception(_refusal(Outcome.NOT_APPLIED))

@@ -33,7 +33,8 @@ _JOINED: ContextVar[Call | None] = ContextVar("coterie_joined", default=None)
 def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call | None], None, None]:
     """Enter `manager` on a new event loop in a new thread. Yield its value, and the call inside it."""
     runner = asyncio.Runner(loop_factory=lambda: new_loop(asyncio.new_event_loop))
-    loop, over = runner.get_loop(), asyncio.Event()
+    loop = runner.get_loop()
+    over = asyncio.Event()
 
     def run() -> None:
         with runner:
@@ -162,8 +163,11 @@ class Presence:
         if not (self.running or self.tested or self._lock.locked()):
             return
         _INHERITED.append((self._connection, self.running, self.tested))
-        self._lock, self._connection, self._users = threading.Lock(), ExitStack(), 0
-        self.running, self.tested = [], []
+        self._lock = threading.Lock()
+        self._connection = ExitStack()
+        self._users = 0
+        self.running = []
+        self.tested = []
 
 
 _ALL: WeakSet[Presence] = WeakSet()

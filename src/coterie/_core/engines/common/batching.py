@@ -63,14 +63,14 @@ class Batcher(Generic[T, R]):
         config: ServerConfig,
         *,
         max_batch: int,
-        max_under_way: int = 1,
+        max_in_flight: int = 1,
         merge_equal: bool = False,
     ) -> None:
         """Create a batcher that sends each batch by calling `send(requests, deadline)`.
 
         `send` returns a result or an exception for each request, in order. If it raises, every request in the
         batch fails with that error. It must finish by `deadline`, which is on the event loop's clock and lies
-        `operation_timeout_s` after the oldest request was made. At most `max_under_way` batches are in flight
+        `operation_timeout_s` after the oldest request was made. At most `max_in_flight` batches are in flight
         at a time.
 
         `merge_equal` is meant for reads: equal requests in the queue are sent once, and their callers share
@@ -81,7 +81,7 @@ class Batcher(Generic[T, R]):
         self._timeout_s = config.operation_timeout_s
         self._max_waiting = config.max_waiting
         self._min_weight = 1 / max_batch
-        self._max_under_way = max_under_way
+        self._max_in_flight = max_in_flight
         self._loop = asyncio.get_running_loop()
         self._queue: deque[_Request[T, R]] = deque()
         self._queued_by_body: dict[Any, _Request[T, R]] | None = {} if merge_equal else None
@@ -112,10 +112,13 @@ class Batcher(Generic[T, R]):
         """
         if self._closed:
             raise engine_closed()
-        queue, future = self._queue, self._loop.create_future()
-        if self._queued_by_body is not None and (equal := self._queued_by_body.get(request)) is not None:
-            equal.futures.append(future)
-            return future
+        queue = self._queue
+        future = self._loop.create_future()
+        if self._queued_by_body is not None:
+            equal = self._queued_by_body.get(request)
+            if equal is not None:
+                equal.futures.append(future)
+                return future
         if len(queue) >= self._max_waiting:
             raise Overloaded(f"{len(queue)} requests wait for {self._server}", hint="send less at once")
         waiting = _Request(request, future, self._loop.time(), max(weight, self._min_weight))
@@ -145,7 +148,7 @@ class Batcher(Generic[T, R]):
             fail(self._queue.popleft().futures, engine_closed())
 
     def _start_worker(self) -> None:
-        if self._queue and len(self._workers) < self._max_under_way:
+        if self._queue and len(self._workers) < self._max_in_flight:
             self._starting = True
             self._workers.add(self._loop.create_task(self._work(), name=self._name, context=Context()))
 
@@ -163,7 +166,8 @@ class Batcher(Generic[T, R]):
     def _take_batch(self) -> list[_Request[T, R]]:
         """Remove the next batch from the queue and return it. An empty batch means an empty queue."""
         batch: list[_Request[T, R]] = []
-        room, too_old = 1.0, self._loop.time() - self._timeout_s
+        room = 1.0
+        too_old = self._loop.time() - self._timeout_s
         queue = self._queue
         while queue:
             request = queue[0]
@@ -192,9 +196,10 @@ class Batcher(Generic[T, R]):
                         if not future.done():
                             future.set_result(result)
         except asyncio.CancelledError:
-            error = (
-                engine_closed(Outcome.UNKNOWN) if self._closed else Unavailable("the request was cancelled")
-            )
+            if self._closed:
+                error = engine_closed(Outcome.UNKNOWN)
+            else:
+                error = Unavailable("the request was cancelled")
             _fail_all(batch, error)
             worker = asyncio.current_task()
             if worker is None or worker.cancelling():

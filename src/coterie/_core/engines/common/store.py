@@ -34,7 +34,8 @@ class BaseStore(ABC):
     def __init__(self, guarantees: StoreGuarantees) -> None:
         self.guarantees: StoreGuarantees = guarantees
         self._closed = False
-        self._failure, self._failed_at = "", -math.inf
+        self._failure = ""
+        self._failed_at = -math.inf
 
     def check(self) -> None:
         """Raise `Unavailable` if the store is closed."""
@@ -58,12 +59,15 @@ class BaseStore(ABC):
         try:
             return await self._commit(commit)
         except Unavailable as error:
-            self._failure, self._failed_at = error.message, asyncio.get_running_loop().time()
+            self._failure = error.message
+            self._failed_at = asyncio.get_running_loop().time()
             raise
 
     def failure(self, within_s: float) -> str:
         """See `RemembersFailure`."""
-        return self._failure if asyncio.get_running_loop().time() - self._failed_at < within_s else ""
+        if asyncio.get_running_loop().time() - self._failed_at < within_s:
+            return self._failure
+        return ""
 
     async def grant(self, ttl_s: float) -> int:
         validate_ttl(ttl_s, self.guarantees)

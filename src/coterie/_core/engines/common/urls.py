@@ -39,7 +39,8 @@ def split_url(url: str) -> SplitResult:
 
 def _split(url: str) -> SplitResult:
     """Like `urlsplit`, but accept an IPv6 address in a list of servers, which newer Pythons reject."""
-    if (found := re.match(r"[^:/?#]*://(?:[^/?#]*@)?([^@/?#]*,[^@/?#]*)(?=[/?#]|$)", url)) is None:
+    found = re.match(r"[^:/?#]*://(?:[^/?#]*@)?([^@/?#]*,[^@/?#]*)(?=[/?#]|$)", url)
+    if found is None:
         return urlsplit(url)
     parts = urlsplit(url[: found.start(1)] + url[found.end(1) :])
     return parts._replace(netloc=parts.netloc + found[1])

@@ -10,6 +10,8 @@ a poll sooner, so the engine stays correct when notifications are lost, as they 
 pooler. In the SQL of this package, `@` stands for the name of the engine's schema.
 
 Read `store.py` first, then `lane.py` and `store_functions.py` for the path of a commit.
+
+See docs/decisions: 6 (batches), 70 (polls and hints) and 96 (a run is a row).
 """
 
 from __future__ import annotations

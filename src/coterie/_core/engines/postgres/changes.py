@@ -118,8 +118,8 @@ class ChangeLog:
         `values` are the expression's parameters, numbered from $5.
         """
         async with self._polling:
-            answer, _ = await self._poll(also, None, None, *values)
-            return answer
+            response, _ = await self._poll(also, None, None, *values)
+            return response
 
     async def snapshot(self, prefix: str) -> tuple[int, ChangeBatch]:
         """Poll, and return the poll's number and all entries under `prefix` as of that poll."""
@@ -147,7 +147,7 @@ class ChangeLog:
             await self._database.query(_BEGIN_EPOCH, listener=True)
             self._reset_position(None, None)
         self._prunable = state.prunable
-        self._note_subscriptions(state.subscriptions)
+        self._update_subscriptions(state.subscriptions)
         if state.lost or state.epoch != self.epoch:
             self._reset_position(state.now, state.epoch)
         else:
@@ -161,9 +161,10 @@ class ChangeLog:
         entries = (Change(row["key"], row["value"], row["version"]) for row in rows if row["entry"])
         return head["value"], await collect(entries)
 
-    def _note_subscriptions(self, now: dict[str, tuple[int, int]]) -> None:
+    def _update_subscriptions(self, now: dict[str, tuple[int, int]]) -> None:
         before, self._subscriptions = self._subscriptions, now
-        if ended := {scope for scope, (id_, _) in before.items() if scope not in now or now[scope][0] != id_}:
+        ended = {scope for scope, (id_, _) in before.items() if scope not in now or now[scope][0] != id_}
+        if ended:
             for watch in self.feed.watches:
                 if _scope_of(watch.prefix) in ended:
                     watch.reset_watch()
@@ -172,7 +173,9 @@ class ChangeLog:
         await self._database.query("CALL @.subscribe($1, $2)", scope, SUBSCRIPTION_S)
 
     def _reset_position(self, now: str | None, epoch: str | None) -> None:
-        known, self._seen, self.epoch = self.epoch, now, epoch
+        known = self.epoch
+        self._seen = now
+        self.epoch = epoch
         if known is not None:
             self.feed.reset_watch()
 

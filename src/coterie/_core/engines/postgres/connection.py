@@ -106,12 +106,14 @@ def tag_of(config: PostgresConfig) -> str:
 def connect_options(config: PostgresConfig) -> dict[str, Any]:
     """Return the keyword arguments for `asyncpg.connect`."""
     several = "," in config.dsn.partition("//")[2].partition("/")[0]
-    return {
+    options = {
         "dsn": config.dsn,
         "connection_class": _Connection,
         "statement_cache_size": 100 if config.prepared else 0,
-        **({"target_session_attrs": "read-write"} if several else {}),
     }
+    if several:
+        options["target_session_attrs"] = "read-write"
+    return options
 
 
 @contextmanager

@@ -137,7 +137,8 @@ class PostgresDatabase:
                     error.outcome = outcome
                     raise
             except asyncpg.PostgresError as error:
-                trouble, state = error, error.sqlstate or ""
+                trouble = error
+                state = error.sqlstate or ""
                 if state == _ALREADY_APPLIED:
                     raise AlreadyApplied from None
                 if state.startswith(_DISCONNECTED):
@@ -145,7 +146,8 @@ class PostgresDatabase:
                 elif state not in _RETRY and state != _READ_ONLY:
                     raise error_of(error, self.config, outcome) from error
             except (OSError, asyncpg.InterfaceError, asyncpg.InternalClientError) as error:
-                trouble, outcome = error, Outcome.UNKNOWN
+                trouble = error
+                outcome = Outcome.UNKNOWN
             pause_s = min(pause_s * (1.5 + self._entropy.random()), _BACK_OFF_S[1])
             gone = outcome is Outcome.UNKNOWN and not idempotent
             if self.pool.closed or gone or self._loop.time() + pause_s >= deadline:

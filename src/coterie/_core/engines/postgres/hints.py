@@ -86,7 +86,7 @@ class Hints:
         self._busy_until = {each: until for each, until in self._busy_until.items() if until > now}
         return {*self._busy_until}
 
-    def tell(self, paths: Iterable[str]) -> None:
+    def notify(self, paths: Iterable[str]) -> None:
         """Schedule a hint to other clients that `paths` have changed. A path may be `EVERYWHERE`."""
         folders = set[str]()
         for path in paths:
@@ -115,7 +115,8 @@ class Hints:
         since = self._loop.time()
         while self._folders:
             await asyncio.sleep(self._spent_until - _BURST_S - self._loop.time())
-            hint, since = self._take_hint(self._loop.time() - since), self._loop.time()
+            hint = self._take_hint(self._loop.time() - since)
+            since = self._loop.time()
             self._spend(_POOLED_COST_S if self._pooled else _COST_S)
             with suppress(CoterieError):
                 await self._database.query("SELECT pg_notify('@', $1)", hint, listener=True)
@@ -125,11 +126,14 @@ class Hints:
 
     def _take_hint(self, waited_s: float) -> str:
         """Build a hint from the changes that accumulated during the last `waited_s`, and clear them."""
-        folders, self._folders, self._marked_busy = self._folders, Counter(), set()
+        folders = self._folders
+        self._folders = Counter()
+        self._marked_busy = set()
         self._is_urgent.clear()
         if EVERYWHERE in folders or len(folders) > _MAX_FOLDERS:
             return f"{self._sender_id} {EVERYWHERE}"
-        if (polls := waited_s / self._database.config.poll_s) >= _MIN_POLLS and not self._is_closing:
+        polls = waited_s / self._database.config.poll_s
+        if polls >= _MIN_POLLS and not self._is_closing:
             self._marked_busy = {folder for folder, changes in folders.items() if changes >= polls}
         quiet = folders.keys() - self._marked_busy
         return " ".join((self._sender_id, *map(checksum, quiet), _BUSY, *map(checksum, self._marked_busy)))

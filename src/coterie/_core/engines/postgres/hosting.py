@@ -63,7 +63,8 @@ class Hosting:
         If the branch is in this database but still needs a two-phase commit, `branch.remedy` is set to say
         how to avoid that.
         """
-        mark, schema = self._entropy.identifier(), self._database.config.schema
+        mark = self._entropy.identifier()
+        schema = self._database.config.schema
         with branch.meanings():
             _, isolation, user, may_write = await branch.connection.fetchrow(_MARK, mark, schema)
         if may_write is None or not (await self._database.query(_IS_MARKED, mark))[0][0]:
@@ -80,16 +81,20 @@ class Hosting:
         If the operation is rejected, the branch is left unchanged.
         """
         session = self._idle_sessions.pop() if self._idle_sessions else PostgresSession(self._entropy)
-        key, config = await session.next_batch(self._database.query), self._database.config
+        key = await session.next_batch(self._database.query)
+        config = self._database.config
         trouble: Exception | None = None
         timer = asyncio.get_running_loop().call_later(config.operation_timeout_s, branch.terminate)
         try:
             refusal = await self._send(branch.connection, key, operation, describe)
         except Exception as error:  # noqa: BLE001 - whatever it is, the session says what has happened
-            refusal, trouble = None, error
+            refusal = None
+            trouble = error
         finally:
             timer.cancel()
-        revision = None if refusal else await self._revision(_SETTLE if trouble else RECALL, key)
+        revision = None
+        if not refusal:
+            revision = await self._revision(_SETTLE if trouble else RECALL, key)
         self._idle_sessions.append(session)
         if revision is not None:
             return revision

@@ -13,11 +13,11 @@ from ..common.batching import Batcher
 from .database import AlreadyApplied, PostgresDatabase
 from .session import RECALL, PostgresSession
 
-__all__ = ["Answer", "BatchLane"]
+__all__ = ["BatchLane", "BatchResponse"]
 
 O = TypeVar("O")  # noqa: E741 - an operation
 
-Answer = Sequence[Any]
+BatchResponse = Sequence[Any]
 """The response row of a batch. Its first two columns hold a code and a number for each operation.
 
 The server records only these two columns, so any others are missing if the original response was lost.
@@ -39,7 +39,7 @@ class BatchLane(Generic[O]):
         entropy: Entropy,
         *,
         pack: Callable[[Sequence[O]], tuple[str, tuple[Any, ...]]],
-        unpack: Callable[[Sequence[O], Answer], Sequence[int | Exception]],
+        unpack: Callable[[Sequence[O], BatchResponse], Sequence[int | Exception]],
     ) -> None:
         self._database = database
         self._config = config = database.config
@@ -65,15 +65,15 @@ class BatchLane(Generic[O]):
         key = await self._session.next_batch(partial(self._query, deadline))
         try:
             try:
-                [answer] = await self._database.fetch_now(statement, (*key, *values), deadline)
+                [response] = await self._database.fetch_now(statement, (*key, *values), deadline)
             except AlreadyApplied:
-                [answer] = await self._read_recorded_response(key, deadline)
+                [response] = await self._read_recorded_response(key, deadline)
         except CoterieError as error:
             if error.outcome is Outcome.UNKNOWN:
                 self._session.doubt()
             raise
         self.batches += 1
-        return self._unpack(operations, answer)
+        return self._unpack(operations, response)
 
     async def _read_recorded_response(self, key: tuple[str, int], deadline: float) -> list[Any]:
         """Read the response that the server recorded when it applied the batch."""
@@ -81,7 +81,8 @@ class BatchLane(Generic[O]):
         try:
             rows = await self._query(deadline, RECALL, *key)
         except CoterieError as error:
-            rows, trouble = [], error
+            rows = []
+            trouble = error
         if not rows:
             raise Unavailable(
                 f"{self._config.server_name} lost the answer to a batch that it may have applied",

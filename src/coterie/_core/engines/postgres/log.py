@@ -32,7 +32,7 @@ from ...ports.usage import Usage
 from ..common.batching import Batcher
 from ..common.log import BaseLog
 from .database import QUERIES_AT_ONCE, PostgresDatabase
-from .lane import Answer, BatchLane
+from .lane import BatchLane, BatchResponse
 from .poller import Poller
 
 __all__ = ["PendingAppend", "PostgresLog", "pack_appends", "pack_single_partition", "unpack_appends"]
@@ -115,27 +115,29 @@ def pack_appends(appends: Sequence[PendingAppend]) -> tuple[Any, ...]:
 
 def pack_single_partition(appends: Sequence[PendingAppend]) -> tuple[Any, ...] | None:
     """Return the parameters of `append_here` if all appends go to one partition, and otherwise None."""
-    topic, partition = appends[0].topic, appends[0].partition
+    topic = appends[0].topic
+    partition = appends[0].partition
     records: list[bytes] = []
     for append in appends:
         if append.topic != topic or append.partition != partition:
             return None
         records += append.records
-        append.place, append.end = 1, len(records)
+        append.place = 1
+        append.end = len(records)
     return topic, partition, records
 
 
-def unpack_appends(appends: Sequence[PendingAppend], answer: Answer) -> list[int | Exception]:
+def unpack_appends(appends: Sequence[PendingAppend], response: BatchResponse) -> list[int | Exception]:
     """Return the offset of each append's last record, or its error."""
-    codes, numbers = answer
+    codes, numbers = response
     results: list[int | Exception] = []
     for append in appends:
-        code, number = codes[append.place - 1], numbers[append.place - 1]
-        results.append(
-            number + append.end - 1
-            if code == 0
-            else no_partition(append.topic, append.partition, number or 0)
-        )
+        code = codes[append.place - 1]
+        number = numbers[append.place - 1]
+        if code == 0:
+            results.append(number + append.end - 1)
+        else:
+            results.append(no_partition(append.topic, append.partition, number or 0))
     return results
 
 
@@ -159,7 +161,7 @@ class PostgresLog(BaseLog):
             self._read,
             database.config,
             max_batch=1,
-            max_under_way=QUERIES_AT_ONCE,
+            max_in_flight=QUERIES_AT_ONCE,
             merge_equal=True,
         )
         self._record_bytes = math.inf
@@ -194,8 +196,10 @@ class PostgresLog(BaseLog):
             return self._append_here, values
         return self._append, pack_appends(appends)
 
-    def _unpack_appends(self, appends: Sequence[PendingAppend], answer: Answer) -> list[int | Exception]:
-        results = unpack_appends(appends, answer)
+    def _unpack_appends(
+        self, appends: Sequence[PendingAppend], response: BatchResponse
+    ) -> list[int | Exception]:
+        results = unpack_appends(appends, response)
         # Wake the readers here and not in `append`, whose caller may have been cancelled.
         last = {(each.topic, each.partition): result for each, result in zip(appends, results, strict=True)}
         for place, offset in last.items():

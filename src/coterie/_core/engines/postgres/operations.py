@@ -13,7 +13,7 @@ from ...ports.run_table import BeingInserted, JournalPut, RunColumns, is_run_key
 from ...ports.store import ABSENT, Commit, KeyRange
 from ..common.commits import lease_lost
 from ..common.prefixes import prefix_upper_bound
-from .lane import Answer
+from .lane import BatchResponse
 from .store_functions import KIND
 
 __all__ = [
@@ -31,7 +31,8 @@ _Condition: TypeAlias = tuple[int, int, str | None, int, str | None]
 """A condition: its operation's number, its kind, a name, the expected number, and the end of a range."""
 _Write: TypeAlias = tuple[int, str, bytes | None, int, str | None]
 """A write: its operation's number, the key, the value (None to delete it), a lease, and a run's columns."""
-_key_of, _name_of = attrgetter("key"), attrgetter("name")
+_key_of = attrgetter("key")
+_name_of = attrgetter("name")
 
 
 class Busy(Exception):
@@ -137,8 +138,10 @@ def _conditions(number: int, operation: Operation) -> list[_Condition]:
     if operation.ranges:
         conditions += [(number, KIND.RANGE, each.prefix, each.count, _end(each)) for each in operation.ranges]
     for put in operation.puts:
-        if put.lease and (alive := (number, KIND.ALIVE, None, put.lease, None)) not in conditions:
-            conditions.append(alive)
+        if put.lease:
+            alive = (number, KIND.ALIVE, None, put.lease, None)
+            if alive not in conditions:
+                conditions.append(alive)
     return conditions
 
 
@@ -148,14 +151,14 @@ def _end(read: KeyRange) -> str | None:
     return read.last + "\x01" if read.last else prefix_upper_bound(read.prefix)
 
 
-def unpack(operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:
+def unpack(operations: Sequence[Operation], response: BatchResponse) -> list[int | Exception]:
     """Return the result of each operation: an integer such as its revision, or its error."""
-    codes, numbers = answer[:2]
+    codes, numbers = response[:2]
     results: list[int | Exception] = list(numbers)
-    if len(answer) > 2 and answer[3]:
+    if len(response) > 2 and response[3]:
         claims = [each for each in operations if isinstance(each, ClaimOperation)]
-        for claim, response in zip(claims, answer[3], strict=True):
-            claim.response = response
+        for claim, claimed in zip(claims, response[3], strict=True):
+            claim.response = claimed
     if any(codes):
         conditions = [each for operation in operations for each in _conditions(0, operation)]
         for index, code in enumerate(codes):

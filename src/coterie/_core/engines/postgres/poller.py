@@ -72,10 +72,12 @@ _decode = msgspec.json.Decoder(_Outlook).decode
 class _Reader:
     """A caller that waits for a record at or beyond `offset`. `topic` is the topic's id."""
 
-    __slots__ = ("future", "offset", "place", "topic")
+    __slots__ = ("future", "offset", "topic", "topic_partition")
 
-    def __init__(self, place: TopicPartition, topic: int, offset: int, future: asyncio.Future[None]) -> None:
-        self.place = place
+    def __init__(
+        self, topic_partition: TopicPartition, topic: int, offset: int, future: asyncio.Future[None]
+    ) -> None:
+        self.topic_partition = topic_partition
         self.topic = topic
         self.offset = offset
         self.future = future
@@ -119,13 +121,13 @@ class Poller:
 
     def changed(self, keys: Sequence[str]) -> None:
         """Report that this client has written `keys`, to other clients and to its own watches."""
-        self._hints.tell(keys)
+        self._hints.notify(keys)
         if self._feed and self._feed.concerns(keys):
             self._woken.set()
 
     def changed_anything(self) -> None:
         """Report a change that may affect any client, such as an ended lease or a deleted topic."""
-        self._hints.tell([EVERYWHERE])
+        self._hints.notify([EVERYWHERE])
         self._woken.set()
 
     def granted(self, ttl_s: float) -> None:
@@ -133,17 +135,18 @@ class Poller:
         if ttl_s < 2 * self._config.idle_poll_s:
             self.changed_anything()
 
-    def appended(self, place: TopicPartition, offset: int) -> None:
+    def appended(self, topic_partition: TopicPartition, offset: int) -> None:
         """Wake the readers of a record that this client has appended. They need no poll."""
-        self._appended[place] = offset
-        self._hints.tell([path := _path(place)])
+        self._appended[topic_partition] = offset
+        path = _path(topic_partition)
+        self._hints.notify([path])
         for reader in self._readers.get(checksum(path), ()):
-            if reader.place == place and reader.offset <= offset:
+            if reader.topic_partition == topic_partition and reader.offset <= offset:
                 reader.wake()
 
     def queued_runs(self, app: str) -> None:
         """Tell other clients that an app has runs to claim."""
-        self._hints.tell([_runs_path(app)])
+        self._hints.notify([_runs_path(app)])
         if len(self._run_listeners) > 1:  # In tests, several nodes share an engine.
             self._woken.set()
 
@@ -162,12 +165,13 @@ class Poller:
         if self._idle and (self._hints.busy or not self._hints.prompt):
             self._woken.set()
 
-    async def wait_record(self, place: TopicPartition, topic: int, offset: int) -> None:
-        """Return when the partition `place` has a record at or beyond `offset`. `topic` is the topic's id."""
-        reader, key = _Reader(place, topic, offset, self._loop.create_future()), checksum(_path(place))
+    async def wait_record(self, topic_partition: TopicPartition, topic: int, offset: int) -> None:
+        """Return when `topic_partition` has a record at or beyond `offset`. `topic` is the topic's id."""
+        reader = _Reader(topic_partition, topic, offset, self._loop.create_future())
+        key = checksum(_path(topic_partition))
         self._readers.setdefault(key, []).append(reader)
         self._new.add(reader)
-        if self._idle or self._appended.get(place, -1) >= offset:
+        if self._idle or self._appended.get(topic_partition, -1) >= offset:
             self._woken.set()
         try:
             await reader.future
@@ -208,7 +212,8 @@ class Poller:
     async def _run(self, changes: ChangeLog, end_lease: Callable[[int], Awaitable[None]]) -> None:
         while True:
             self._woken.clear()
-            began, published = self._loop.time(), changes.published
+            began = self._loop.time()
+            published = changes.published
             outlook = await self._poll(changes)
             now = self._loop.time()
             if self._wake_readers(outlook) or changes.published > published:
@@ -221,7 +226,8 @@ class Poller:
                 await self._pause(now - began, due_at=now + due_s + _SPREAD_S * self._random())
 
     async def _pause(self, poll_took_s: float, *, due_at: float) -> None:
-        config, now = self._config, self._loop.time()
+        config = self._config
+        now = self._loop.time()
         shortest_s = min(max(config.poll_s, _PAUSE_PER_POLL * poll_took_s), config.idle_poll_s)
         await wait_at_most(self._woken, min(shortest_s, due_at - now))
         busy = self._hints.busy
@@ -238,7 +244,7 @@ class Poller:
     async def _poll(self, changes: ChangeLog) -> _Outlook:
         new = list(self._new)
         topics = list({reader.topic for reader in self._all_readers()})
-        places = [reader.topic for reader in new], [reader.place[1] for reader in new]
+        places = [reader.topic for reader in new], [reader.topic_partition[1] for reader in new]
         apps = list(set(self._run_listeners.values()))
         outlook = _decode(await changes.poll(_OUTLOOK, topics, self._since, *places, apps))
         if outlook.runs != self._runs_seen:
@@ -251,18 +257,20 @@ class Poller:
         self._new.difference_update(new)
         if changes.epoch != self._epoch:  # `_since` is a transaction id from another epoch.
             self._new.update(self._all_readers())
-        self._since, self._epoch = outlook.since, changes.epoch
+        self._since = outlook.since
+        self._epoch = changes.epoch
         return outlook
 
     def _wake_readers(self, outlook: _Outlook) -> bool:
         """Wake the readers whose records can be read, and return whether there were any."""
         if not outlook.grown and not outlook.deleted:
             return False
-        ends, woken = {(topic, partition): end for topic, partition, end in outlook.grown}, False
+        ends = {(topic, partition): end for topic, partition, end in outlook.grown}
+        woken = False
         for reader in self._all_readers():
             if reader.topic in outlook.deleted:
-                fail([reader.future], NotFound(f"the topic {reader.place[0]!r} was deleted"))
-            elif ends.get((reader.topic, reader.place[1]), 0) > reader.offset:
+                fail([reader.future], NotFound(f"the topic {reader.topic_partition[0]!r} was deleted"))
+            elif ends.get((reader.topic, reader.topic_partition[1]), 0) > reader.offset:
                 reader.wake()
                 woken = True
         return woken
@@ -275,5 +283,5 @@ def _runs_path(app: str) -> str:
     return f"{app}/queued/"
 
 
-def _path(place: TopicPartition) -> str:
-    return f"{place[0]}/{place[1]}/"
+def _path(topic_partition: TopicPartition) -> str:
+    return f"{topic_partition[0]}/{topic_partition[1]}/"

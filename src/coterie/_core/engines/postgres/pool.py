@@ -51,7 +51,8 @@ class ConnectionPool:
 
         It is lent last, because it receives none while a statement is running.
         """
-        self._locked, self._locked_until = "", 0.0
+        self._locked = ""
+        self._locked_until = 0.0
         self.closed: bool = False
         self.connects: int = 0
         """The number of connections that have been opened."""

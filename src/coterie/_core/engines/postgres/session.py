@@ -53,7 +53,8 @@ class PostgresSession:
             except CoterieError as error:
                 error.outcome = Outcome.NOT_APPLIED  # The batch was not sent yet.
                 raise
-            self._batches, self._until = 0, self._time() + _MAX_AGE_S
+            self._batches = 0
+            self._until = self._time() + _MAX_AGE_S
         self._batches += 1
         return self._id, self._batches
 

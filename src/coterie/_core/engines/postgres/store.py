@@ -22,7 +22,7 @@ from ..common.store import BaseStore
 from .changes import ChangeLog
 from .database import PostgresDatabase
 from .hosting import Hosting
-from .lane import Answer, BatchLane
+from .lane import BatchLane, BatchResponse
 from .operations import (
     Busy,
     ClaimOperation,
@@ -175,13 +175,13 @@ class PostgresStore(BaseStore):
                 return _UPDATE_RUN.replace("@", schema), update
         return _APPLY.replace("@", schema), pack(wait, batch, self.describe_run)
 
-    def _unpack(self, operations: Sequence[Operation], answer: Answer) -> list[int | Exception]:
+    def _unpack(self, operations: Sequence[Operation], response: BatchResponse) -> list[int | Exception]:
         # Notify the poller here and not in `_commit`, whose caller may have been cancelled.
-        if len(answer) == 2:  # A recovered response does not list the subscribed keys that changed.
+        if len(response) == 2:  # A recovered response does not list the subscribed keys that changed.
             self._poller.changed_anything()
-        elif logged := answer[2]:
+        elif logged := response[2]:
             self._poller.changed(logged)
-        return unpack(operations, answer)
+        return unpack(operations, response)
 
     async def _check_versions(self, checks: tuple[Check, ...]) -> int:
         # With no checks, use a check that always passes, so that the query still returns the latest version.

@@ -199,7 +199,8 @@ class Applier:
         try:
             self._execute("BEGIN IMMEDIATE")
             self._refresh()
-            do, results = self._handlers, applied.results
+            do = self._handlers
+            results = applied.results
             for operation in operations:
                 try:
                     results.append(do[type(operation)](operation))
@@ -273,7 +274,8 @@ class Applier:
 
     def _commit(self, operation: DoCommit) -> int:
         commit = operation.commit
-        puts, deletes = commit.puts, commit.deletes
+        puts = commit.puts
+        deletes = commit.deletes
         if commit.fences:
             self._check_fences(commit.fences)
         versions = self._versions
@@ -418,27 +420,30 @@ class Applier:
         return 0
 
     def _append(self, operation: Append) -> int:
-        place = (self._topic(operation.topic, operation.partition), operation.partition)
-        offset: int = self._next_offsets[place]
+        topic_partition = (self._topic(operation.topic, operation.partition), operation.partition)
+        offset: int = self._next_offsets[topic_partition]
         now = self._clock.time()
         blobs = list(map(_encode, operation.records))
         for start in range(0, len(blobs), _RECORDS):
             part = blobs[start : start + _RECORDS]
-            self._execute(_append_statement(len(part)), (*place, offset + start, now, *part))
+            self._execute(_append_statement(len(part)), (*topic_partition, offset + start, now, *part))
         following: int = offset + len(blobs)
-        self._execute("UPDATE bounds SET next = ? WHERE topic = ? AND partition = ?", (following, *place))
-        self._next_offsets[place] = following
+        self._execute(
+            "UPDATE bounds SET next = ? WHERE topic = ? AND partition = ?", (following, *topic_partition)
+        )
+        self._next_offsets[topic_partition] = following
         self._applied.appended[operation.topic, operation.partition] = following
         return following - 1
 
     def _trim(self, operation: Trim) -> int:
-        place = (self._topic(operation.topic, operation.partition), operation.partition)
-        before = min(operation.before, self._next_offsets[place])
+        topic_partition = (self._topic(operation.topic, operation.partition), operation.partition)
+        before = min(operation.before, self._next_offsets[topic_partition])
         self._execute(
-            "DELETE FROM records WHERE topic = ? AND partition = ? AND offset < ?", (*place, before)
+            "DELETE FROM records WHERE topic = ? AND partition = ? AND offset < ?", (*topic_partition, before)
         )
         self._execute(
-            "UPDATE bounds SET first = max(first, ?) WHERE topic = ? AND partition = ?", (before, *place)
+            "UPDATE bounds SET first = max(first, ?) WHERE topic = ? AND partition = ?",
+            (before, *topic_partition),
         )
         return 0
 

@@ -147,7 +147,8 @@ class MessageSocket(asyncio.Protocol):
 
     def _flush(self) -> None:
         if self._out and self._transport is not None:
-            data, self._out = b"".join(self._out), []
+            data = b"".join(self._out)
+            self._out = []
             self._transport.write(data)
 
     def close(self) -> None:

@@ -64,17 +64,17 @@ class WriterLock:
             os.close(self._held)
             self._held = None
 
-    def note_database(self) -> bool:
+    def record_pid(self) -> bool:
         """Write this process's PID to the lock file, and return whether the file already contained a PID.
 
         An earlier PID shows that a database existed at this path before.
         """
         assert self._held is not None  # noqa: S101 - only the writer calls this
-        noted = os.fstat(self._held).st_size > 0
-        note = b"%-10d\n" % os.getpid()  # Fixed width, so that overwriting it works on a full disk.
-        os.pwrite(self._held, note, 0)
-        os.truncate(self._held, len(note))
-        return noted
+        had_pid = os.fstat(self._held).st_size > 0
+        pid_line = b"%-10d\n" % os.getpid()  # Fixed width, so that overwriting it works on a full disk.
+        os.pwrite(self._held, pid_line, 0)
+        os.truncate(self._held, len(pid_line))
+        return had_pid
 
     def listening_socket(self) -> socket.socket:
         """Create the followers' socket, bound but not yet listening. Only this user can connect."""

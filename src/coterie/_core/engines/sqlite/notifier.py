@@ -27,7 +27,9 @@ class Notifier:
 
     def prefixes(self) -> tuple[str, ...]:
         """Return the prefixes that are watched."""
-        return tuple(sorted({watch.prefix for watch in self.feed.watches})) if self.feed is not None else ()
+        if self.feed is not None:
+            return tuple(sorted({watch.prefix for watch in self.feed.watches}))
+        return ()
 
     def publish(self, commits: Iterable[tuple[int, tuple[Change, ...]]]) -> None:
         """Publish the revisions and changes of commits, in order, to the watches."""

@@ -77,7 +77,7 @@ def prepare(config: SqliteConfig) -> bool:
     if path.is_dir():
         raise InvalidConfiguration(f"{path} is a folder, not a file", hint="name a file in it")
     if path.exists() and path.stat().st_size:
-        _look(path)
+        _reject_foreign_file(path)
     _make_private(path)
     with closing(connect(config, writer=True)) as connection:
         try:
@@ -136,12 +136,12 @@ class OpenFile:
         self._time = asyncio.get_running_loop().time
         self._next_check = 0.0
         self._files = (str(path), str(_wal_path(path)))
-        self._known, self._changed_ns = self._look()
+        self._known, self._changed_ns = self._stat_files()
         self._content = _content_of(path)
 
     def check(self, outcome: Outcome = Outcome.NOT_APPLIED) -> None:
         """Raise `Unavailable` unless the path still leads to the same files."""
-        known, changed_ns = self._look()
+        known, changed_ns = self._stat_files()
         if known != self._known or (changed_ns != self._changed_ns and not self._is_checkpoint(changed_ns)):
             raise Unavailable(
                 f"{self._path} was removed or replaced while this process had it open",
@@ -156,7 +156,7 @@ class OpenFile:
             self.check()
             self._next_check = now + 0.1
 
-    def _look(self) -> tuple[tuple[int, ...], int]:
+    def _stat_files(self) -> tuple[tuple[int, ...], int]:
         """Return the devices and inodes of the database and its WAL, and the database's change time."""
         try:
             file, log = map(os.stat, self._files)
@@ -173,7 +173,8 @@ class OpenFile:
         content = _content_of(self._path)
         if content is None or (self._content is not None and not content.follows(self._content)):
             return False
-        self._changed_ns, self._content = changed_ns, content
+        self._changed_ns = changed_ns
+        self._content = content
         return True
 
 
@@ -214,7 +215,7 @@ def _connect_without_log(path: Path) -> sqlite3.Connection:
     return sqlite3.connect(f"file:{quote(str(path))}?mode=ro&immutable=1", uri=True)
 
 
-def _look(path: Path) -> None:
+def _reject_foreign_file(path: Path) -> None:
     """Reject a file that is not Coterie's before a normal connection opens and possibly modifies it."""
     try:
         with closing(_connect_without_log(path)) as connection:

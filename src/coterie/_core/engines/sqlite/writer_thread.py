@@ -89,7 +89,7 @@ class WriterThread:
 
     async def _open(self, lock: WriterLock, session: str) -> dict[int, Result]:
         created = prepare(self._config)
-        expected = lock.note_database()
+        expected = lock.record_pid()
         if created and expected:
             _log.warning("the database %s is gone; a new and empty one takes its place", self._config.path)
         elif created:
@@ -131,7 +131,8 @@ class WriterThread:
         This fast path applies if there are no followers, no other write is in progress, and the disk is so
         fast that switching threads would take longer.
         """
-        leader, writer = self.leader, self.leader.writer
+        leader = self.leader
+        writer = self.leader.writer
         alone = self.waiting == len(submitted) <= self._config.max_batch and not leader.connections
         if not alone or leader.closing or writer.last_s > _QUICK_S or not writer.lock.acquire(blocking=False):
             return False
@@ -185,7 +186,8 @@ class WriterThread:
             self._thread_loop.close()
 
     def _add_all(self, submitted: list[tuple[Operation, asyncio.Future[int]]]) -> None:
-        add, answered = self.leader.writer.add, self._answered
+        add = self.leader.writer.add
+        answered = self._answered
         for operation, future in submitted:
             add((operation, answered, future, None))
 
@@ -195,13 +197,13 @@ class WriterThread:
     def _notify_main_loop(self, applied: Applied) -> None:
         """Queue a transaction's results and effects for the main event loop, and wake that loop."""
         answers, self._answers = self._answers, []
-        news = self._completed
+        completed = self._completed
         # While the main event loop is blocked, the number of its own operations is bounded, but followers
         # keep writing. So the queued effects need a limit.
-        full = len(news) >= _MAX_COMPLETED
-        if not answers and (not (applied.commits or applied.appended) or len(news) > _MAX_COMPLETED):
+        full = len(completed) >= _MAX_COMPLETED
+        if not answers and (not (applied.commits or applied.appended) or len(completed) > _MAX_COMPLETED):
             return
-        news.append((answers, None if full else applied))
+        completed.append((answers, None if full else applied))
         if not self._wakeup_pending:
             self._wakeup_pending = True
             with suppress(RuntimeError):  # The main event loop is closed, so no caller is waiting.

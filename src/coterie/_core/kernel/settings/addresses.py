@@ -18,11 +18,13 @@ _HOST_AND_PORT = r"(?:\[([0-9A-Fa-f:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}\.?))(?
 
 def parse_advertise(text: str) -> tuple[str, int]:
     """Return the host and the port (0 if none) of `HOST[:PORT]`. Raises `InvalidConfiguration`."""
-    host, port = "", 0
+    host = ""
+    port = 0
     if _ip(text):  # Kubernetes gives a pod its IPv6 address without brackets.
         host = text
     elif match := re.fullmatch(_HOST_AND_PORT, text, re.ASCII):
-        host, port = match[1] or match[2], int(match[3] or 0)
+        host = match[1] or match[2]
+        port = int(match[3] or 0)
     if not host or host.isdigit() or port > 65535 or _is_wildcard(host) or (":" in host and not _ip(host)):
         raise InvalidConfiguration(
             f"advertise must be a HOST or HOST:PORT that other nodes can connect to, not {mask_url(text)!r}",

@@ -312,8 +312,10 @@ def check_address(name: str, address: str, alternative: str) -> None:
 def check_secrets(settings: NodeConfig | Settings) -> None:
     """Raise `InvalidConfiguration` if a secret has several lines and one of them is not a valid key."""
     for name, option in options_of(type(settings)).items():
-        if option.secret and len(lines := getattr(settings, name).splitlines()) > 1:
-            check_lines(name, lines)
+        if option.secret:
+            lines = getattr(settings, name).splitlines()
+            if len(lines) > 1:
+                check_lines(name, lines)
 
 
 def options_of(kind: type[NodeConfig | Settings]) -> Mapping[str, Option]:

@@ -72,8 +72,10 @@ _ANOMALIES: tuple[tuple[str, int, frozenset[str], str], ...] = (
     ("G-single-realtime", 3, frozenset({"ww", "wr", "rt"}), "one"),
     ("G2-realtime", 3, frozenset({"ww", "wr", "rw", "rt"}), "none"),
 )
-"""The name, the weakest level that forbids it, the edges of its cycles, and the `rw` edges in addition to
-these: `none`, `one`, or several `apart`, which means never two in a row."""
+"""The cycle anomalies, as (name, weakest isolation level that forbids it, edge kinds, extra `rw` edges).
+
+The extra edges are `none`, `one`, or `apart`, which means any number but never two in a row.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,13 +98,13 @@ class _Appends:
     last: dict[tuple[int, Hashable], Hashable] = field(default_factory=dict)
     """The last element that a transaction, given by its `start`, appended to a key."""
     previous: dict[tuple[Hashable, Hashable], Hashable] = field(default_factory=dict)
-    """The element that the same transaction appended to a key just before this one, if it did."""
+    """By key and element, the element that the same transaction appended to that key just before."""
     failed: dict[tuple[Hashable, Hashable], Interval] = field(default_factory=dict)
     reads: list[_Read] = field(default_factory=list)
     longest: dict[Hashable, _Read] = field(default_factory=dict)
     """The longest read of each key, which shows the order of its versions."""
     unseen: dict[Hashable, list[Interval]] = field(default_factory=dict)
-    """The transactions that certainly appended to a key after everything that was read of it."""
+    """By key, the committed transactions whose append no read saw, and so comes after all observed ones."""
 
 
 def _gather(intervals: Iterable[Interval], *, internal: bool) -> _Appends | Verdict:
@@ -193,7 +195,7 @@ def _steps(txn: Interval) -> Sequence[tuple[str, Any, Any]]:
 
 
 def _against_longest(found: _Appends, read: _Read) -> Verdict | None:
-    """Return the violation that one read shows: an element that nobody wrote, or another order."""
+    """Check a read for unwritten, duplicate or intermediate elements, and against its key's longest read."""
     longest = found.longest[read.key]
     for element in read.elements:
         if (read.key, element) not in found.writer:
@@ -218,7 +220,7 @@ def _against_longest(found: _Appends, read: _Read) -> Verdict | None:
 
 
 def _against_writers(found: _Appends, read: _Read) -> Verdict | None:
-    """Return the violation of a list that has the appends of one transaction in another order, or in part."""
+    """Return a violation if a read shows one transaction's appends out of order, or skips an earlier one."""
     places = {element: place for place, element in enumerate(read.elements)}
     for element, place in places.items():
         previous = found.previous.get((read.key, element), element)
@@ -247,7 +249,7 @@ class _Graph:
     edges: dict[str, dict[int, dict[int, tuple[str, Interval | None]]]] = field(
         default_factory=lambda: {"ww": {}, "wr": {}, "rw": {}, "rt": {}}
     )
-    """By kind, source and target: the key, and the read that shows the order of its versions."""
+    """The edges by kind, source and target, each with its key and the read that shows the version order."""
 
     @classmethod
     def of(cls, found: _Appends, *, realtime: bool) -> _Graph:
@@ -318,10 +320,10 @@ class _Graph:
         return best
 
     def _apart(self, kinds: frozenset[str]) -> list[int] | None:
-        """Return a cycle with an `rw` in it and never two in a row.
+        """Return a cycle that has an anti-dependency (`rw`) edge, but never two in a row.
 
-        Odd places are transactions that an `rw` led to, after which no other `rw` may come; so each
-        cycle of places through an odd one is such a cycle, and each such cycle is one of places.
+        Each transaction n becomes two vertices: 2n + 1 if it is entered by an `rw` edge, and 2n otherwise. No
+        `rw` edge leaves an odd vertex, so the wanted cycles are exactly those through an odd vertex.
         """
         places: dict[int, set[int]] = {}
         for node in self.txns:
@@ -344,7 +346,7 @@ class _Graph:
         return {other for kind in self.edges if kind in kinds for other in self.edges[kind].get(node, ())}
 
 
-_SAYS = {
+_EDGE_PHRASES = {
     "ww": "appended to {key} before",
     "wr": "appended to {key} what was read by",
     "rw": "did not see in {key} what was appended by",
@@ -353,15 +355,16 @@ _SAYS = {
 
 
 def _explain(anomaly: str, cycle: list[int], graph: _Graph, kinds: frozenset[str]) -> Verdict:
-    """Return the violation. If several edges join two transactions, one of `kinds` is named."""
+    """Describe a dependency cycle as a violation. Of parallel edges, one of `kinds` is named."""
     witness = [graph.txns[node] for node in cycle]
     parts = []
     for node, other in zip(cycle, [*cycle[1:], cycle[0]], strict=True):
         there = [kind for kind in kinds if other in graph.edges[kind].get(node, ())]
         kind = min(there, key=("ww", "wr", "rt", "rw").index)
         key, shown = graph.edges[kind][node][other]
-        one, two = (f"T{cycle.index(n) + 1}" for n in (node, other))
-        parts.append(f"{one} {_SAYS[kind].format(key=key)} {two} ({kind})")
+        one = f"T{cycle.index(node) + 1}"
+        two = f"T{cycle.index(other) + 1}"
+        parts.append(f"{one} {_EDGE_PHRASES[kind].format(key=key)} {two} ({kind})")
         if shown is not None:
             witness.append(shown)
     names = "; ".join(
@@ -372,5 +375,5 @@ def _explain(anomaly: str, cycle: list[int], graph: _Graph, kinds: frozenset[str
 
 
 def _tries(component: list[int]) -> int:
-    """Return through how many edges to look for short cycles, so that the work stays bounded."""
+    """Return how many starting points to try in the search for a short cycle, to bound the work."""
     return max(20, 200_000 // len(component))

@@ -1,9 +1,8 @@
-"""Accounts with transfers between them: no read may see money created, lost or on its way."""
+"""The bank checker: transfers between accounts must conserve the total in every read."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from ..operations import Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
@@ -47,7 +46,8 @@ def _decide(
     start = reads[0] if initial is None and total is None else None
     expected = total
     if expected is None:
-        expected = sum((reads[0].result if initial is None else initial).values())
+        balances = reads[0].result if initial is None else initial
+        expected = sum(balances.values())
     for read in reads:
         verdict = _snapshot(read, expected, start, allow_negative)
         if not verdict.ok:
@@ -56,7 +56,9 @@ def _decide(
     if initial is None and first_transfer is not None:
         before = next((read for read in reads if read.end < first_transfer), None)
         initial = None if before is None else before.result
-    return passed() if initial is None else _balances(reads, transfers, initial)
+    if initial is None:
+        return passed()
+    return _balances(reads, transfers, initial)
 
 
 def _transfer(op: Interval) -> tuple[str, str, int]:
@@ -102,7 +104,7 @@ def _balance(
     account: str,
     before: int,
     sums: Mapping[str, Sums],
-    changes: Mapping[str, list[tuple[Interval, Any]]],
+    changes: Mapping[str, list[tuple[Interval, int]]],
 ) -> Verdict:
     if account not in sums:
         sentence = f"process {read.process} read an account {show(account)} that nothing was moved to"

@@ -62,7 +62,7 @@ def check_causal(
         return order.problem
     for read, seen in order.source.items():
         if any(newer != seen and order.precedes(seen, newer) for newer in order.last_writes(read)):
-            verdict = _name(order, read, guarantees)
+            verdict = _classify_violation(order, read, guarantees)
             if not verdict.ok:
                 return verdict
     return passed()
@@ -71,7 +71,7 @@ def check_causal(
 class _Causality:
     """The reads and writes of all sessions, numbered in the order in which they began.
 
-    `problem` is what is wrong with them before any order is looked at, or None.
+    `problem` is the verdict if no causal order can be built, for example because of a cycle, or else None.
     """
 
     def __init__(self, intervals: Iterable[Interval], initial: Hashable) -> None:
@@ -80,14 +80,14 @@ class _Causality:
         self.ops: list[Interval] = []
         self.keys: list[Hashable] = []
         self.source: dict[int, int | None] = {}
-        """Of each read: the write that it saw, or None for the initial value."""
+        """For each read, the index of the write that it saw, or None for the initial value."""
         self.session: dict[int | str, list[int]] = {}
-        """Of each process: its operations that certainly happened."""
+        """For each process, the indexes of its successful operations."""
         self.before: list[int | None] = []
-        """Of each operation: the one before it in its session."""
+        """For each operation, the index of the previous successful operation of its session."""
         self._gather(intervals)
         if self.problem is None:
-            self._clock()
+            self._compute_clocks()
 
     def _gather(self, intervals: Iterable[Interval]) -> None:
         kept = [op for op in intervals if self._fits(op)]
@@ -127,15 +127,16 @@ class _Causality:
         return op.f in WRITES or op.outcome == "ok"
 
     def causes(self, number: int) -> Iterator[int]:
-        """Return what an operation depends on directly."""
-        before, source = self.before[number], self.source.get(number)
+        """Yield an operation's direct causes: its predecessor in the session, and the write that it read."""
+        before = self.before[number]
+        source = self.source.get(number)
         if before is not None:
             yield before
         if source is not None:
             yield source
 
-    def _clock(self) -> None:
-        """Determine the chain of each operation, its place there, and the vector clock of its past."""
+    def _compute_clocks(self) -> None:
+        """Compute each operation's vector clock, in topological order. A cycle sets `problem` instead."""
         waiting = [sum(1 for _ in self.causes(n)) for n in range(len(self.ops))]
         self.effects: list[list[int]] = [[] for _ in self.ops]
         for number in range(len(self.ops)):
@@ -153,7 +154,7 @@ class _Causality:
         if len(sorted_) < len(self.ops):
             self.problem = self._cycle()
             return
-        self._place()
+        self._assign_positions()
         for number in sorted_:
             clock = [0] * self.chains
             for cause in self.causes(number):
@@ -162,7 +163,7 @@ class _Causality:
             clock[chain] = place
             self.past[number] = clock
 
-    def _place(self) -> None:
+    def _assign_positions(self) -> None:
         # A write of unknown outcome is a chain of its own: later operations of its process do not follow it.
         chain_of: dict[int | str, int] = {}
         self.where: list[tuple[int, int]] = []
@@ -178,7 +179,7 @@ class _Causality:
         self.chains = len(lengths)
         self.past: list[list[int]] = [[] for _ in self.ops]
         self.writes: dict[Hashable, dict[int, tuple[list[int], list[int]]]] = {}
-        """By key and chain: the places and the numbers of the writes."""
+        """By key and session, the writes' positions in that session and their indexes in `ops`."""
         for number, op in enumerate(self.ops):
             if op.f in WRITES:
                 chain, place = self.where[number]
@@ -194,7 +195,7 @@ class _Causality:
         return one != other and self.past[other][chain] >= place
 
     def last_writes(self, number: int) -> Iterator[int]:
-        """Return the last write of each session to the key of a read, among those in the past of the read."""
+        """Yield each session's last write to the key of the read `number`, within that read's causal past."""
         clock = self.past[number]
         for chain, (places, numbers) in self.writes.get(self.keys[number], {}).items():
             index = bisect_right(places, clock[chain])
@@ -202,7 +203,7 @@ class _Causality:
                 yield numbers[index - 1]
 
     def chain(self, one: int | None, other: int) -> list[Interval]:
-        """Return the operations through which `one` precedes `other`; of a run in one session its ends."""
+        """Return a shortest causal path from `one` to `other`, omitting inner steps within one session."""
         if one is None:
             return []
         path = shortest_path(one, other, lambda number: self.effects[number]) or [one, other]
@@ -233,8 +234,8 @@ class _Causality:
         )
 
 
-def _name(order: _Causality, read: int, guarantees: Sequence[str]) -> Verdict:
-    """Return the first promised guarantee that a read of an overwritten value breaks."""
+def _classify_violation(order: _Causality, read: int, guarantees: Sequence[str]) -> Verdict:
+    """Return a violation of the first of `guarantees` that a stale read breaks, or ok if it breaks none."""
     seen = order.source[read]
     for guarantee in GUARANTEES:
         if guarantee not in guarantees:
@@ -246,7 +247,7 @@ def _name(order: _Causality, read: int, guarantees: Sequence[str]) -> Verdict:
 
 
 _Found = Iterator[tuple[int, list[int]]]
-"""Writes to the key of a read that its session must know of, each with the operations that show why."""
+"""Writes that must be visible to a read, each with the indexes of the operations that prove it."""
 
 
 def _earlier(order: _Causality, number: int) -> list[int]:
@@ -305,7 +306,7 @@ _NEWER: dict[str, Callable[[_Causality, int], _Found]] = {
     "writes-follow-reads": _reads_before_what_was_read,
     "causal-order": _any,
 }
-_SAYS = {
+_EXPLANATIONS = {
     "read-your-writes": "although it had itself done the later {newer}",
     "monotonic-reads": "although it had read what the later {newer} left",
     "monotonic-writes": "although it had seen a write that came after {newer} in that process",
@@ -316,7 +317,7 @@ _SAYS = {
 
 def _explain(order: _Causality, read: int, newer: int, by: list[int], guarantee: str) -> Verdict:
     ops = order.ops
-    says = _SAYS[guarantee].format(newer=ops[newer])
+    says = _EXPLANATIONS[guarantee].format(newer=ops[newer])
     witness = [
         ops[newer],
         *(ops[number] for number in by),

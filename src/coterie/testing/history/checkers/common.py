@@ -1,4 +1,4 @@
-"""What the checkers share: comparable values, the split by key, real-time order, and smaller witnesses."""
+"""Helpers for the checkers: hashable JSON values, grouping by key, and shrinking of counterexamples."""
 
 from __future__ import annotations
 
@@ -10,7 +10,17 @@ from coterie.errors import InvalidArgument
 from ..operations import Interval, show
 from ..verdict import Verdict, passed, violated
 
-__all__ = ["PLAIN", "by_key", "falls", "freeze", "per_key", "refuse", "shrink", "these", "unwritten"]
+__all__ = [
+    "PLAIN",
+    "by_key",
+    "find_inversion",
+    "freeze",
+    "per_key",
+    "refuse",
+    "shrink",
+    "summarize",
+    "unwritten",
+]
 
 PLAIN = frozenset({str, int, float, type(None)})
 _ATTEMPTS = 500
@@ -49,7 +59,7 @@ def by_key(intervals: Iterable[Interval]) -> dict[Hashable, list[Interval]]:
 
 
 def per_key(intervals: Iterable[Interval], decide: Callable[[list[Interval]], Verdict]) -> Verdict:
-    """Decide each key by itself: the first violation, else the first that is inconclusive, else ok."""
+    """Check each key separately. Return the first violation, else the first inconclusive verdict, else ok."""
     unsure: Verdict | None = None
     for group in by_key(intervals).values():
         verdict = decide(group)
@@ -74,17 +84,19 @@ def unwritten(read: Interval, failed: Interval | None, proof: Sequence[Interval]
 def refuse(interval: Interval, expected: str) -> InvalidArgument:
     """Return the error for an operation that the model does not know or cannot read."""
     where = "" if interval.key is None else f" of key {show(interval.key)}"
+    operation = f"{interval.f!r}{where} with value {show(interval.argument)}"
+    if interval.outcome == "ok":
+        operation += f" and result {show(interval.result)}"
     return InvalidArgument(
-        f"record {interval.start + 1}: {interval.f!r}{where} with value {show(interval.argument)}"
-        + (f" and result {show(interval.result)}" if interval.outcome == "ok" else "")
-        + " does not fit the model",
-        hint=f"expected {expected}",
+        f"record {interval.start + 1}: {operation} does not fit the model", hint=f"expected {expected}"
     )
 
 
-def these(witness: Sequence[Interval]) -> str:
-    """Name a few operations, or say how many they are."""
-    return ", ".join(map(str, witness)) if len(witness) <= 4 else f"these {len(witness)} operations"
+def summarize(witness: Sequence[Interval]) -> str:
+    """Format up to four operations for a message. For more, give only their count."""
+    if len(witness) <= 4:
+        return ", ".join(map(str, witness))
+    return f"these {len(witness)} operations"
 
 
 def shrink(
@@ -92,12 +104,13 @@ def shrink(
     units: Callable[[Sequence[Interval]], Iterable[frozenset[int]]],
     still: Callable[[list[Interval]], bool],
 ) -> list[Interval]:
-    """Remove units of a witness while it stays violated, until none can be removed.
+    """Minimise a counterexample, by removing groups of operations as long as `still` finds a violation.
 
-    `units` names sets of operations, by `start`, whose removal cannot break a history that was
-    right; so what remains still proves that the whole is wrong. At most `_ATTEMPTS` removals are tried.
+    `units` returns the groups, as sets of `start` positions. Removing a group must never make a valid history
+    invalid, so that the remainder still proves the violation. At most `_ATTEMPTS` removals are tried.
     """
-    remaining, attempts = list(witness), _ATTEMPTS
+    remaining = list(witness)
+    attempts = _ATTEMPTS
     progress = True
     while progress and attempts > 0:
         progress = False
@@ -114,7 +127,7 @@ def shrink(
     return remaining
 
 
-def falls(numbered: Iterable[tuple[Interval, int]]) -> tuple[Interval, Interval] | None:
+def find_inversion(numbered: Iterable[tuple[Interval, int]]) -> tuple[Interval, Interval] | None:
     """Return two operations of which the first ended before the second began, but has a higher number.
 
     For numbers that must rise in real time: fencing tokens, offsets, places in a queue. O(n log n).

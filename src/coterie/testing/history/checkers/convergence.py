@@ -29,7 +29,8 @@ def check_convergence(intervals: Iterable[Interval], *, settle_s: float = 0.0) -
 
 
 def _decide(group: list[Interval], settle_ns: int) -> Verdict:
-    quiet, quiet_ns = -1, None
+    quiet = -1
+    quiet_ns = None
     for op in group:
         if op.f not in READS:
             quiet = max(quiet, op.start if op.end == NEVER else op.end)

@@ -83,7 +83,7 @@ def _ordered(group: list[Interval], initial: int, budget: Budget) -> bool | None
 
 
 def _few_reads(group: list[Interval], initial: int) -> list[Interval]:
-    """Leave out each read without which there is still no order. All additions stay: each may matter."""
+    """Shrink a counterexample by dropping the reads that it does not need. Earlier additions all stay."""
 
     def still(ops: list[Interval]) -> bool:
         return _ordered(ops, initial, Budget(20_000)) is False

@@ -23,7 +23,7 @@ __all__ = ["decide_distinct"]
 
 
 def decide_distinct(group: Sequence[Interval], register: RegisterOperations) -> Verdict:
-    """Decide the operations of one key, gathered in `register`, in which no value is repeated."""
+    """Check one key's operations for linearizability, given that no value is written twice."""
     blocks = _Blocks(register)
     verdict = blocks.build()
     if verdict is None:
@@ -38,7 +38,7 @@ def decide_distinct(group: Sequence[Interval], register: RegisterOperations) -> 
 
 
 class _Blocks:
-    """`first_end` and `last_start` of each value that was seen or certainly written."""
+    """Groups each write with its reads into a block, and tracks the block's earliest end and latest start."""
 
     def __init__(self, register: RegisterOperations) -> None:
         self.register = register
@@ -48,8 +48,10 @@ class _Blocks:
         self.joined: set[Hashable] = set()
 
     def build(self) -> Verdict | None:
-        """Gather the blocks. Return the violation of a read whose value was never written, or only later."""
-        first, last, writers = self.first, self.last, self.register.writers
+        """Group the reads by value. Return a violation if a value was never written, or only later."""
+        first = self.first
+        last = self.last
+        writers = self.register.writers
         for read in self.register.reads:
             value = read.result
             if type(value) not in PLAIN:
@@ -69,7 +71,8 @@ class _Blocks:
                 continue
             if value not in first:
                 if writer.outcome == "ok":
-                    first[value], last[value] = writer.end, writer.start
+                    first[value] = writer.end
+                    last[value] = writer.start
             elif first[value] < writer.start:
                 return _future(self.register, value, writer)
         return None
@@ -79,11 +82,13 @@ class _Blocks:
         if writer is None:
             self.first[value] = self.last[value] = -1  # before all operations
         else:
-            self.first[value], self.last[value] = writer.end, writer.start
+            self.first[value] = writer.end
+            self.last[value] = writer.start
 
     def join_swaps(self) -> Verdict | None:
-        """Join the blocks that compare-and-sets link. Return the violation within a joined block, if any."""
-        register, first = self.register, self.first
+        """Chain the values that compare-and-sets link. Return a violation if a chain is impossible."""
+        register = self.register
+        first = self.first
         made: dict[Hashable, tuple[Hashable, Interval]] = {}
         happened = [value for value in register.swaps if value in first]
         for value in happened:  # grows: a swap of unknown outcome happened if another replaced its value
@@ -91,9 +96,11 @@ class _Blocks:
             if old not in register.writers:
                 return unwritten(swap, register.failed.get(old), self._proof(value))
             if old in made:
-                other, source = made[old][1], register.writers[old]
+                other = made[old][1]
+                source = register.writers[old]
+                first_write = [source] if source else []
                 sentence = f"{other} and {swap} both replaced {_text(other, old)}, which was written once"
-                proof = [*self._proof(value), *self._proof(made[old][0]), *([source] if source else [])]
+                proof = [*self._proof(value), *self._proof(made[old][0]), *first_write]
                 return violated("lost-update", sentence, [other, swap, *proof])
             made[old] = value, swap
             if old not in first:
@@ -109,7 +116,7 @@ class _Blocks:
             self.joined.update(chain)
         for value in happened:
             if value not in self.joined:
-                return self._circle(value)
+                return self._cycle_violation(value)
         for chain in self.chains.values():
             verdict = self._check_chain(chain)
             if verdict is not None:
@@ -133,27 +140,30 @@ class _Blocks:
                     values.append(new)
         return proof
 
-    def _circle(self, value: Hashable) -> Verdict:
-        circle = [value]
-        while (old := self.register.swaps[circle[-1]][0]) not in circle:
-            circle.append(old)
-        swaps = [self.register.swaps[v][1] for v in circle[circle.index(old) :]]
+    def _cycle_violation(self, value: Hashable) -> Verdict:
+        cycle = [value]
+        while (old := self.register.swaps[cycle[-1]][0]) not in cycle:
+            cycle.append(old)
+        swaps = [self.register.swaps[v][1] for v in cycle[cycle.index(old) :]]
         text = ", ".join(map(str, swaps))
         return violated(
             "unwritten-value", f"each of {text} replaced a value that only the next one wrote", swaps
         )
 
     def _check_chain(self, chain: list[Hashable]) -> Verdict | None:
-        begun, by = -1, chain[0]
+        begun = -1
+        by = chain[0]
         for value in chain:
             if self.first[value] < begun:
                 return self._out_of_order(chain[chain.index(by) : chain.index(value) + 1])
             if self.last[value] > begun:
-                begun, by = self.last[value], value
+                begun = self.last[value]
+                by = value
         return None
 
     def _out_of_order(self, chain: list[Hashable]) -> Verdict:
-        writers = [writer for value in chain if (writer := self.register.writers[value]) is not None]
+        candidates = (self.register.writers[value] for value in chain)
+        writers = [writer for writer in candidates if writer is not None]
         ops = {value: self._ops(value) for value in (chain[0], chain[-1])}
         late = max(ops[chain[0]], key=lambda op: op.start)
         early = min(ops[chain[-1]], key=lambda op: op.end)
@@ -169,7 +179,8 @@ class _Blocks:
         return ops if writer is None else [*ops, writer]
 
     def zones(self) -> list[tuple[int, int, Hashable]]:
-        first, last = self.first, self.last
+        first = self.first
+        last = self.last
         zones: list[tuple[int, int, Hashable]] = [
             (end, last[value], value) for value, end in first.items() if value not in self.joined
         ]
@@ -178,15 +189,16 @@ class _Blocks:
         return zones
 
     def trim(self, group: Sequence[Interval], name: Hashable) -> list[Interval]:
-        """Return the writes of a block, its first operation to end and its last to begin.
+        """Reduce the operations on the value `name` to the writes, the first to end and the last to begin.
 
         A write of unknown outcome comes with a read of it, since only that shows that it happened.
         """
         values = set(self.chains.get(name, [name]))
         block = [op for op in group if _happened(op) and _value(op) in values]
         kept = [op for op in block if op.f not in READS]
-        unsure = {written(op): op for op in kept if op.outcome == "unknown"}
-        kept += {value: op for op in block if (value := _value(op)) in unsure and op.f in READS}.values()
+        uncertain = {written(op) for op in kept if op.outcome == "unknown"}
+        last_reads = {_value(op): op for op in block if op.f in READS}
+        kept += [read for value, read in last_reads.items() if value in uncertain]
         kept += [min(block, key=_ended), max(block, key=_began)]
         return list({op.start: op for op in kept}.values())
 
@@ -196,7 +208,9 @@ def _happened(interval: Interval) -> bool:
 
 
 def _value(interval: Interval) -> Hashable:
-    return freeze(interval.result) if interval.f in READS else written(interval)
+    if interval.f in READS:
+        return freeze(interval.result)
+    return written(interval)
 
 
 _began = attrgetter("start")
@@ -205,12 +219,14 @@ _Clash = tuple[list[Interval], list[Interval]]
 
 
 def _clash(group: Sequence[Interval], initial: Hashable) -> _Clash | None:
-    """Return the trimmed operations of two blocks that cannot be ordered, or None if there are no such."""
+    """Return two groups of writes and their reads that must each precede the other, or None."""
     blocks = _Blocks(RegisterOperations.gather(group, initial))
     if blocks.build() is not None or blocks.join_swaps() is not None:
         return None
     found = conflict(blocks.zones())
-    return found and (blocks.trim(group, found[0]), blocks.trim(group, found[1]))
+    if found is None:
+        return None
+    return blocks.trim(group, found[0]), blocks.trim(group, found[1])
 
 
 def _explain(clash: _Clash, initial: Hashable, anomaly: str) -> Verdict:

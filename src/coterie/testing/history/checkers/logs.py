@@ -12,7 +12,7 @@ from typing import Any
 
 from ..operations import Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
-from .common import falls, freeze, per_key, refuse
+from .common import find_inversion, freeze, per_key, refuse
 
 __all__ = ["check_log"]
 
@@ -48,7 +48,7 @@ class _Log:
     offset: dict[Hashable, tuple[int, Interval]] = field(default_factory=dict)
     """For each record: its first known offset, and an append or read that shows it."""
     gaps: list[tuple[int, int, Interval]] = field(default_factory=list)
-    """The first and last of offsets that a read passed over, and that read."""
+    """The ranges of offsets that reads skipped, as (first offset, last offset, read)."""
 
     def decide(self, group: list[Interval]) -> Verdict:
         verdict = self._gather(group)
@@ -65,13 +65,17 @@ class _Log:
                 continue
             if verdict is not None:
                 return verdict
-        looks = (
+        checks = (
             self._appended_in_order,
             lambda: self._ended_too_early([op for op, pairs in reads if not pairs and self.fresh]),
             lambda: self._read_in_order(group, {op.start: pairs for op, pairs in reads}),
-            self._without_place,
+            self._find_lost_record,
         )
-        return next((found for look in looks if (found := look()) is not None), passed())
+        for check in checks:
+            verdict = check()
+            if verdict is not None:
+                return verdict
+        return passed()
 
     def _gather(self, group: list[Interval]) -> Verdict | None:
         for op in group:
@@ -105,7 +109,10 @@ class _Log:
         frozen = freeze(value)
         there, shown = self.at.setdefault(offset, (frozen, op))
         if there != frozen:
-            sentence = f"offset {offset} holds two records: {_says(shown, offset)} and {_says(op, offset)}"
+            sentence = (
+                f"offset {offset} holds two records: "
+                f"{_describe_evidence(shown, offset)} and {_describe_evidence(op, offset)}"
+            )
             return violated("inconsistent-offset", sentence, [shown, op])
         first, shown = self.offset.setdefault(frozen, (offset, op))
         if first != offset and not self.at_least_once:
@@ -115,7 +122,7 @@ class _Log:
 
     def _appended_in_order(self) -> Verdict | None:
         placed = [(self.appends[value], offset) for value, (offset, _) in self.offset.items()]
-        found = falls(placed)
+        found = find_inversion(placed)
         if found is None:
             return None
         before, after = found
@@ -159,19 +166,21 @@ class _Log:
         begun = sorted(((op.start, offset) for op, offset in placed), reverse=True)
         highest = list(accumulate((offset for _, offset in ended), max, initial=-1))
         lowest = list(accumulate((offset for _, offset in begun), min, initial=inf))
-        ends, starts = [end for end, _ in ended], [-start for start, _ in begun]
+        ends = [end for end, _ in ended]
+        starts = [-start for start, _ in begun]
         return [
             (op, highest[bisect_left(ends, op.start)], lowest[bisect_left(starts, -op.end)])
             for value, op in self.appends.items()
             if op.outcome == "ok" and value not in self.offset
         ]
 
-    def _without_place(self) -> Verdict | None:
-        """Find an acknowledged record for which readers have left no offset."""
+    def _find_lost_record(self) -> Verdict | None:
+        """Find a lost record: it was acknowledged, but each offset it could have is taken or was skipped."""
         waiting = sorted(self._unplaced(), key=lambda record: record[1])
         taken = _Taken([(offset, offset) for offset in self.at] + [gap[:2] for gap in self.gaps])
         able: list[tuple[float, int, int, Interval]] = []
-        offset, index = -1, 0
+        offset = -1
+        index = 0
         while able or index < len(waiting):
             if not able:
                 offset = max(offset, waiting[index][1])
@@ -204,11 +213,13 @@ class _Log:
                 continue
             before = cursor.get(op.process) if op.argument is None else None
             if op.argument is not None:
-                reached, expected = op.argument - 1, op
+                reached = op.argument - 1
+                expected = op
             elif before is not None:
                 reached, expected = before
             else:
-                reached, expected = pairs[0][0] - 1, op
+                reached = pairs[0][0] - 1
+                expected = op
             for offset, _ in pairs:
                 if offset <= reached:
                     if self.at_least_once and expected is not op:
@@ -230,13 +241,13 @@ class _Log:
         append = self.appends[value]
         sentence = (
             f"process {op.process} read offset {offset} but passed over {skipped},"
-            f" where {show(append.argument)} is: {_says(shown, skipped)}"
+            f" where {show(append.argument)} is: {_describe_evidence(shown, skipped)}"
         )
         return violated("lost-record", sentence, [append, shown, before, op])
 
 
 class _Taken:
-    """Ranges of offsets at which no other record can be."""
+    """The ranges of log offsets that are occupied, or that readers have skipped."""
 
     def __init__(self, ranges: list[tuple[int, int]]) -> None:
         self._ranges: list[tuple[int, int]] = []
@@ -268,7 +279,7 @@ def _pairs(op: Interval) -> list[tuple[int, Any]]:
     return [(offset, value) for offset, value in op.result]
 
 
-def _says(op: Interval, offset: int) -> str:
+def _describe_evidence(op: Interval, offset: int) -> str:
     if op.f in _APPEND:
         return f"process {op.process} appended {show(op.argument)} there"
     value = next(value for at, value in op.result if at == offset)

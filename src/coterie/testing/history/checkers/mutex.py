@@ -13,7 +13,7 @@ from coterie.errors import InvalidArgument
 
 from ..operations import NEVER, Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
-from .common import falls, per_key, refuse, shrink, these
+from .common import find_inversion, per_key, refuse, shrink, summarize
 from .search import REJECT, Budget, search, shortest_prefix
 from .zones import conflict
 
@@ -26,7 +26,7 @@ _EXPECTED = "f to be acquire (the result is null or a token), release, lost, or 
 
 
 def check_mutex(intervals: Iterable[Interval], *, mode: Mode = "lock", max_steps: int = MAX_STEPS) -> Verdict:
-    """Decide whether each key is a lock that keeps its promise.
+    """Decide whether each key is a correct lock, with mutual exclusion and rising fencing tokens.
 
     `acquire` may return a fencing token, an integer; `release` gives the lock back; `lost` records
     that a holder noticed that its lease is over; `write`, with a token as its value, is a write that
@@ -51,7 +51,9 @@ def check_mutex(intervals: Iterable[Interval], *, mode: Mode = "lock", max_steps
 
 
 def _token(op: Interval) -> Any:
-    return op.result if op.f == "acquire" else op.argument if op.f == "write" else None
+    if op.f == "acquire":
+        return op.result
+    return op.argument if op.f == "write" else None
 
 
 @dataclass(slots=True)
@@ -61,7 +63,7 @@ class _Hold:
     last_start: int
     """When the last operation began that shows that the lock was still held."""
     weak: bool = False
-    """Whether the hold may have ended before a later release, which then belongs to another hold."""
+    """Whether an operation of unknown outcome may have freed the lock before the recorded release."""
 
     @property
     def first_end(self) -> int:
@@ -71,7 +73,9 @@ class _Hold:
 
     @property
     def operations(self) -> list[Interval]:
-        return [self.acquire] if self.release is None else [self.acquire, self.release]
+        if self.release is None:
+            return [self.acquire]
+        return [self.acquire, self.release]
 
 
 def _decide(group: list[Interval], mode: Mode, budget: Budget) -> Verdict:
@@ -93,14 +97,14 @@ def _decide(group: list[Interval], mode: Mode, budget: Budget) -> Verdict:
 
 
 class _Holds:
-    """Gathers from the operations, in their order, each time that the lock was certainly held."""
+    """Builds, from operations in order, the periods during which each process held the lock."""
 
     def __init__(self, mode: Mode) -> None:
         self.mode = mode
         self.all: list[_Hold] = []
         self.current: dict[int | str, _Hold] = {}
         self.stray: set[int | str] = set()
-        """Processes with an operation of unknown outcome that may yet take effect in a later hold."""
+        """Processes with an acquire or release of unknown outcome, which may still take effect later."""
 
     def acquire(self, op: Interval) -> None:
         if op.outcome == "unknown" and op.process in self.current:
@@ -176,7 +180,7 @@ def _exclusive(holds: list[_Hold]) -> Verdict:
 
 
 def _in_order(group: list[Interval], budget: Budget) -> Verdict:
-    """Look for one order of all acquisitions and releases."""
+    """Search for a linearization of all acquisitions and releases."""
     if all(op.outcome == "ok" and op.result is None for op in group):
         return passed()  # Then there is one, since no two zones conflict.
     found = _has_order(group, budget)
@@ -192,7 +196,7 @@ def _in_order(group: list[Interval], budget: Budget) -> Verdict:
         return _has_order(ops, Budget(20_000)) is False
 
     witness = shrink(shortest_prefix(group, still, lambda _: False), _units, still)
-    sentence = f"no order of {these(witness)} is possible for a lock that has one holder at a time"
+    sentence = f"no order of {summarize(witness)} is possible for a lock that has one holder at a time"
     return violated("two-holders", sentence, witness)
 
 
@@ -206,7 +210,9 @@ def _has_order(group: list[Interval], budget: Budget) -> bool | None:
             return (None, given) if holder == op.process else REJECT
         if holder is not None or (op.result is not None and op.result != tokens[given]):
             return REJECT
-        return op.process, given + (op.result is not None)
+        if op.result is not None:
+            given += 1
+        return op.process, given
 
     present = [
         # The search treats unknown operations with equal arguments as interchangeable.
@@ -219,7 +225,7 @@ def _has_order(group: list[Interval], budget: Budget) -> bool | None:
 
 
 def _units(group: Sequence[Interval]) -> list[frozenset[int]]:
-    """Return what can be left out of a right history: a whole process, or one of its certain holds."""
+    """Return the groups that shrinking may remove: a whole process, or an acquire-release pair."""
     of: dict[int | str, list[Interval]] = {}
     for op in group:
         of.setdefault(op.process, []).append(op)
@@ -241,7 +247,7 @@ def _tokens_rise(acquired: list[Interval]) -> Verdict:
         if other is not op:
             sentence = f"processes {other.process} and {op.process} both acquired with the token {op.result}"
             return violated("repeated-token", sentence, [other, op])
-    found = falls([(op, op.result) for op in acquired])
+    found = find_inversion([(op, op.result) for op in acquired])
     if found is None:
         return passed()
     before, after = found
@@ -250,7 +256,7 @@ def _tokens_rise(acquired: list[Interval]) -> Verdict:
 
 
 def _writes_fenced(writes: list[Interval]) -> Verdict:
-    found = falls([(op, op.argument) for op in writes if op.argument is not None])
+    found = find_inversion([(op, op.argument) for op in writes if op.argument is not None])
     if found is None:
         return passed()
     before, after = found

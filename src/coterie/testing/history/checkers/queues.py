@@ -39,7 +39,7 @@ class _Item:
 
     @property
     def out(self) -> int:
-        """When its dequeue began, which is the earliest moment at which it can have left."""
+        """The earliest position in the history at which the element can have left: its dequeue's start."""
         return NEVER if self.dequeue is None else self.dequeue.start
 
 
@@ -137,12 +137,13 @@ class _Queue:
             if latest is not None and item.dequeue is not None and item.dequeue.end < latest.out:
                 sentence = f"{item.name} came out before {latest.name}, which was enqueued before it"
                 witness = [latest.enqueue, item.enqueue, item.dequeue]
-                witness += [] if latest.dequeue is None else [latest.dequeue]
+                if latest.dequeue is not None:
+                    witness.append(latest.dequeue)
                 return violated("reordered-elements", sentence, witness)
         return None
 
     def _lost(self) -> Verdict | None:
-        """Find more elements that must have left than the dequeues of unknown outcome can have taken."""
+        """Report lost elements if more have vanished than the dequeues of unknown outcome can explain."""
         gone = sorted(self._must_have_left(), key=lambda found: found[0])
         began = [op.start for op in self.unknown]
         for count, (deadline, _, _) in enumerate(gone, 1):
@@ -161,7 +162,7 @@ class _Queue:
         return None
 
     def _must_have_left(self) -> list[tuple[int, _Item, Interval]]:
-        """Return the elements that must have left but were never dequeued: by when, which, and why."""
+        """Return the elements that vanished without a dequeue, as (deadline, element, proving operation)."""
         signs = [(op.start, op) for op in self.empty]
         if self.ordered:
             items = self.items.values()
@@ -205,8 +206,9 @@ class _Queue:
 
 
 def _explain_hidden(op: Interval, inside: list[tuple[int, int, _Item]]) -> Verdict:
-    """Choose as few elements as possible of which one was in the queue at each moment of `op`."""
-    reach, cover = op.start, list[_Item]()
+    """Report that `op` wrongly found the queue empty, with the fewest elements that cover its duration."""
+    reach = op.start
+    cover: list[_Item] = []
     while reach < op.end:
         _, reach, item = max((entry for entry in inside if entry[0] < reach), key=lambda entry: entry[1])
         cover.append(item)

@@ -1,4 +1,4 @@
-"""Registers and maps: each key reads what was last written to it, as if at one instant."""
+"""The linearizability checker for registers and maps."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from ..operations import NEVER, Interval
 from ..verdict import Verdict, inconclusive, passed, violated
-from .common import freeze, per_key, shrink, these, unwritten
+from .common import freeze, per_key, shrink, summarize, unwritten
 from .distinct_register import decide_distinct
 from .register_operations import (
     READS,
@@ -28,7 +28,7 @@ MAX_STEPS = 500_000
 SHRINK_STEPS = 300_000
 LONG = 50
 ANY = object()
-"""The state of a register of which nothing is known."""
+"""A wildcard state for a register whose value is unknown. It matches any read."""
 
 
 def check_register(
@@ -57,7 +57,7 @@ def check_map(intervals: Iterable[Interval], *, max_steps: int = MAX_STEPS) -> V
 def _decide(group: list[Interval], initial: Hashable, budget: Budget) -> Verdict:
     refused = [op for op in group if was_refused(op)]
     if refused:
-        # What else is wrong shows sooner if they count as failures.
+        # Other violations are found faster if rejected compare-and-sets first count as failures.
         failures = [replace(op, outcome="fail", result=None) if was_refused(op) else op for op in group]
         verdict = _decide(failures, initial, budget)
         if not verdict.ok:
@@ -101,9 +101,9 @@ def _linearizable(group: Sequence[Interval], initial: Hashable, budget: Budget) 
 
 
 def _frozen(op: Interval) -> tuple[bool | None, Hashable, Hashable]:
-    """Return whether the operation needs a certain value, the value that it leaves, and the one it needs.
+    """Return an operation as (whether it requires a value, resulting value, required value).
 
-    For a refused compare-and-set the first is None: it needs any other value, and changes nothing.
+    For a rejected compare-and-set the first item is None: it requires any other value, and changes nothing.
     """
     if was_refused(op):
         return None, None, swap_values(op)[0]
@@ -140,7 +140,7 @@ def _explain(group: list[Interval], register: RegisterOperations) -> Verdict:
 
     # A write cannot be left out by itself if other operations write the same value. But if a stretch of a
     # long history is wrong whatever the value was before it, all the rest can be left out.
-    window = next((ops for ops in _stretches(group) if still(ops, ANY)), None)
+    window = next((ops for ops in _windows(group) if still(ops, ANY)), None)
     if window is not None:
         initial = ANY
         before = ", whatever was there before"
@@ -148,14 +148,16 @@ def _explain(group: list[Interval], register: RegisterOperations) -> Verdict:
     smallest = shrink(prefix, value_units, lambda ops: still(ops, initial))
     kept = {op.start for op in smallest}
     witness = [op for op in group if op.start in kept]
-    sentence = f"no order of {these(witness)} is right for a register{before}"
+    sentence = f"no order of {summarize(witness)} is right for a register{before}"
     return violated("not-linearizable", sentence, witness)
 
 
-def _stretches(group: list[Interval]) -> Iterator[list[Interval]]:
-    """Return overlapping stretches of a long history, each with all operations that were running in it."""
+def _windows(group: list[Interval]) -> Iterator[list[Interval]]:
+    """Yield overlapping windows of a long history, each with all operations that were running in it."""
+    if len(group) <= LONG:
+        return
     running: list[Interval] = []
-    for first in range(0, len(group) if len(group) > LONG else 0, LONG // 2):
+    for first in range(0, len(group), LONG // 2):
         begin = group[first].start
         end = group[first + LONG].start if first + LONG < len(group) else NEVER
         running = [op for op in running if op.end > begin]
@@ -164,7 +166,7 @@ def _stretches(group: list[Interval]) -> Iterator[list[Interval]]:
 
 
 def _since(group: list[Interval], begin: int) -> list[Interval]:
-    """Return the operations that may have taken effect after `begin`. A write that ran then may not have."""
+    """Return the history from position `begin` on. Writes in flight at `begin` get an unknown outcome."""
     window = []
     for op in group:
         if op.start >= begin:

@@ -47,9 +47,10 @@ class RegisterOperations:
 
     @classmethod
     def gather(cls, group: Iterable[Interval], initial: Hashable) -> RegisterOperations:
-        """Sort the operations of one key. Raises `InvalidArgument` for any other operation."""
+        """Classify one key's operations. Raises `InvalidArgument` for any that a register does not have."""
         register = cls(initial, {initial: None})
-        reads, writers = register.reads, register.writers
+        reads = register.reads
+        writers = register.writers
         for interval in group:
             if interval.f in READS:
                 if interval.outcome == "ok":
@@ -89,12 +90,12 @@ def swap_values(interval: Interval) -> tuple[Hashable, Hashable]:
 
 
 def was_refused(interval: Interval) -> bool:
-    """Return whether a compare-and-set was answered: no, the value is another one."""
+    """Return whether this is a compare-and-set that returned false, because it found another value."""
     return interval.result is False and interval.f in SWAPS
 
 
 def value_units(group: Sequence[Interval]) -> list[frozenset[int]]:
-    """Return sets of operations that can be left out of a linearizable history, which then remains so.
+    """Return the groups that shrinking may remove, because a linearizable history stays so without them.
 
     These are single reads, and all operations on one value and on the values that compare-and-sets made of
     it. (A write alone cannot be left out: its reads would be wrong.)
@@ -109,7 +110,8 @@ def value_units(group: Sequence[Interval]) -> list[frozenset[int]]:
             old, new = swap_values(interval)
             made.setdefault(old, set()).add(new)
     for value in {written(interval) for interval in group if interval.f not in READS}:
-        closure, todo = {value}, [value]
+        closure = {value}
+        todo = [value]
         while todo:
             fresh = made.get(todo.pop(), set()) - closure
             closure |= fresh

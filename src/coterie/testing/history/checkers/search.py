@@ -23,13 +23,13 @@ __all__ = ["REJECT", "Budget", "Step", "search", "shortest_prefix", "until"]
 
 
 class _Reject:
-    """What a step returns when the object cannot give this result in that state."""
+    """The type of `REJECT`, which a model returns if an operation's result is impossible in a state."""
 
 
 REJECT = _Reject()
 
 Step = Callable[[Hashable, Interval], Hashable]
-"""Returns the state after an operation with its result, or `REJECT`."""
+"""A model's transition function: returns the state after an operation, or `REJECT`."""
 
 
 @dataclass(slots=True)
@@ -62,7 +62,7 @@ def search(
 
 
 def until(group: Sequence[Interval], end: int, reads: Callable[[Interval], bool]) -> list[Interval]:
-    """Return the history as known at `end`: what completed later is unknown, and reads of it are left out."""
+    """Return the history up to position `end`. Pending writes become unknown; pending reads are dropped."""
     prefix = [
         op if op.end <= end else replace(op, outcome="unknown", end=NEVER) for op in group if op.start < end
     ]
@@ -72,9 +72,10 @@ def until(group: Sequence[Interval], end: int, reads: Callable[[Interval], bool]
 def shortest_prefix(
     group: list[Interval], wrong: Callable[[list[Interval]], bool], reads: Callable[[Interval], bool]
 ) -> list[Interval]:
-    """Return the operations up to the first completion after which no order is possible."""
+    """Return the shortest prefix of a history that is still `wrong`, by binary search."""
     ends = sorted(op.end for op in group if op.outcome == "ok")
-    low, high = 0, len(ends) - 1
+    low = 0
+    high = len(ends) - 1
     while low < high:
         middle = (low + high) // 2
         if wrong(until(group, ends[middle], reads)):
@@ -86,8 +87,11 @@ def shortest_prefix(
 
 
 class _Search:
-    """Places are (base, mask, taken, state): known operations before `base` are all linearized, `mask`
-    has a bit for each one after it, and `taken` one for each operation of unknown outcome."""
+    """A depth-first search for a linearization, which never visits a configuration twice.
+
+    A configuration is (base, mask, taken, state). All completed operations before index `base` are
+    linearized. `mask` has a bit for each later one, and `taken` a bit for each operation of unknown outcome.
+    """
 
     def __init__(
         self,
@@ -109,9 +113,9 @@ class _Search:
     def run(self, initial: Hashable) -> bool | None:
         if not self.known:
             return True
-        place = (0, 0, 0, initial)
-        seen = {place}
-        stack = [iter(self._next(*place))]
+        configuration = (0, 0, 0, initial)
+        seen = {configuration}
+        stack = [iter(self._next(*configuration))]
         while stack:
             for following in stack[-1]:
                 if following in seen:
@@ -130,17 +134,23 @@ class _Search:
     def _next(
         self, base: int, mask: int, taken: int, state: Hashable
     ) -> list[tuple[int, int, int, Hashable]]:
-        """Return the places that one more operation leads to, the most urgent operation first."""
-        known, starts, ends, step = self.known, self.starts, self.ends, self.step
-        # Each place with its urgency: whether it makes the most urgent operation impossible, and its end.
+        """Return the configurations reachable by linearizing one more operation, most promising first."""
+        known = self.known
+        starts = self.starts
+        ends = self.ends
+        step = self.step
+        # Sorted by whether the choice blocks the operation that ends first, and then by the choice's own end.
         found: list[tuple[tuple[bool, int], tuple[int, int, int, Hashable]]] = []
         options: list[tuple[int, Hashable]] = []
-        urgent, deadline = base, NEVER
-        index, rest = base, mask
+        urgent = base
+        deadline = NEVER
+        index = base
+        rest = mask
         while index < len(known) and starts[index] < deadline:
             if not rest & 1:
                 if ends[index] < deadline:
-                    urgent, deadline = index, ends[index]
+                    urgent = index
+                    deadline = ends[index]
                 after = step(state, known[index])
                 if after is not REJECT:
                     if self.reading[index] and after == state:
@@ -163,7 +173,7 @@ class _Search:
                 stuck = step(after, known[urgent]) is REJECT
                 found.append(((stuck, NEVER), (base, mask, taken | 1 << number, after)))
         found.sort(key=_urgency)
-        return [place for _, place in found]
+        return [configuration for _, configuration in found]
 
     def _taken(self, base: int, mask: int, index: int) -> tuple[int, int]:
         mask |= 1 << (index - base)

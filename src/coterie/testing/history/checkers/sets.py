@@ -61,7 +61,9 @@ def _decide(group: list[Interval], *, ordered: bool) -> Verdict:
 def _either(first: Interval | None, again: Interval) -> Interval:
     # The first of two additions to take effect adds the element: after the earlier one began, and before the
     # first of them has ended.
-    return again if first is None else replace(first, end=min(first.end, again.end))
+    if first is None:
+        return again
+    return replace(first, end=min(first.end, again.end))
 
 
 def _wrong_elements(
@@ -92,9 +94,13 @@ def _disagree(
     more: frozenset[Hashable],
     adds: dict[Hashable, Interval],
 ) -> Verdict:
-    first, second, gone = smaller, larger, has - more
+    first = smaller
+    second = larger
+    gone = has - more
     if larger.precedes(smaller):
-        first, second, gone = larger, smaller, more - has
+        first = larger
+        second = smaller
+        gone = more - has
     one = min(gone, key=lambda element: adds[element].start)
     name = show(adds[one].argument)
     if first.precedes(second):
@@ -113,7 +119,7 @@ def _disagree(
 def _against_time(
     reads: list[tuple[Interval, frozenset[Hashable]]], adds: dict[Hashable, Interval]
 ) -> Verdict:
-    """Find an operation that ended before another began which comes before it in the only possible order."""
+    """Check the only possible serial order of the additions and reads against their real-time order."""
     seen: set[Hashable] = set()
     stages: list[list[Interval]] = []
     for position, (read, elements) in enumerate(reads):
@@ -150,9 +156,9 @@ def _too_early(
             sentence = (
                 f"{name} was added before process {latest.process} began to read, which did not find it"
             )
-            return violated(
-                anomaly, sentence + ("" if again else ", nor did any later read"), [early, latest]
-            )
+            if not again:
+                sentence += ", nor did any later read"
+            return violated(anomaly, sentence, [early, latest])
         later = freeze(latest.argument)
         witness = next(read for read, has in reads if later in has and element not in has)
         other = show(latest.argument)

@@ -1,4 +1,4 @@
-"""The sums that a read may return while changes overlap it."""
+"""Computes bounds on the value that a read of a counter may return during concurrent updates."""
 
 from __future__ import annotations
 

@@ -93,5 +93,5 @@ def _check_read(
     return passed()
 
 
-def _name(event: Any) -> str:
+def _name(event: object) -> str:
     return f"the event {show(event)}"

@@ -19,7 +19,7 @@ _UNDONE = ("failed", "cancelled")
 
 
 def check_workflow(intervals: Iterable[Interval]) -> Verdict:
-    """Decide whether each run has done all of its steps, or some of them and their undoing backwards.
+    """Decide whether each run did all of its steps, or did some and then undid them in reverse order.
 
     Each key is a run. `run` has the names of its steps, and ends with `done`, `failed` or `cancelled`. `read`
     returns what the run `did` until then, with `undo a` for the undoing of `a`, and its `calls` of a service
@@ -49,7 +49,9 @@ def _decide(group: list[Interval]) -> Verdict:
         wrong = _what_is_wrong(steps, read.result["did"], read.result["calls"], before)
         if wrong is not None:
             anomaly, what = wrong
-            witness = [*runs[:1], *([] if before is None else [before]), read]
+            witness = [*runs[:1], read]
+            if before is not None:
+                witness.append(before)
             return violated(anomaly, f"the run {show(read.key)} {what}", witness)
     if runs and not any(end.precedes(read) for end in ended for read in reads):
         return inconclusive(f"nobody has seen the end of the run {show(runs[0].key)}, and read what it did")
@@ -76,7 +78,11 @@ def _what_is_wrong(
     if end.result == "done":
         if did != steps:
             return "half-done", f"is done, and {story}, not all of {show(steps)}"
-        return None if paid else ("unpaid", f"is done, and its calls were {show(calls)}")
+        if paid:
+            return None
+        return ("unpaid", f"is done, and its calls were {show(calls)}")
     if undone != backwards:
         return "half-undone", f"was undone ({end.result}), and {story}"
-    return ("paid", f"was undone ({end.result}), and its charge was not: {show(calls)}") if paid else None
+    if paid:
+        return ("paid", f"was undone ({end.result}), and its charge was not: {show(calls)}")
+    return None

@@ -1,4 +1,4 @@
-"""Blocks of operations that no other operation may come between, and whether an order of them exists.
+"""Gibbons and Korach's zone test: whether groups of operations can be ordered without interleaving.
 
 A block is a set of operations that must take effect without one of another block in between: a write
 and the reads that saw it, or the acquisition and the release of a lock. What matters of a block is
@@ -19,11 +19,11 @@ from itertools import pairwise
 __all__ = ["Zone", "conflict"]
 
 Zone = tuple[int, int, Hashable]
-"""`first_end`, `last_start` and the name of a block."""
+"""A group of operations, as (the earliest end of any of them, the latest start, the group's name)."""
 
 
 def conflict(zones: Sequence[Zone]) -> tuple[Hashable, Hashable, bool] | None:
-    """Return two blocks that must each come before the other, or None if an order exists.
+    """Return the names of two groups of operations that must each precede the other, or None.
 
     The third item says whether both are forward zones; otherwise the second lies inside the first.
     Takes O(n log n).

@@ -1,4 +1,4 @@
-"""Actors in a review. The module for services does the rest, since each type of actor is a service."""
+"""The design review's support for actors. `services` does the rest, since each actor type is a service."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topics, consumer groups and views in a review."""
+"""The design review's support for topics, consumer groups and views."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ def _topics(old: App, new: App) -> Iterator[DeclarationChange]:
 
 def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationChange]:
     yield from changes_of_type(what, old.codec.info, new.codec.info, "; old handlers do not see new fields")
-    before, after = urlsplit(old.at), urlsplit(new.at)
+    before = urlsplit(old.at)
+    after = urlsplit(new.at)
     if before.path != after.path or before.scheme.rstrip("s") != after.scheme.rstrip("s"):  # s: with TLS
         reason = "it has moved, and the offsets of its groups belong to the old place: declare a new topic"
         yield DeclarationChange(Compatibility.BREAKS, what, reason)
@@ -58,7 +59,8 @@ def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationC
         yield DeclarationChange(
             Compatibility.COMPATIBLE, what, "its URL has changed: it must lead to the same brokers"
         )
-    if (was := type(old.format).__name__) != type(new.format).__name__:
+    was = type(old.format).__name__
+    if was != type(new.format).__name__:
         yield DeclarationChange(
             Compatibility.BREAKS, what, f"its stored events have the format {was}: declare a new topic"
         )
@@ -72,11 +74,12 @@ def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationC
 
 
 def _groups(old: App, new: App) -> Iterator[DeclarationChange]:
-    of_views = {
-        each.name for app in (old, new) for view in app.declared(View).values() for each in view.subscriptions
-    }
+    of_views: set[str] = set()
+    for view in (*old.declared(View).values(), *new.declared(View).values()):
+        of_views.update(each.name for each in view.subscriptions)
     for name in (old.declared(Subscription).keys() | new.declared(Subscription).keys()) - of_views:
-        before, after = old.declared(Subscription).get(name), new.declared(Subscription).get(name)
+        before = old.declared(Subscription).get(name)
+        after = new.declared(Subscription).get(name)
         if after is None:
             reason = "it is gone: once the last old node has stopped, nobody handles its events"
         elif before is None:
@@ -92,9 +95,13 @@ def _groups(old: App, new: App) -> Iterator[DeclarationChange]:
 
 def _views(old: App, new: App) -> Iterator[DeclarationChange]:
     for name in old.declared(View).keys() & new.declared(View).keys():
-        before, after, what = old.declared(View)[name], new.declared(View)[name], f"the view {name!r}"
-        read, reads = ([each.topic.name for each in view.subscriptions] for view in (before, after))
-        was, now = (each.operator.window and each.operator.window.shape for each in (before, after))
+        before = old.declared(View)[name]
+        after = new.declared(View)[name]
+        what = f"the view {name!r}"
+        read = [each.topic.name for each in before.subscriptions]
+        reads = [each.topic.name for each in after.subscriptions]
+        was = before.operator.window and before.operator.window.shape
+        now = after.operator.window and after.operator.window.shape
         if read != reads:
             yield DeclarationChange(
                 Compatibility.BREAKS, what, "it reads other topics: declare a new view next to it"

@@ -1,4 +1,4 @@
-"""Eventual, causal and large maps in a review."""
+"""The design review's support for eventual, causal and large maps."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ class _Replicated(Support):
         return merged | dict.fromkeys(app.declared(LargeMap), "large")
 
     def changes(self, old: App, new: App) -> Iterator[DeclarationChange]:
-        before, after = ({**app.declared(MergedMap), **app.declared(LargeMap)} for app in (old, new))
+        before = {**old.declared(MergedMap), **old.declared(LargeMap)}
+        after = {**new.declared(MergedMap), **new.declared(LargeMap)}
         for name in (before.keys() & new.declared(StrongMap).keys()) | (
             after.keys() & old.declared(StrongMap).keys()
         ):
@@ -29,12 +30,16 @@ class _Replicated(Support):
                 Compatibility.BREAKS, f"the map {name!r}", "its consistency has changed: use a new name"
             )
         for name in before.keys() & after.keys():
-            what, a, b = f"the map {name!r}", before[name], after[name]
+            what = f"the map {name!r}"
+            a = before[name]
+            b = after[name]
             if a.log != b.log or type(a) is not type(b):
                 yield DeclarationChange(
                     Compatibility.BREAKS, what, "its consistency has changed: use a new name"
                 )
-            elif reason := mismatch(shape_of(b.kind), shape_of(a.kind)):
+                continue
+            reason = mismatch(shape_of(b.kind), shape_of(a.kind))
+            if reason:
                 yield DeclarationChange(
                     Compatibility.BREAKS, what, f"new nodes will not start on its data: {reason}"
                 )

@@ -1,7 +1,8 @@
-"""Retries that multiply along a chain of calls.
+"""Finds retries that multiply along a chain of calls (retry amplification).
 
-The default policy alone is no finding: its budget adds a tenth to the calls. Nor are the attempts of a step
-or a handler, since those wait for an outage to end. A level counts if the program has added or raised it.
+A chain is reported only if the program itself has added or raised a level of retries. The default policy
+alone is harmless, because its retry budget adds only a tenth to the calls. The attempts of a step or a
+handler do not count, since those wait for an outage to end.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ __all__ = ["attempts_of", "multiplied_retries"]
 _DEFAULT = Retry().attempts
 
 
-class _Level(NamedTuple):
+class _RetryLevel(NamedTuple):
     attempts: int
     what: str
     place: Place
-    is_chosen: bool = True
-    """Whether the program has asked for it."""
+    is_explicit: bool = True
+    """Whether the program configured these retries itself, beyond the default policy."""
 
 
 def multiplied_retries(program: ReviewedProgram) -> Iterator[DesignFinding]:
-    """Yield the end of each chain that has two levels of retries."""
+    """Yield a finding at the last call of each call chain that retries at two or more levels."""
     worst = _worst_chains(program)
     for place, levels in worst.items():
         if not any(len(other) > len(levels) and other[: len(levels)] == levels for other in worst.values()):
@@ -45,16 +46,16 @@ def multiplied_retries(program: ReviewedProgram) -> Iterator[DesignFinding]:
             )
 
 
-def _worst_chains(program: ReviewedProgram) -> dict[Place, list[_Level]]:
-    """Follow the calls from each part, and return the levels above those that are multiplied."""
-    above = {part: _of_callers(part) for part in program.parts}
-    worst: dict[Place, list[_Level]] = {}
+def _worst_chains(program: ReviewedProgram) -> dict[Place, list[_RetryLevel]]:
+    """Return, for each call site under nested retries, the retry levels that give the most attempts."""
+    above = {part: _caller_retries(part) for part in program.parts}
+    worst: dict[Place, list[_RetryLevel]] = {}
     pending = [(part, levels, {part}) for part, levels in above.items()]
     for part, outer, passed in pending:
         for use in (each for each in part.uses if each.callee):
-            around = [*outer, *_of_program(part, use)]
-            levels = [*around, *_of_policy(use)]
-            if len(levels) > max(len(outer), 1) and any(each.is_chosen for each in levels):
+            around = [*outer, *_explicit_retries(part, use)]
+            levels = [*around, *_policy_retries(use)]
+            if len(levels) > max(len(outer), 1) and any(each.is_explicit for each in levels):
                 worst[use.place] = max(worst.get(use.place, []), levels, key=_product)
             called = program.methods.get(use.callee.method.target) if use.callee else None
             if called and called not in passed:
@@ -65,23 +66,25 @@ def _worst_chains(program: ReviewedProgram) -> dict[Place, list[_Level]]:
     return worst
 
 
-def _of_callers(part: Part) -> list[_Level]:
-    """Return the level that a method has if it is called from outside of the app."""
-    if not part.is_retried or (attempts := part.attempts) <= _DEFAULT:
+def _caller_retries(part: Part) -> list[_RetryLevel]:
+    """Return the retries that callers outside the app apply to a method, if they exceed the default."""
+    if not part.is_retried or part.attempts <= _DEFAULT:
         return []
-    return [_Level(attempts, f"the policy of {part}", place_of(part.codes[0], part.codes[0].node))]
+    return [_RetryLevel(part.attempts, f"the policy of {part}", place_of(part.codes[0], part.codes[0].node))]
 
 
-def _of_policy(use: Use) -> Iterator[_Level]:
-    if (callee := use.callee) and (attempts := callee.attempts) > 1:
+def _policy_retries(use: Use) -> Iterator[_RetryLevel]:
+    callee = use.callee
+    if callee and callee.attempts > 1:
+        attempts = callee.attempts
         what = f"the policy of {callee.method.target}"
         if callee.runs != "here":
-            yield _Level(attempts, what, use.place, attempts > _DEFAULT)
+            yield _RetryLevel(attempts, what, use.place, attempts > _DEFAULT)
         elif attempts > _DEFAULT:  # Either it has no effect, or it multiplies.
-            yield _Level(attempts, f"{what} (once that runs in another process)", use.place)
+            yield _RetryLevel(attempts, f"{what} (once that runs in another process)", use.place)
 
 
-def _of_program(part: Part, use: Use) -> Iterator[_Level]:
+def _explicit_retries(part: Part, use: Use) -> Iterator[_RetryLevel]:
     """Yield the loops and guards that the program has put around a call, outermost first."""
     if part.is_retried and not part.is_repeatable:
         return  # The first outage ends the attempt, and the calls after it are not made.
@@ -91,15 +94,19 @@ def _of_program(part: Part, use: Use) -> Iterator[_Level]:
         decorators = (node for d in getattr(each.code.node, "decorator_list", ()) for node in ast.walk(d))
         for guard in (*map(each.code.value_of, decorators), each.handle):
             if isinstance(guard, Guard) and attempts_of(guard.policy) > 1:
-                yield _Level(attempts_of(guard.policy), "a Guard", each.place)
+                yield _RetryLevel(attempts_of(guard.policy), "a Guard", each.place)
         for loop in reversed(each.around):
-            if isinstance(loop, ast.For) and (attempts := _attempts_of_loop(each, loop)) > 1:
-                yield _Level(attempts, "a loop", place_of(each.code, loop))
+            if not isinstance(loop, ast.For):
+                continue
+            attempts = _attempts_of_loop(each, loop)
+            if attempts > 1:
+                yield _RetryLevel(attempts, "a loop", place_of(each.code, loop))
 
 
 def _attempts_of_loop(use: Use, loop: ast.For) -> int:
     """Return N for `for _ in range(N): try: return call() except Unavailable: ...`, and otherwise 1."""
-    code, inside = use.code, use.around[: use.around.index(loop)]
+    code = use.code
+    inside = use.around[: use.around.index(loop)]
     tries = [each for each in inside if isinstance(each, ast.Try) and each in loop.body]
     if not tries or any(isinstance(each, ast.ExceptHandler) for each in inside):
         return 1
@@ -112,8 +119,9 @@ def _attempts_of_loop(use: Use, loop: ast.For) -> int:
     )
     match loop.iter:
         case ast.Call(func=function, args=given) if leaves and goes_on and code.value_of(function) is range:
-            bounds = [value for each in given if isinstance(value := code.value_of(each), int)]
-            return len(range(*bounds[:2])) if len(bounds) == len(given) in {1, 2} else 1
+            bounds = [value for value in map(code.value_of, given) if isinstance(value, int)]
+            if len(bounds) == len(given) and len(given) in {1, 2}:
+                return len(range(*bounds))
     return 1
 
 
@@ -122,5 +130,5 @@ def attempts_of(policy: Policy) -> int:
     return policy.retry.attempts if policy.retry else 1
 
 
-def _product(levels: list[_Level]) -> int:
+def _product(levels: list[_RetryLevel]) -> int:
     return math.prod(each.attempts for each in levels)

@@ -1,4 +1,4 @@
-"""Services and their clients in a review."""
+"""The design review's support for services and their clients."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from types import MethodType
 from coterie._core.codec import fields_of
 from coterie._core.node import App
 from coterie.services import Policy
+from coterie.services.calling.clients import ClientSpec, called_by
+from coterie.services.calling.fallbacks import has_fallback
 from coterie.services.catalog import services_of
-from coterie.services.clients import ClientSpec, called_by
 from coterie.services.contracts import Export
-from coterie.services.fallbacks import has_fallback
 from coterie.services.methods import method_of
 from coterie.services.policies import policy_of
 from coterie.services.spec import MethodSpec, ParameterSpec
@@ -35,7 +35,9 @@ class _Services(Support):
             for name, method in service.methods.items():
                 policy = policy_of(service, method, client=None, app=catalog.policy)
                 timeout_s = None if method.streaming else policy.timeout_s
-                is_repeatable = method.repeatable or method.is_by_nature or bool(actor and actor.repeatable)
+                is_repeatable = (
+                    method.repeatable or method.is_naturally_idempotent or bool(actor and actor.repeatable)
+                )
                 kind = "message" if actor else "method"
                 part = Part(kind, method.target, timeout_s, is_repeatable, method, attempts_of(policy))
                 yield part, method_of(instance.cls, name), (instance,)
@@ -43,9 +45,12 @@ class _Services(Support):
     def callee(self, program: ReviewedProgram, target: object) -> Callee | None:
         if not isinstance(target, MethodType) or library_of(target) != "coterie":
             return None
-        catalog, tuned = services_of(program.app), None
-        if (called := called_by(target)) is not None:
-            method, tuned = called.spec, called.client if isinstance(called.client, ClientSpec) else None
+        catalog = services_of(program.app)
+        tuned = None
+        called = called_by(target)
+        if called is not None:
+            method = called.spec
+            tuned = called.client if isinstance(called.client, ClientSpec) else None
             own = tuned.policy if tuned else None
             policy = policy_of(catalog.clients[method.service], method, client=own, app=catalog.policy)
         else:  # A stream, or a call by a quorum, is known by the method that its function wraps.
@@ -54,7 +59,8 @@ class _Services(Support):
             service = next((s for s in services if method_of(s.cls, target.__name__) is wrapped), None)
             if service is None:
                 return None
-            method, policy = service.methods[target.__name__], Policy.none()
+            method = service.methods[target.__name__]
+            policy = Policy.none()
         is_ours = method.service in catalog.services and not (tuned and tuned.provider)
         runs = "actor" if method.service in program.actors else "here"
         return Callee(
@@ -74,7 +80,8 @@ class _Services(Support):
 
 
 def _services(old: App, new: App) -> Iterator[DeclarationChange]:
-    before, after = _methods(old), _methods(new)
+    before = _methods(old)
+    after = _methods(new)
     for name in before.keys() - after.keys():
         reason = "old callers still need it: first release a version that does not call it, then remove it"
         yield DeclarationChange(Compatibility.TWO_STEPS, name, reason)
@@ -107,7 +114,8 @@ def _method(old: MethodSpec, new: MethodSpec) -> Iterator[DeclarationChange]:
         reason = "it returns a stream in one version only: give the new method another name"
         yield DeclarationChange(Compatibility.TWO_STEPS, new.target, reason)
         return
-    before, after = ({each.name: each for each in method.parameters} for method in (old, new))
+    before = {each.name: each for each in old.parameters}
+    after = {each.name: each for each in new.parameters}
     for name in before.keys() | after.keys():
         yield from _parameter(new, name, before.get(name), after.get(name))
     written = {field.name: field.type for field in fields_of(old.arguments_json.info)}

@@ -1,13 +1,14 @@
 """The rules that detect classic design mistakes.
 
 Each rule recognises only the obvious form of its mistake, and reports nothing when in doubt. Extensions add
-their own rules through `Support.findings`.
+their own rules through `Support.findings`. A rule is a function that takes the `ReviewedProgram` and yields
+`DesignFinding`s; `cycles` is a short example. See docs/decisions 0075.
 """
 
 from .caches import caches_that_coordinate
 from .chains import long_chains
-from .circles import circles
 from .clocks import clocks_in_workflows
+from .cycles import call_cycles
 from .locks import needless_locks, shared_bottlenecks
 from .loops import calls_in_loops
 from .maps import maps_that_only_grow
@@ -18,7 +19,7 @@ from .writes import reads_before_writes, writes_by_wall_clock
 __all__ = ["RULES"]
 
 RULES = (
-    circles,
+    call_cycles,
     state_in_memory,
     clocks_in_workflows,
     calls_in_loops,

@@ -1,4 +1,4 @@
-"""A cache as the only coordinator: locks on an engine that forgets."""
+"""Finds locks and leader elections on an engine that is configured as a cache, and so may lose them."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ _MAKERS = (App.lock, App.read_write_lock, App.semaphore, App.election)
 
 
 def caches_that_coordinate(program: ReviewedProgram) -> Iterator[DesignFinding]:
-    """Yield a finding if the program coordinates on such an engine."""
+    """Yield a finding if the program uses locks or leaders on a network engine without durability."""
     store = program.store
-    forgets = store and store.scope is SharingScope.NETWORK and store.durability is Durability.NONE
-    if store and forgets and (places := sorted(_coordination(program))):
+    if store is None or store.scope is not SharingScope.NETWORK or store.durability is not Durability.NONE:
+        return
+    places = sorted(_coordination(program))
+    if places:
         yield DesignFinding(
             "cache-as-coordinator",
             places[0],

@@ -1,4 +1,4 @@
-"""A distributed monolith without a circle: a long chain of services, each of which waits for the next."""
+"""Finds long chains of services in which each waits for the next (a distributed monolith)."""
 
 from __future__ import annotations
 
@@ -17,16 +17,19 @@ def long_chains(program: ReviewedProgram) -> Iterator[DesignFinding]:
 
     def follow(part: Part, services: tuple[str, ...]) -> Iterator[DesignFinding]:
         for use in part.uses:
-            if not (callee := use.callee) or callee.has_fallback or callee.runs == "actor":
+            callee = use.callee
+            if not callee or callee.has_fallback or callee.runs == "actor":
                 continue
-            if callee.method.service in services:  # That is a `circle`, or a call of its own service.
+            if callee.method.service in services:  # A cycle has its own rule, and a self-call is harmless.
                 continue
             chain = (*services, callee.method.service)
             if len(chain) > _MAX_SERVICES:
                 problem = f"a call waits for {' -> '.join(chain)}, so it fails if any of them is down or slow"
                 remedy = "merge services, publish an event in place of a call, or declare a fallback"
                 yield DesignFinding("call-chain", use.place, problem, remedy)
-            elif called := program.methods.get(callee.method.target):
+                continue
+            called = program.methods.get(callee.method.target)
+            if called:
                 yield from follow(called, chain)
 
     for part in program.methods.values():

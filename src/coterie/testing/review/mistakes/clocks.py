@@ -1,4 +1,4 @@
-"""Clocks and random numbers in the body of a workflow. A replay gets other values, and takes another way."""
+"""Finds clocks and random numbers in the body of a workflow, which would make a replay diverge."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ _UNIQUE = {
 
 
 def clocks_in_workflows(program: ReviewedProgram) -> Iterator[DesignFinding]:
-    """Yield each such call, unless its value is only logged; and each call of a service outside of a step."""
+    """Yield a finding for each clock read, random draw or direct service call in a workflow's body.
+
+    Times and random values that are only logged are exempt.
+    """
     for part, use in program.uses("workflow"):
         if use.callee:
             problem = f"the body of {part} calls {use.callee.method.target} directly, which parks the run"
@@ -48,16 +51,13 @@ def clocks_in_workflows(program: ReviewedProgram) -> Iterator[DesignFinding]:
 
 def is_wall_clock(function: object) -> bool:
     """Return whether a function returns the time of day."""
-    return _is_among(function, _CLOCKS) and getattr(function, "__name__", "") in {
-        "now",
-        "time",
-        "time_ns",
-        "utcnow",
-    }
+    if not _is_among(function, _CLOCKS):
+        return False
+    return getattr(function, "__name__", "") in {"now", "time", "time_ns", "utcnow"}
 
 
 def is_unique(function: object) -> bool:
-    """Return whether a function makes up another identifier each time."""
+    """Return whether a function generates a new unique value in each call, as `uuid4` does."""
     return _is_among(function, _UNIQUE)
 
 
@@ -66,11 +66,12 @@ def _is_among(function: object, names: dict[str, set[str]]) -> bool:
 
 
 def _is_only_logged(code: Code, node: ast.AST, through: frozenset[str] = frozenset()) -> bool:
-    """Return whether a value ends in a log, at once or `through` variables."""
+    """Return whether an expression's value is only logged. `through` has the variables already followed."""
     for each in code.nodes[node]:
         match each:
             case ast.Call(func=function):
-                if (called := code.value_of(function)) is print or library_of(called) == "logging":
+                called = code.value_of(function)
+                if called is print or library_of(called) == "logging":
                     return True
                 if library_of(called) != "builtins" and called is not None:
                     return False

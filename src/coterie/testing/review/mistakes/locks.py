@@ -1,4 +1,4 @@
-"""Locks that nobody needs, and one lock or actor that all calls have to pass."""
+"""Finds unnecessary locks, and global locks or actors that serialise unrelated calls."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ def is_lock(code: Code, node: ast.AST) -> bool:
 
 
 def needless_locks(program: ReviewedProgram) -> Iterator[DesignFinding]:
-    """Yield each lock around one operation of a strong map, unless a lock holds more than that elsewhere."""
+    """Yield each lock that guards a single, already atomic operation of a strong map.
+
+    A map is exempt if some other locked block uses it among several calls.
+    """
     held: defaultdict[tuple[Code, ast.AST], list[Use]] = defaultdict(list)
     for _, use in program.uses():
         for each in use.chain():

@@ -26,11 +26,13 @@ def calls_in_loops(program: ReviewedProgram) -> Iterator[DesignFinding]:
             continue
         if part.kind == "workflow":  # Its body may not make even one such call.
             continue
+        batch = _batch_for(use, batches)
         if use.callee and not use.callee.method.streaming:
             what = use.callee.method.target
             remedy = "make the calls at once, with asyncio.gather, or give the method all items in one call"
-        elif (batch := _batch_for(use, batches)) and not use.call.keywords:
-            what, remedy = ast.unparse(use.function), f"use {batch}"
+        elif batch and not use.call.keywords:
+            what = ast.unparse(use.function)
+            remedy = f"use {batch}"
         else:
             continue
         for each in use.chain():

@@ -1,4 +1,4 @@
-"""A strong map that is only ever added to. Additions need no agreement, and the map pays for it anyway.
+"""Finds strong maps that are only ever added to, and so pay for coordination that they do not need.
 
 Source: Hellerstein and Alvaro, "Keeping CALM: When Distributed Consistency Is Easy" (2020).
 """
@@ -71,8 +71,9 @@ def _adds_a_key(use: Use) -> bool:
 
 def _is_new(code: Code, key: ast.expr) -> bool:
     match key:
-        case ast.Name(id=name) if value := code.only_value(name):
-            return value.lineno < key.lineno and _is_new(code, value)
+        case ast.Name(id=name):
+            value = code.only_value(name)
+            return value is not None and value.lineno < key.lineno and _is_new(code, value)
         case ast.JoinedStr(values=values) | ast.Call(func=ast.Name(id="str"), args=values):
             return any(_is_new(code, each) for each in values)
         case ast.FormattedValue(value=inner) | ast.Attribute(value=inner, attr="hex"):
@@ -84,7 +85,7 @@ def _is_new(code: Code, key: ast.expr) -> bool:
 
 
 def _has_other_uses(mapping: object, writes: list[Use], harmless: set[str]) -> bool:
-    """Return whether any loaded module of the program may do more with a map: in a web view, for instance."""
+    """Return whether other code, such as a web view, may use a map beyond `writes` and `harmless` reads."""
     packages = {each.code.module.partition(".")[0] for each in writes}
     names = [name for name in [*sys.modules] if name.partition(".")[0] in packages or not is_installed(name)]
     modules = [vars(sys.modules[name]) for name in names if hasattr(sys.modules[name], "__dict__")]

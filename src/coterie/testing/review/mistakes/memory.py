@@ -1,6 +1,6 @@
-"""State in the memory of a service. Each node has a copy of its own, and loses it when it restarts.
+"""Finds services that keep state in memory, where each node has its own copy and loses it on a restart.
 
-A cache is no such state: whoever reads it also fills it. Neither is what a call adds and takes away again.
+Two patterns are exempt: a cache, which its readers also fill, and entries that a call adds and removes again.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from ..source import Code, SelfPlaceholder
 
 __all__ = ["state_in_memory"]
 
-_How = Literal["reads", "sets", "adds", "subtracts", "removes"]
-_METHODS: dict[str, _How] = {
+_AccessKind = Literal["reads", "sets", "adds", "subtracts", "removes"]
+_METHODS: dict[str, _AccessKind] = {
     **dict.fromkeys(("add", "append", "appendleft", "extend", "insert"), "adds"),
     **dict.fromkeys(("setdefault", "update"), "sets"),
     **dict.fromkeys(("clear", "discard", "pop", "popitem", "popleft", "remove"), "removes"),
@@ -26,7 +26,7 @@ _METHODS: dict[str, _How] = {
 
 class _Access(NamedTuple):
     part: Part
-    how: _How
+    how: _AccessKind
     place: Place
     name: str
 
@@ -37,11 +37,13 @@ def state_in_memory(program: ReviewedProgram) -> Iterator[DesignFinding]:
     for part in program.parts:
         for code in part.codes:
             for node in code.nodes:
-                if (found := _variable(part, code, node)) is not None:
-                    how = _how(code, node, is_container=found[1])
-                    variables[found[0]].append(_Access(part, how, place_of(code, node), ast.unparse(node)))
+                found = _variable(part, code, node)
+                if found is not None:
+                    variable, is_container = found
+                    how = _access_kind(code, node, is_container=is_container)
+                    variables[variable].append(_Access(part, how, place_of(code, node), ast.unparse(node)))
     for accesses in variables.values():
-        parts = {how: {each.part for each in accesses if each.how == how} for how in get_args(_How)}
+        parts = {how: {each.part for each in accesses if each.how == how} for how in get_args(_AccessKind)}
         tidy = parts["removes"] | (parts["adds"] & parts["subtracts"])
         writes = [each for each in accesses if each.how != "reads" and each.part not in tidy]
         reader = next((a.part for a in accesses if a.how == "reads" and a.part not in parts["sets"]), None)
@@ -57,14 +59,16 @@ def state_in_memory(program: ReviewedProgram) -> Iterator[DesignFinding]:
 
 
 def _variable(part: Part, code: Code, node: ast.AST) -> tuple[object, bool] | None:
-    """Return what identifies the variable that a node names, and whether it is one of Python's containers."""
+    """Return a key for the attribute or global that an AST node names, and whether it holds a container."""
     match node:
         case ast.Attribute(value=ast.Name() as owner, attr=name) if part.kind == "method":
-            if isinstance(instance := code.value_of(owner), SelfPlaceholder):
+            instance = code.value_of(owner)
+            if isinstance(instance, SelfPlaceholder):
                 values = (instance.attribute(name), *instance.assigned(name))
                 return (instance.cls, name), any(map(_is_container, values))
         case ast.Name(id=name) if not code.is_local(name):
-            if _is_container(value := code.value_of(node)):
+            value = code.value_of(node)
+            if _is_container(value):
                 return id(value), True
             return (code.module, name), False
     return None
@@ -74,24 +78,29 @@ def _is_container(value: object) -> bool:
     return isinstance(value, dict | list | set | deque)
 
 
-def _how(code: Code, node: ast.AST, *, is_container: bool) -> _How:
-    """Follow `carts[user].append(item)` from `carts` outwards, and return what it does."""
+def _access_kind(code: Code, node: ast.AST, *, is_container: bool) -> _AccessKind:
+    """Classify an access to a variable. For `carts` in `carts[user].append(item)`, return "adds"."""
     name = ast.unparse(node)
-    how: _How = "reads"
+    how: _AccessKind = "reads"
     for around in code.nodes[node]:
         match around:
             case ast.Subscript(value=inner) | ast.Call(func=inner) if inner is node and is_container:
                 node = around
             case ast.Attribute(attr=method) if is_container:
-                node, how = around, _METHODS.get(method, how)
+                node = around
+                how = _METHODS.get(method, how)
             case ast.AugAssign(target=target, op=operator) if target is node:
                 return "subtracts" if isinstance(operator, ast.Sub) else "adds"
             case ast.Assign(value=value) | ast.AnnAssign(value=ast.expr() as value) if _is(node, ast.Store):
                 is_sum = isinstance(value, ast.BinOp | ast.List)
-                return "adds" if is_sum and name in map(ast.unparse, ast.walk(value)) else "sets"
+                if is_sum and name in map(ast.unparse, ast.walk(value)):
+                    return "adds"
+                return "sets"
             case _:
                 break
-    return "removes" if _is(node, ast.Del) else "sets" if _is(node, ast.Store) else how
+    if _is(node, ast.Del):
+        return "removes"
+    return "sets" if _is(node, ast.Store) else how
 
 
 def _is(node: ast.AST, context: type[ast.expr_context]) -> bool:

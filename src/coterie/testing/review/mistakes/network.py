@@ -22,7 +22,7 @@ _MANY_ATTEMPTS = 10
 
 
 def calls_without_timeouts(program: ReviewedProgram) -> Iterator[DesignFinding]:
-    """Yield each call of such a function without a timeout. Calls of services have one by default."""
+    """Yield each `requests`, `urlopen` or `create_connection` call that has no timeout."""
     for part, use in program.uses():
         if getattr(use.target, "__name__", "") not in _WAIT_FOREVER.get(library_of(use.target), ()):
             continue
@@ -47,14 +47,15 @@ def retry_loops(program: ReviewedProgram) -> Iterator[DesignFinding]:
 def _is_long(code: Code, loop: ast.AST) -> bool:
     match loop:
         case ast.For(iter=ast.Call(func=function, args=[count])) if code.value_of(function) is range:
-            return isinstance(attempts := code.value_of(count), int) and attempts >= _MANY_ATTEMPTS
+            attempts = code.value_of(count)
+            return isinstance(attempts, int) and attempts >= _MANY_ATTEMPTS
         case ast.For(iter=ast.Call(func=function)):
             return code.value_of(function) is itertools.count
     return isinstance(loop, ast.While)
 
 
 def _repeats(use: Use, attempt: ast.Try, loop: ast.AST) -> bool:
-    """Return whether a loop ends once a call succeeds, and otherwise goes on at once."""
+    """Return whether a loop retries a failed remote call without sleeping, and exits on success."""
     is_remote = use.callee or library_of(use.target) in {"aiohttp", "httpx", *_WAIT_FOREVER}
     if not is_remote or not any(use.call in ast.walk(each) for each in attempt.body):
         return False

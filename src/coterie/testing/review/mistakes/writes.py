@@ -1,4 +1,4 @@
-"""Writes to a strong map that another node can overtake: after a read, or in the order of wall clocks."""
+"""Finds racy writes to a strong map: unguarded read-modify-write, and ordering by wall clocks."""
 
 from __future__ import annotations
 
@@ -40,15 +40,14 @@ def writes_by_wall_clock(program: ReviewedProgram) -> Iterator[DesignFinding]:
     for part, put in program.uses():
         if not _is_put(put) or len(put.call.args) < 2:
             continue
-        code, (key, value) = put.code, put.call.args[:2]
+        code = put.code
+        (key, value) = put.call.args[:2]
         tests = (each.test for each in put.around if isinstance(each, ast.If))
-        sides = (
-            side
-            for test in tests
-            for each in ast.walk(test)
-            if isinstance(each, ast.Compare)
-            for side in (each.left, *each.comparators)
-        )
+        sides: list[ast.expr] = []
+        for test in tests:
+            for node in ast.walk(test):
+                if isinstance(node, ast.Compare):
+                    sides += [node.left, *node.comparators]
         is_compared = any(_is_time(code, side) for side in sides)
         is_stored = any(_is_time(code, each) for each in ast.walk(value))
         if _has_a_time(code, key) or (is_compared and is_stored):
@@ -70,8 +69,10 @@ def _is_time(code: Code, node: ast.AST) -> bool:
 def _has_a_time(code: Code, key: ast.expr) -> bool:
     """Recognise `str(now)`, `now.isoformat()` and an f-string that has the time itself as a part."""
     match key:
-        case ast.Name(id=name) if (value := code.only_value(name)) and value.lineno < key.lineno:
-            return _has_a_time(code, value)
+        case ast.Name(id=name):
+            value = code.only_value(name)
+            if value and value.lineno < key.lineno:
+                return _has_a_time(code, value)
         case ast.JoinedStr(values=parts):
             # With a format such as %Y-%m, the time is a period that events are counted in.
             plain = (

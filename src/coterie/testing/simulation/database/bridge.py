@@ -1,7 +1,7 @@
-"""Carries the bytes of libpq, which is written in C, over the simulated network. Nothing here knows SQL.
+"""Relays the traffic of libpq over the simulated network, because C code bypasses Python's sockets.
 
-libpq gets one end of a real pair of sockets in the place of its own. Whenever somebody asks whether that is
-ready, bytes are copied between the other end and a simulated connection.
+libpq's socket is replaced with one end of a real socket pair. Whenever that socket is polled for readiness,
+bytes are copied between the other end and a simulated connection.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ _CHUNK = 1 << 15
 
 
 class Bridge(SimulatedSocket):
-    """A connection to `address`, which `select` and the loop find by libpq's `descriptor`.
+    """A simulated connection to `address` that takes the place of libpq's real socket `descriptor`.
 
-    `on_send` is called with it when libpq has written something.
+    `on_send` is called with the bridge whenever libpq has written data.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Bridge(SimulatedSocket):
         return any(events & (event | select.POLLHUP | select.POLLNVAL) for _, events in self._theirs.poll(0))
 
     def pump(self) -> None:
-        """Copy what can be copied now, and pass the end of the connection on."""
+        """Copy pending bytes between libpq and the simulated connection, and propagate a disconnect."""
         if self.fileno() == -1:
             return
         if self.endpoint is not None and self.endpoint.closed:  # Its process has died.
@@ -85,7 +85,8 @@ class Bridge(SimulatedSocket):
                 self._end.shutdown(socket.SHUT_WR)
         try:
             while self._send():
-                if not (data := self._end.recv(_CHUNK)):
+                data = self._end.recv(_CHUNK)
+                if not data:
                     raise ConnectionResetError
                 self._outgoing = data
                 self._on_send(self)
@@ -105,7 +106,7 @@ class Bridge(SimulatedSocket):
         return data or b""
 
     def _send(self) -> bool:
-        """Send what libpq has written, and return whether that is gone."""
+        """Forward the bytes that libpq has written, and return whether more can be accepted."""
         if self._outgoing and self.endpoint is not None and not self._is_lost:
             self._outgoing = self._outgoing[self.endpoint.send(self._outgoing) :]
         return self._is_lost or not self._outgoing

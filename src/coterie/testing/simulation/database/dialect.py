@@ -1,8 +1,8 @@
-"""What differs in the SQL of a universe: clocks, chance and timeouts are the simulator's.
+"""Rewrites SQL so that the simulator controls PostgreSQL's clocks, random values and timeouts.
 
 Functions are replaced in the catalog, before the program creates its tables, so that defaults, views and
-triggers use the new ones. What is syntax is rewritten on its way. A timeout becomes a setting of another
-name, which the server keeps for the session or the transaction, and does not act on.
+triggers use the new ones. Keywords such as `CURRENT_TIMESTAMP` are rewritten in each statement. Timeout
+settings get the prefix `coterie.`, so the server stores them, but only the simulator enforces them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ TIMEOUTS = (
     "deadlock_timeout",
 )
 SLEEPS = "CS000"
-"""The SQLSTATE of the notice by which a backend says until when it sleeps."""
+"""The SQLSTATE of the notice with which the replaced `pg_sleep` reports its wake-up time."""
 
 _TIMEOUT = "|".join(TIMEOUTS)
 _RENAMED = rf"regexp_replace($1, '^({_TIMEOUT})$', 'coterie.\1', 'i')"
@@ -62,7 +62,7 @@ UPDATE pg_database SET datistemplate = false;
     f"CREATE FUNCTION pg_catalog.{head} LANGUAGE sql AS $$ SELECT {body} $$;"
     for head, body in _FUNCTIONS.items()
 )
-"""The times come from a file for each backend: those of its transaction, of its statement, and of now."""
+"""The SQL that replaces the clock, UUID and sleep functions. Each backend reads its clocks from a file."""
 
 _NAME = r'(?:"[^"]+"|[\w$]+)'
 _TOKEN = re.compile(
@@ -80,12 +80,12 @@ _TOKEN = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE | re.DOTALL,
 )
-"""Strings, quoted names and comments are passed over. The bodies of functions in dollar quotes are not."""
+"""Matches the SQL to rewrite or inspect. It skips strings and comments, but not dollar-quoted bodies."""
 _UNITS_S = {"us": 1e-6, "ms": 1e-3, "": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 class Statement(NamedTuple):
-    """The text of a query, and what a glance at it shows."""
+    """An SQL query, its rewritten form, and the tables and settings that a regular expression finds in it."""
 
     text: str
     rewritten: bytes
@@ -93,21 +93,23 @@ class Statement(NamedTuple):
     tables: frozenset[str]
     written: frozenset[str]
     timeouts: dict[str, float]
-    """What it sets, in seconds."""
+    """The timeout settings that the statement changes, with their values in seconds."""
     refused: list[str]
-    """What it uses that would differ from run to run, or reach the real machine."""
+    """The constructs in the statement that are nondeterministic, or that would access the real machine."""
 
 
 @lru_cache(maxsize=1024)
 def statement_of(sql: bytes) -> Statement:
-    """Return what a query is, and what the server gets in its place."""
+    """Analyse an SQL query, and rewrite its clock keywords and timeout settings."""
     found: list[re.Match[str]] = []
 
     def rewrite(token: re.Match[str]) -> str:
         found.append(token)
         if token["clock"]:
             return f'pg_catalog."{token["clock"].lower()}"{token["call"] or "()"}'
-        return f"{token['setting']}coterie.{token['timeout']}" if token["timeout"] else token[0]
+        if token["timeout"]:
+            return f"{token['setting']}coterie.{token['timeout']}"
+        return token[0]
 
     text = sql.decode(errors="surrogateescape")
     rewritten = _TOKEN.sub(rewrite, text).encode(errors="surrogateescape")
@@ -124,7 +126,7 @@ def statement_of(sql: bytes) -> Statement:
 
 
 def with_own_timeouts(parameters: dict[bytes, bytes]) -> dict[bytes, bytes]:
-    """Return the parameters of a connection with the timeouts renamed."""
+    """Prefix the timeouts in connection parameters with `coterie.`, so that the server ignores them."""
     rename = re.compile(rf"\b(?={_TIMEOUT})".encode()).sub
     return {
         rename(b"coterie.", name): rename(b"coterie.", value) if name == b"options" else value
@@ -133,7 +135,7 @@ def with_own_timeouts(parameters: dict[bytes, bytes]) -> dict[bytes, bytes]:
 
 
 def seconds(value: str) -> float:
-    """Return the value of a timeout, such as `2min`. Raises `ValueError` if it is none."""
+    """Parse a PostgreSQL duration such as `2min` into seconds. Raises `ValueError` if it is invalid."""
     found = re.fullmatch(r"\s*([\d.]+)\s*([a-z]*)\s*", value.lower())
     if found is None or found[2] not in _UNITS_S:
         raise ValueError(value)

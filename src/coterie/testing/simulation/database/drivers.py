@@ -1,4 +1,4 @@
-"""Leads asyncpg, psycopg and psycopg2 to the host `db`, whatever address they are given."""
+"""Redirects asyncpg, psycopg and psycopg2 to the simulated host `db`, whatever address they are given."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ _CONNECTING = {
     "psycopg2": "_connect",
     "pymysql.connections": "Connection.connect",
 }
-"""By module, what connects. The seal stops the drivers that are not here."""
+"""The function that opens a connection in each known driver. The network sandbox stops unknown drivers."""
 _KEPT = ("dbname", "user", "options", "application_name", "client_encoding")
-"""The parameters of libpq that do not say where the server is, or how to log in."""
+"""The libpq parameters that are kept when a connection is redirected. Addresses and passwords are dropped."""
 _SWEEP_S = 0.1
 
 
 class Drivers:
-    """Adapts the drivers that the program has imported, until `patches` is closed."""
+    """Patches the PostgreSQL drivers to use the simulated database, until `patches` is closed."""
 
     def __init__(self, database: SimulatedDatabase, patches: Patches) -> None:
         self._database = database
@@ -50,7 +50,7 @@ class Drivers:
             patches.when_imported(name, adapt)
         patches.simulate(os, {"dup": _duplicate})
 
-    def _note_place(self, sock: SimulatedSocket) -> None:
+    def _record_location(self, sock: SimulatedSocket) -> None:
         self._database.places[sock.getsockname()] = own_place()
 
     def _asyncpg(self, asyncpg: Any) -> None:
@@ -62,7 +62,7 @@ class Drivers:
             send = sock.send
 
             def noting(*args: Any) -> int:
-                self._note_place(sock)
+                self._record_location(sock)
                 return send(*args)
 
             vars(sock)["send"] = noting
@@ -71,7 +71,8 @@ class Drivers:
         self._patches.simulate(asyncpg.connect_utils, {"_connect_addr": connect})
 
     def _psycopg(self, psycopg: Any) -> None:
-        waiting, simulate = psycopg.waiting, self._patches.simulate
+        waiting = psycopg.waiting
+        simulate = self._patches.simulate
 
         def start(conninfo: str) -> Any:
             rerouted = self._rerouted(psycopg.conninfo.conninfo_to_dict(conninfo))
@@ -88,11 +89,11 @@ class Drivers:
             return [given]
 
         def connect(_here: Environment, _original: Any, *args: Any, **options: Any) -> None:
-            with self._naming_no_folder():
+            with self._hiding_data_directory():
                 waiting.wait_connect_gen(*args, **options)
 
         async def connect_async(_here: Environment, original: Any, *args: Any, **options: Any) -> None:
-            with self._naming_no_folder():
+            with self._hiding_data_directory():
                 await original(*args, **options)
 
         def wait(_here: Environment, _original: Any, *args: Any, **options: Any) -> Any:
@@ -107,7 +108,7 @@ class Drivers:
             cancel(*args, **options)
 
         def connect_in_steps(_here: Environment, _original: Any, conninfo: str, timeout: float = 0) -> Any:
-            with self._naming_no_folder():
+            with self._hiding_data_directory():
                 return (yield from _polled(psycopg, start(conninfo), timeout or math.inf))
 
         starting = {"connect_start": lambda _here, _original, conninfo: start(conninfo)}
@@ -120,7 +121,8 @@ class Drivers:
         simulate(psycopg.AsyncConnection, {"cancel_safe": cancel_async})
 
     def _psycopg2(self, psycopg2: Any) -> None:
-        extensions, starting = psycopg2.extensions, ExitStack()
+        extensions = psycopg2.extensions
+        starting = ExitStack()
 
         def cancel(connection: Any) -> None:
             self._database.cancel(connection.get_backend_pid())
@@ -132,7 +134,7 @@ class Drivers:
             made = connection_factory or extensions.connection
             if isinstance(made, type):
                 made = type(made.__name__, (made,), {"cancel": cancel})
-            with self._naming_no_folder(), ExitStack() as own:
+            with self._hiding_data_directory(), ExitStack() as own:
                 own.enter_context(bridging())
                 starting.push(own)  # The bridging ends with the first wait.
                 return original(extensions.make_dsn(**self._rerouted(extensions.parse_dsn(dsn))), made)
@@ -150,14 +152,14 @@ class Drivers:
         extensions.set_wait_callback(wait)
 
     def _rerouted(self, given: dict[str, Any]) -> dict[str, Any]:
-        """Return parameters with which libpq gets a socket. Without the seal, it really has to connect."""
+        """Point libpq at the real server's Unix socket, to create the socket that a `Bridge` replaces."""
         kept = {name: value for name, value in given.items() if name in _KEPT}
         plain = dict.fromkeys(("sslmode", "gssencmode", "channel_binding"), "disable")
         return kept | plain | {"host": str(self._database.server.folder), "hostaddr": "", "port": 5432}
 
     @contextmanager
-    def _naming_no_folder(self) -> Generator[None, None, None]:
-        """Take the real folder, which differs from run to run, out of an error."""
+    def _hiding_data_directory(self) -> Generator[None, None, None]:
+        """Remove the server's data directory from error messages, because it differs from run to run."""
         try:
             yield
         except Exception as error:
@@ -173,10 +175,10 @@ class Drivers:
         self._database.places[here.stack.address] = own_place()
         if not self._bridges:
             self._database.world.later(_SWEEP_S, self._sweep)
-        self._bridges.append(Bridge(here, descriptor, ADDRESS, self._note_place))
+        self._bridges.append(Bridge(here, descriptor, ADDRESS, self._record_location))
 
     def _sweep(self) -> None:
-        """Find the connections that libpq has closed. It tells nobody."""
+        """Poll for connections that libpq has closed, because closing triggers no callback."""
         for bridge in self._bridges:
             bridge.pump()
         self._bridges = [each for each in self._bridges if each.fileno() != -1]
@@ -185,7 +187,7 @@ class Drivers:
 
 
 def refuse_others(patches: Patches, adapted: Collection[str]) -> None:
-    """Refuse the drivers that are not `adapted`."""
+    """Make connecting raise `Refused` in all known database drivers except the `adapted` ones."""
     hint = f"the simulator knows sqlite3, and {', '.join(DRIVERS)} if the program imports them at its top"
 
     def adapt(module: Any) -> None:
@@ -200,7 +202,8 @@ def refuse_others(patches: Patches, adapted: Collection[str]) -> None:
 
 def _polled(psycopg: Any, pgconn: Any, timeout_s: float) -> Generator[tuple[int, int], int, Any]:
     """Complete a connection for the versions of psycopg that begin and complete it in one function."""
-    states, end_s = psycopg.pq.PollingStatus, time.monotonic() + timeout_s
+    states = psycopg.pq.PollingStatus
+    end_s = time.monotonic() + timeout_s
     while (state := pgconn.connect_poll()) != states.OK:
         if state == states.FAILED:
             raise psycopg.OperationalError(f"connection failed: {pgconn.error_message.decode()}")
@@ -212,9 +215,10 @@ def _polled(psycopg: Any, pgconn: Any, timeout_s: float) -> Generator[tuple[int,
 
 
 def _duplicate(here: Environment, original: Any, descriptor: int) -> int:
-    """Let a copy of libpq's descriptor be watched as well."""
+    """Replace `os.dup`, so that a duplicate of libpq's descriptor refers to the same `Bridge`."""
     copy: int = original(descriptor)
-    if isinstance(bridge := here.descriptors.open.get(descriptor), Bridge):
+    bridge = here.descriptors.open.get(descriptor)
+    if isinstance(bridge, Bridge):
         bridge.alias(copy)
     return copy
 

@@ -16,11 +16,11 @@ from ..host.patches import Patches
 __all__ = ["import_ahead", "patch"]
 
 _KEPT = ("db", "decode_responses", "encoding", "encoding_errors", "protocol")
-"""The options of a connection that do not say where the server is, or how to log in."""
+"""The redis-py options that are passed on to fakeredis. Addresses and credentials are dropped."""
 
 
 def import_ahead() -> None:
-    """Import fakeredis if the program has imported redis-py, so that each universe need not."""
+    """Import fakeredis once before the simulations are forked, if the program has imported redis-py."""
     if "redis" in sys.modules and find_spec("fakeredis"):
         import_module("fakeredis")
 

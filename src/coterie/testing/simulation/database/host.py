@@ -1,4 +1,4 @@
-"""The host `db`: it speaks PostgreSQL's protocol to the universe, and lets a real server do the work.
+"""The simulated host `db`: a proxy between the simulated network and a real PostgreSQL server.
 
 One backend runs at a time. One that waits for a lock is stopped with SIGSTOP, so that it does not race with
 others when it gets the lock; its session continues it. Deadlocks and timeouts take virtual time.
@@ -13,15 +13,15 @@ from contextlib import suppress
 from typing import NoReturn
 
 from ..errors import Refused, os_error
-from ..program.aim import Aim
-from ..program.writes import Writes
+from ..program.faults.aimed import FaultInjector
+from ..program.recording.writes import RecentWrites
 from ..world import World
 from .backend import ServerProcess
 from .dialect import with_own_timeouts
 from .locks import LockWaits
 from .messages import read_greeting
 from .server import PostgresServer
-from .session import SimulatedSession, Surroundings
+from .session import SessionContext, SimulatedSession
 
 __all__ = ["ADDRESS", "HOST", "URL", "SimulatedDatabase"]
 
@@ -33,40 +33,42 @@ _KEEPALIVE_S = 10.0
 
 
 class SimulatedDatabase:
-    """The database of one universe. Whatever its clients call it, there is only one."""
+    """The PostgreSQL proxy of one simulation. It serves a single database, under any one name."""
 
-    def __init__(self, world: World, server: PostgresServer, aim: Aim, writes: Writes) -> None:
+    def __init__(
+        self, world: World, server: PostgresServer, injector: FaultInjector, writes: RecentWrites
+    ) -> None:
         self.world = world
         self.server = server
         self.places: dict[object, str] = {}
-        """The program's line that last sent, by the address of a socket; or last connected, by a host's."""
-        self._around = Surroundings(world, aim, writes, LockWaits(server.monitor), listeners=[])
+        """The source location of the last send by socket address, and of the last connect by IP address."""
+        self._context = SessionContext(world, injector, writes, LockWaits(server.monitor), listeners=[])
         self._sessions: dict[int, SimulatedSession] = {}
         self._numbers = itertools.count(1)
-        self._spare: dict[object, list[ServerProcess]] = {}
-        """By their parameters. Django connects for each request, and a new backend is slow to start."""
+        self._idle_backends: dict[object, list[ServerProcess]] = {}
+        """Idle backends by connection parameters. They are slow to start, and Django connects often."""
         self._name = b""
-        self._roles = server.monitor.ask("SELECT rolname FROM pg_roles WHERE rolcanlogin")
+        self._roles = server.monitor.run_sql("SELECT rolname FROM pg_roles WHERE rolcanlogin")
 
     @property
     def changes(self) -> int:
-        """A number that rises whenever a transaction ends that has written."""
-        (snapshot,) = self.server.monitor.ask("SELECT txid_current_snapshot()")
+        """A counter that rises whenever a writing transaction ends."""
+        (snapshot,) = self.server.monitor.run_sql("SELECT txid_current_snapshot()")
         _, next_id, running = snapshot.split(":")
         return int(next_id) - len(running.replace(",", " ").split())
 
     def cancel(self, number: int) -> None:
-        """Cancel the statement of the session whose client knows it by this process id."""
+        """Cancel the current statement of the session with the simulated process id `number`."""
         if number in self._sessions:
             self._sessions[number].cancel()
 
     def close(self) -> None:
         """Resume the stopped backends, and end the server."""
-        self._around.locks.release()
+        self._context.locks.release()
         self.server.end()
 
     async def main(self) -> NoReturn:
-        """The main coroutine of its host."""
+        """Accept connections, and periodically drop those whose client is gone, like TCP keepalive."""
         await asyncio.start_server(self._serve, port=ADDRESS[1], backlog=1000)
         while True:
             await asyncio.sleep(_KEEPALIVE_S)
@@ -94,11 +96,12 @@ class SimulatedDatabase:
     async def _hold_session(
         self, given: dict[bytes, bytes], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        parameters, peer = self._parameters(given), writer.get_extra_info("peername")
-        spare = self._spare.setdefault(tuple(parameters.items()), [])
+        parameters = self._parameters(given)
+        peer = writer.get_extra_info("peername")
+        spare = self._idle_backends.setdefault(tuple(parameters.items()), [])
         backend = spare.pop() if spare else ServerProcess(self.server.folder, parameters)
         session = SimulatedSession(
-            self._around, backend, writer, next(self._numbers), lambda: self.places.get(peer, "")
+            self._context, backend, writer, next(self._numbers), lambda: self.places.get(peer, "")
         )
         self._sessions[session.number] = session
         try:
@@ -107,16 +110,16 @@ class SimulatedDatabase:
             del self._sessions[session.number]
             if backend.is_open and backend.is_ready:
                 if backend.status != b"I":
-                    backend.ask("ROLLBACK")
-                backend.ask("DISCARD ALL")
+                    backend.run_sql("ROLLBACK")
+                backend.run_sql("DISCARD ALL")
                 backend.take()
                 spare.append(backend)
             else:
                 backend.close()
-            self._around.locks.pass_on()
+            self._context.locks.wake_unblocked()
 
     def _parameters(self, given: dict[bytes, bytes]) -> dict[bytes, bytes]:
-        """Return a client's parameters as the server is to get them. Unknown users are the superuser."""
+        """Rewrite a client's startup parameters for the real server. Unknown users become the superuser."""
         name = given.pop(b"database", b"postgres")
         if name != b"postgres":
             if self._name not in {b"", name}:

@@ -9,21 +9,23 @@ from typing import NamedTuple
 __all__ = [
     "Greeting",
     "PostgresMessage",
-    "bound",
     "error",
+    "parse_bind",
     "query",
     "read_greeting",
     "read_request",
     "startup",
 ]
 
-_CANCEL, _TLS, _GSS = 80877102, 80877103, 80877104
+_CANCEL = 80877102
+_TLS = 80877103
+_GSS = 80877104
 _LAST_OF_REQUEST = b"QSHcfX"
 """Query, Sync, Flush, CopyDone, CopyFail, Terminate. A client waits only after one of these."""
 
 
 class PostgresMessage(NamedTuple):
-    """A message of either side. The first one of a client has no `kind`."""
+    """A message of PostgreSQL's wire protocol. The startup message has an empty `kind`."""
 
     kind: bytes
     body: bytes = b""
@@ -38,7 +40,7 @@ class PostgresMessage(NamedTuple):
 
 
 class Greeting(NamedTuple):
-    """What a client says first. It either begins a session, or `cancels` the statement of another one."""
+    """A client's first message: either startup parameters, or the process id whose query it `cancels`."""
 
     parameters: dict[bytes, bytes]
     cancels: int = 0
@@ -60,8 +62,8 @@ def error(state: str, text: str, severity: str = "ERROR") -> PostgresMessage:
     return PostgresMessage(b"E", f"S{severity}\0V{severity}\0C{state}\0M{text}\0\0".encode())
 
 
-def bound(bind: PostgresMessage) -> tuple[bytes, list[str]]:
-    """Return the name of the statement that a Bind is for, and its values in words."""
+def parse_bind(bind: PostgresMessage) -> tuple[bytes, list[str]]:
+    """Return the prepared statement's name from a Bind message, and its parameters formatted for display."""
     _, name, body = bind.body.split(b"\0", 2)
     at = 4 + 2 * int.from_bytes(body[:2])  # After the formats and the number of values.
     values: list[str] = []
@@ -73,7 +75,7 @@ def bound(bind: PostgresMessage) -> tuple[bytes, list[str]]:
 
 
 def _shown(value: bytes) -> str:
-    """Guess what a value means. Only the server knows the types of those in binary form."""
+    """Format a parameter for display, guessing its type, which only the server knows."""
     text = value.decode(errors="replace")
     if text.isprintable() and "\N{REPLACEMENT CHARACTER}" not in text[:-1]:
         return repr(text)
@@ -83,7 +85,11 @@ def _shown(value: bytes) -> str:
 
 async def read_greeting(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Greeting:
     """Read the first message of a client, and decline encryption."""
-    while (code := int.from_bytes((body := await _read_body(reader))[:4])) in {_TLS, _GSS}:
+    while True:
+        body = await _read_body(reader)
+        code = int.from_bytes(body[:4])
+        if code not in {_TLS, _GSS}:
+            break
         writer.write(b"N")
     if code == _CANCEL:
         return Greeting({}, cancels=int.from_bytes(body[4:8]))
@@ -92,7 +98,7 @@ async def read_greeting(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
 
 
 async def read_request(reader: asyncio.StreamReader) -> list[PostgresMessage]:
-    """Read the messages that a client sends before it waits."""
+    """Read a client's messages up to the one after which it waits for a response, such as Sync."""
     request: list[PostgresMessage] = []
     while not request or request[-1].kind not in _LAST_OF_REQUEST:
         request.append(PostgresMessage(await reader.readexactly(1), await _read_body(reader)))

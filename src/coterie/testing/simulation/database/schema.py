@@ -34,7 +34,8 @@ def _refuse_engine() -> None:
 
 
 async def _create_tables(app: App, url: str) -> None:
-    if (create := app.state(SimulationDeclarations).schema) is None:
+    create = app.state(SimulationDeclarations).schema
+    if create is None:
         await asyncio.to_thread(_migrate)
     elif inspect.iscoroutinefunction(create):
         await create(url)
@@ -42,7 +43,10 @@ async def _create_tables(app: App, url: str) -> None:
         await asyncio.to_thread(create, url)
     for tables in app.declared(BaseTables).values():
         connector = tables.connector
-        await (connector.bridged if connector.is_async else asyncio.to_thread)(connector.create_tables)
+        if connector.is_async:
+            await connector.bridged(connector.create_tables)
+        else:
+            await asyncio.to_thread(connector.create_tables)
 
 
 def _migrate() -> None:

@@ -1,9 +1,7 @@
-"""The real PostgreSQL behind a universe, and the template of its data.
+"""Starts the real PostgreSQL server of a simulation, on a copy of a template data directory.
 
-Each universe has a server of its own, on a copy of the template. So nothing of another universe shows:
-not in the numbers of transactions, nor in the order of rows.
-
-The server listens only on a Unix socket in its private folder, and inherits the seal.
+Each simulation has its own server, so other simulations cannot affect its transaction ids or row order. The
+server listens only on a Unix socket in its private folder, and inherits the network sandbox.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from pathlib import Path
 from ...postgres.folder import Folder, is_ready, tail
 from ..errors import SimulationError
 from ..host.patches import outside
-from .backend import PATIENCE_S, ServerProcess
+from .backend import SERVER_TIMEOUT_S, ServerProcess
 from .dialect import SETUP, TIMEOUTS
 
 __all__ = ["DatabaseTemplate", "PostgresServer"]
@@ -28,9 +26,9 @@ _SETTINGS = {
     "dynamic_shared_memory_type": "mmap",
     "timezone": "UTC",
     "log_min_messages": "fatal",
-    # Nothing has to last.
+    # The data need not be durable.
     **dict.fromkeys(("fsync", "full_page_writes", "wal_recycle", "wal_init_zero"), "off"),
-    # Nothing may happen by itself, or at the same time as something else.
+    # Background and parallel work would be nondeterministic.
     **dict.fromkeys(("autovacuum", "jit"), "off"),
     **dict.fromkeys(("max_worker_processes", "max_parallel_workers_per_gather", "bgwriter_lru_maxpages"), 0),
     **dict.fromkeys(("deadlock_timeout", "checkpoint_timeout"), "1d"),
@@ -39,7 +37,7 @@ _SETTINGS = {
 
 
 class DatabaseTemplate(Folder):
-    """The data with which each universe begins. They last as long as this process and its forks."""
+    """The data directory that each simulation copies. It exists as long as this process and its forks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,7 +46,7 @@ class DatabaseTemplate(Folder):
 
 
 class PostgresServer:
-    """A running server. With `in_place` it works on the template itself, which is still empty."""
+    """A PostgreSQL server on a copy of `template` or, with `in_place`, on the empty template itself."""
 
     def __init__(self, template: DatabaseTemplate, *, in_place: bool = False) -> None:
         self._last_line = b"\n" if in_place else b""
@@ -59,10 +57,10 @@ class PostgresServer:
             """The simulator's own connection."""
         if in_place:
             for sql in (SETUP, "DROP DATABASE template0", "DROP DATABASE template1"):
-                self.monitor.ask(sql)
+                self.monitor.run_sql(sql)
 
     def _connect(self) -> ServerProcess:
-        end_s = time.monotonic() + PATIENCE_S
+        end_s = time.monotonic() + SERVER_TIMEOUT_S
         while time.monotonic() < end_s:
             time.sleep(0.005)
             if is_ready(self.folder):
@@ -70,6 +68,6 @@ class PostgresServer:
         raise SimulationError(f"PostgreSQL has not started\n{tail(self.folder.parent / 'log')}")
 
     def end(self) -> None:
-        """Stop it, and remove its data unless they are the template."""
+        """Stop the server, and remove its data directory unless that is the template."""
         with outside():
             self._shell.communicate(self._last_line)

@@ -1,4 +1,4 @@
-"""Gives the universes of a program their SQLite files, and PostgreSQL and Redis if it uses their drivers."""
+"""Sets up a simulation's SQLite files, and its PostgreSQL and Redis if the program uses their drivers."""
 
 from __future__ import annotations
 
@@ -32,23 +32,24 @@ __all__ = ["make_template", "own_database"]
 
 _SETUP = "setup"
 _SETUP_LIMITS = UniverseSettings(timeout_s=3600.0)
-"""The migrations of a large project take far longer than a universe. This only ends an endless loop."""
+"""A generous time limit for creating the tables, because a large project's migrations are slow."""
 
 
 class Templates(NamedTuple):
-    """The data with which universes begin."""
+    """The initial database contents, which each simulation copies."""
 
     postgres: DatabaseTemplate | None
-    """None if the program needs no PostgreSQL."""
+    """The PostgreSQL data directory, or None if the program has imported no PostgreSQL driver."""
     sqlite: dict[str, bytes]
 
 
 def make_template(trial: Trial, app: App) -> Templates:
     """Create the program's tables.
 
-    The tables are created in a universe, so that the program's own connections lead to the template.
+    This runs in a simulation, so that the program's own connections are redirected to the template.
     """
-    template = Templates(None if sys.modules.keys().isdisjoint(DRIVERS) else DatabaseTemplate(), {})
+    uses_postgres = not sys.modules.keys().isdisjoint(DRIVERS)
+    template = Templates(DatabaseTemplate() if uses_postgres else None, {})
     if not (
         template.postgres
         or app.state(SimulationDeclarations).schema
@@ -70,7 +71,8 @@ def make_template(trial: Trial, app: App) -> Templates:
             await world.wait(_SETUP)
         if world.loop.refusals:
             raise world.loop.refusals[0]
-        if (error := world.host(_SETUP).processes[0].error) is not None:
+        error = world.host(_SETUP).processes[0].error
+        if error is not None:
             raise error
         return world.sqlite.contents()
 
@@ -85,14 +87,14 @@ def make_template(trial: Trial, app: App) -> Templates:
 async def own_database(
     stage: Stage, template: Templates, *, in_place: bool = False
 ) -> AsyncGenerator[None, None]:
-    """Run the host `db` within the block, on a copy of `template`; or `in_place`, to fill that."""
+    """Provide the databases within the block, as copies of `template`. With `in_place`, fill the template."""
     attach(stage, template.sqlite)
     with closing(Patches()) as patches:
         fake_redis.patch(patches)
         refuse_others(patches, () if template.postgres is None else DRIVERS)
         if template.postgres is not None:
             server = PostgresServer(template.postgres, in_place=in_place)
-            stage.database = SimulatedDatabase(stage.world, server, stage.aim, stage.writes)
+            stage.database = SimulatedDatabase(stage.world, server, stage.injector, stage.writes)
             patches.on_close(stage.database.close)
             Drivers(stage.database, patches)
             await stage.world.start(HOST, stage.database.main)

@@ -1,4 +1,4 @@
-"""Lets the SQLite files of a universe explain its failures, and aims faults at their commits."""
+"""Records a simulation's SQLite statements for failure reports, and injects faults at their commits."""
 
 from __future__ import annotations
 
@@ -16,24 +16,32 @@ _PAUSED = "is paused after its commit"
 
 
 def attach(stage: Stage, template: Mapping[str, bytes]) -> None:
-    """Let the files begin as `template`, and report to `stage`."""
-    files, aim = stage.world.sqlite, stage.aim
+    """Initialize the simulated SQLite files from `template`, and hook their statements and commits."""
+    files = stage.world.sqlite
+    injector = stage.injector
 
     @contextmanager
     def around_commit(host: str, tables: str, is_done: bool) -> Generator[None, None, None]:
         # Only a thread can be stopped at once. Code on the loop gets as far as its next wait.
         thread = running_thread()
-        actions = (_KILLED_AFTER, _PAUSED, *((_KILLED_BEFORE,) if thread and not is_done else ()))
-        hit = aim.draw(host, f"SQL on {tables}", actions) if aim.can_kill(host) else None
-        if hit is None:
+        actions = [_KILLED_AFTER, _PAUSED]
+        if thread and not is_done:
+            actions.append(_KILLED_BEFORE)
+        fault = injector.draw(host, f"SQL on {tables}", actions) if injector.can_kill(host) else None
+        if fault is None:
             yield
             return
-        if hit.action != _KILLED_BEFORE:
+        if fault.action != _KILLED_BEFORE:
             yield
-        (aim.pause if hit.action == _PAUSED else aim.kill)(host, hit)
+        if fault.action == _PAUSED:
+            injector.pause(host, fault)
+        else:
+            injector.kill(host, fault)
         if thread is not None:
             thread.wait(0)
-        if hit.action == _KILLED_BEFORE:  # The faults were over.
+        if fault.action == _KILLED_BEFORE:  # The faults were over.
             yield
 
-    files.template, files.on_statement, files.around_commit = template, stage.writes.add, around_commit
+    files.template = template
+    files.on_statement = stage.writes.add
+    files.around_commit = around_commit

@@ -1,4 +1,4 @@
-"""The close look: hosts side by side, time downwards, messages as arrows between them.
+"""Draws the diagram's detail view: hosts side by side, time downwards, and messages as arrows.
 
 The distance between two moments grows with the logarithm of the time between them, so that what happens
 within milliseconds and what happens within minutes can both be seen.
@@ -16,17 +16,20 @@ from .scene import Arrow, Scene
 
 __all__ = ["draw_detail", "window"]
 
-_LEFT, _TOP = 108.0, 54.0
+_LEFT = 108.0
+_TOP = 54.0
 _WIDTH = 1330.0
 """The smallest width of all columns together, unless that makes single ones wider than `_COLUMN_MAX`."""
-_COLUMN_MIN, _COLUMN_MAX = 120.0, 330.0
+_COLUMN_MIN = 120.0
+_COLUMN_MAX = 330.0
 _LABEL_PX = 6.15
 _MARGIN = 32.0
-_ROW_PX, _STEP_PX = 16.0, 5.0
+_ROW_PX = 16.0
+_STEP_PX = 5.0
 
 
 def window(scene: Scene) -> tuple[float, float]:
-    """Return the first and the last moment that the close look shows."""
+    """Return the first and the last time that the detail view shows."""
     times = _moments(scene)
     return (times[0], times[-1]) if times else (0.0, scene.end_s)
 
@@ -50,18 +53,23 @@ def _moments(scene: Scene) -> list[float]:
 
 
 class _Scale:
-    """Maps moments to places on the page."""
+    """Maps simulated times to y coordinates in the detail view."""
 
     def __init__(self, scene: Scene) -> None:
         self.times = _moments(scene)
         labelled = {span.start_s for span in scene.spans} | {band.start_s for band in scene.bands}
         self.places: list[float] = []
         self.gaps: list[tuple[float, float, float]] = []
-        """Where time was shortened: from, to, and by how many seconds."""
-        place, before, last_label = _TOP, None, -_ROW_PX
+        """The idle periods that are drawn compressed, as (top y, bottom y, duration in seconds)."""
+        place = _TOP
+        before = None
+        last_label = -_ROW_PX
         for time in self.times:
-            gap_s = 0.0 if before is None else time - before
-            space = 0.0 if before is None else _STEP_PX + 5.0 * math.log10(1 + gap_s * 1000)
+            gap_s = 0.0
+            space = 0.0
+            if before is not None:
+                gap_s = time - before
+                space = _STEP_PX + 5.0 * math.log10(1 + gap_s * 1000)
             if gap_s > 0.25:
                 self.gaps.append((place + 4, place + space + 10, gap_s))
                 space += 14
@@ -83,13 +91,15 @@ def draw_detail(scene: Scene) -> Markup:
     """Return the drawing of a scene that `focus` has narrowed down."""
     scale = _Scale(scene)
     columns = _columns(scene)
-    x, right = {}, _LEFT
+    x = {}
+    right = _LEFT
     for name, width in columns.items():
         x[name] = right + 14
         right += width
     drawing = Drawing(right + 10, scale.end + 10)
     for band in scene.bands:
-        top, bottom = scale(band.start_s), scale(band.end_s)
+        top = scale(band.start_s)
+        bottom = scale(band.end_s)
         for name in band.hosts or tuple(x):
             if name in x:
                 place = x[name] - 11
@@ -135,7 +145,9 @@ def _duration(seconds: float) -> str:
 def _arrow(drawing: Drawing, arrow: Arrow, x: dict[str, float], scale: _Scale) -> None:
     if arrow.source not in x or arrow.target not in x or arrow.source == arrow.target:
         return
-    start_x, start_y, end_x = x[arrow.source], scale(arrow.from_s), x[arrow.target]
+    start_x = x[arrow.source]
+    start_y = scale(arrow.from_s)
+    end_x = x[arrow.target]
     if arrow.to_s is None:
         middle = start_x + (end_x - start_x) * 0.6
         drawing.line(start_x, start_y, middle, start_y + 12, f"arrow {arrow.kind} lost")
@@ -164,7 +176,9 @@ def _spans(
         bottom = top + 10 if span.end_s is None else scale(span.end_s)
         lane = _lane(busy.setdefault(span.host, []), top, max(bottom, top + 5))
         left = x[span.host] - 4 + 6 * lane
-        style = f"span {span.kind} {span.outcome}{' witness' if span.witness else ''}"
+        style = f"span {span.kind} {span.outcome}"
+        if span.witness:
+            style += " witness"
         drawing.box(left, top, 8, max(bottom - top, 5), style, radius=3, tip=span.detail)
         if span.end_s is None or span.outcome == "unknown":
             drawing.text(left + 4, max(bottom, top + 5) + 10, "?", anchor="middle")
@@ -180,7 +194,7 @@ def _spans(
 
 
 def _lane(busy: list[tuple[float, int]], top: float, bottom: float) -> int:
-    """Return the first lane that is free from `top` on, and take it until `bottom`."""
+    """Reserve the first sub-column that is free from `top` to `bottom`, so that bars do not overlap."""
     busy[:] = [(end, lane) for end, lane in busy if end > top]
     used = {lane for _, lane in busy}
     lane = next(lane for lane in range(len(used) + 1) if lane not in used)
@@ -189,7 +203,7 @@ def _lane(busy: list[tuple[float, int]], top: float, bottom: float) -> int:
 
 
 def _free(taken: list[float], place: float) -> float:
-    """Return the first place for a label at or below `place`."""
+    """Reserve the first y coordinate at or below `place` where a label overlaps no other label."""
     for other in taken:
         if abs(other - place) < 12:
             place = other + 12

@@ -12,7 +12,7 @@ __all__ = ["Drawing", "Timeline"]
 
 
 class Drawing:
-    """Collects shapes. `style` is the classes of a shape, so that its colours come from the page.
+    """Collects SVG shapes. A shape's `style` is its CSS classes, so that its colours come from the page.
 
     Lengths are in pixels. A `tip` is shown when a person points at the shape.
     """
@@ -23,14 +23,14 @@ class Drawing:
         self._shapes: list[Markup] = []
 
     def add(self, name: str, /, *children: str, tip: str = "", **attributes: str | float | None) -> None:
-        """Add any other element of SVG."""
+        """Add an SVG element with the tag `name`."""
         title = element("title", tip) if tip else ""
         self._shapes.append(element(name, *children, title, **attributes))
 
     def line(
         self, x1: float, y1: float, x2: float, y2: float, style: str, *, marker: str | None = None
     ) -> None:
-        """Add a line. `marker` is the id of what its end is drawn with."""
+        """Add a line. `marker` is the id of the SVG marker, such as an arrowhead, at its end."""
         end = marker and f"url(#{marker})"
         self.add("line", class_=style, x1=x1, y1=y1, x2=x2, y2=y2, marker_end=end)
 
@@ -38,7 +38,8 @@ class Drawing:
         self, x: float, y: float, width: float, height: float, style: str, *, radius: int = 0, tip: str = ""
     ) -> None:
         """Add a rectangle, which is never too small to be seen."""
-        width, height = max(width, 0.5), max(height, 0.5)
+        width = max(width, 0.5)
+        height = max(height, 0.5)
         self.add("rect", class_=style, x=x, y=y, width=width, height=height, rx=radius or None, tip=tip)
 
     def text(
@@ -55,12 +56,13 @@ class Drawing:
         self.add("text", text, class_=style or None, x=x, y=y, text_anchor=anchor, tip=tip)
 
     def path(self, x: float, y: float, steps: str, style: str, *, tip: str = "") -> None:
-        """Add a path that begins at a point and continues by `steps`, in the language of SVG."""
+        """Add a path that starts at (x, y) and continues with the SVG path commands `steps`."""
         self.add("path", class_=style, d=f"M{x:.1f} {y:.1f}{steps}", tip=tip)
 
     def render(self, label: str, **attributes: str) -> Markup:
-        """Return the drawing; `label` describes it to people who do not see it."""
-        width, height = math.ceil(self.width), math.ceil(self.height)
+        """Return the drawing as an `<svg>` element. `label` describes it for screen readers."""
+        width = math.ceil(self.width)
+        height = math.ceil(self.height)
         return element(
             "svg",
             self._shapes,
@@ -84,11 +86,11 @@ class Timeline(Drawing):
         self._seconds = end_s - start_s or 1.0
 
     def x(self, time_s: float) -> float:
-        """Return where a moment is."""
+        """Return the x coordinate of a time."""
         return self.left + (self.right - self.left) * (time_s - self._start_s) / self._seconds
 
     def lane(self, y: float, name: str) -> None:
-        """Add a line over the whole time, with its name beside it."""
+        """Add a horizontal line across the whole timeline, with `name` at its left."""
         self.text(self.left - 10, y + 4, name, "name", anchor="end")
         self.line(self.left, y, self.right, y, "lane")
 
@@ -102,7 +104,7 @@ class Timeline(Drawing):
 
 
 def _ticks(start_s: float, seconds: float) -> Iterator[tuple[float, str]]:
-    """Yield round moments, 4 to 13 of them, with their labels."""
+    """Yield 4 to 13 round times for the ticks of the axis, with their labels."""
     step_s = 10.0 ** math.floor(math.log10(seconds / 4))
     step_s *= next(factor for factor in (1, 2, 5) if seconds / (step_s * factor) <= 12)
     digits = max(0, -math.floor(math.log10(step_s)))

@@ -1,4 +1,4 @@
-"""Chooses what the close look shows: the witness, the faults, and what happened around them."""
+"""Selects the operations for the detail view: those that show a violation, and those near it or a fault."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from .scene import Arrow, Scene, SceneSpan
 __all__ = ["focus"]
 
 _AROUND = 14
-"""How many other operations on the keys of a witness are shown."""
+"""How many additional operations are shown on the keys that are involved in a violation."""
 
 
 def focus(scene: Scene, *, most: int = 60) -> Scene:
-    """Return the scene with about `most` operations and calls at most, and their messages."""
+    """Reduce a scene to about `most` of its most relevant operations and calls, and their messages."""
     chosen: dict[SceneSpan, None] = {}
     for group in (scene.witness, *_around(scene)):
         for span in group:
@@ -32,7 +32,7 @@ def focus(scene: Scene, *, most: int = 60) -> Scene:
 
 
 def _around(scene: Scene) -> Iterable[Sequence[SceneSpan]]:
-    """Yield groups of spans, the most important first."""
+    """Yield groups of operations that give context for a failure, the most relevant group first."""
     plain = [span for span in scene.spans if span.kind != "handler"]
     if scene.witness:
         keys = {span.key for span in scene.witness}
@@ -51,7 +51,7 @@ def _around(scene: Scene) -> Iterable[Sequence[SceneSpan]]:
 
 
 def _related(scene: Scene, span: SceneSpan) -> Iterable[SceneSpan]:
-    """Yield the spans that belong to one: handlers of a call, their operations, the call of a handler."""
+    """Yield the spans of the same call as `span`: the call, its handlers and their operations."""
     if span.kind != "operation":
         for other in scene.spans:
             if other.call == span.call:

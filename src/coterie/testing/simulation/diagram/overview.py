@@ -1,4 +1,4 @@
-"""The whole universe: a line for each host, with time to scale."""
+"""Draws the diagram's overview of a whole simulation: a line for each host, with time to scale."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from .scene import Scene
 
 __all__ = ["draw_overview"]
 
-_TOP, _ROW = 24.0, 22.0
+_TOP = 24.0
+_ROW = 22.0
 _MAX_TICKS = 20_000
 
 
 def draw_overview(scene: Scene, window: tuple[float, float]) -> Markup:
-    """Return the drawing; `window` is the time that the close look shows."""
+    """Draw the overview, with a frame around `window`, the time range of the detail view."""
     bottom = _TOP + _ROW * len(scene.hosts)
     drawing = Timeline(0.0, scene.end_s, height=bottom + 26)
     y = {name: _TOP + _ROW * (index + 0.5) for index, name in enumerate(scene.hosts)}
@@ -24,7 +25,8 @@ def draw_overview(scene: Scene, window: tuple[float, float]) -> Markup:
     drawing.box(left - 3, _TOP - 6, right - left + 6, bottom - _TOP + 10, "window", radius=4)
     last_x = -math.inf
     for band in scene.bands:
-        start, end = drawing.x(band.start_s), drawing.x(band.end_s)
+        start = drawing.x(band.start_s)
+        end = drawing.x(band.end_s)
         for name in band.hosts or scene.hosts:
             drawing.box(
                 start, y[name] - 8, max(end - start, 2), 16, f"fault {band.kind}", radius=2, tip=band.what

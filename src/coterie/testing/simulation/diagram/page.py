@@ -1,4 +1,4 @@
-"""The page around the drawings."""
+"""Assembles the HTML page of a simulation's diagram: verdict, faults, overview and detail view."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ body { max-width: 1500px; }
 
 
 def render(result: Result, *, title: str, replay: str = "") -> str:
-    """Return the page. The universe must have been recorded: see `Request.record`.
+    """Return the HTML diagram of a simulation that was run with `UniverseRequest.record`.
 
-    `title` is that of the page, `replay` the command that runs the universe again.
+    `title` is the page's title, and `replay` is the command that reproduces the simulation.
     """
     scene = compose(result)
     close = focus(scene)

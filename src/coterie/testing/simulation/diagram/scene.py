@@ -1,4 +1,4 @@
-"""Turns the record of a universe into what a diagram shows: hosts, operations, messages and faults."""
+"""Converts a simulation's trace into the elements of a diagram: hosts, operations, messages and faults."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ _SHOWN = 22
 
 @dataclass(frozen=True, slots=True)
 class SceneSpan:
-    """Something that took time on one host. `end_s` is None if nothing is known of its end."""
+    """An operation, call or handler on one host, drawn as a bar. `end_s` is None if it never ended."""
 
     host: str
     kind: str
-    """`operation` on a map, `call` of a method, or `handler` of one."""
+    """`operation` for a map access, `call` for the caller's side of a call, or `handler` for the other."""
     start_s: float
     end_s: float | None
     label: str
@@ -36,7 +36,7 @@ class SceneSpan:
     outcome: str
     witness: bool
     detail: str
-    """Everything about it, for a tooltip."""
+    """The full description of the span, shown as a tooltip."""
     call: int = -1
     """The number of the call that a caller and its handlers have in common."""
 
@@ -76,7 +76,7 @@ class Outage:
 
 @dataclass(slots=True)
 class Scene:
-    """Everything that happened in a universe, ordered by time."""
+    """The drawable elements of one simulation, ordered by time."""
 
     hosts: list[str]
     spans: list[SceneSpan] = field(default_factory=list)
@@ -91,7 +91,7 @@ class Scene:
 
 
 def compose(result: Result) -> Scene:
-    """Return the scene of a universe that was recorded."""
+    """Build the diagram's elements from the recorded events of a simulation."""
     events = sorted(result.record, key=lambda event: event.time_s)
     scene = Scene(_hosts(events), end_s=max((event.time_s for event in events), default=0.0))
     scene.end_s = max(scene.end_s, result.time_s)
@@ -144,7 +144,9 @@ def _named(text: str, hosts: Sequence[str]) -> tuple[str, ...]:
 
 def _operation(event: TraceEvent) -> SceneSpan:
     detail = event.detail
-    argument, result, outcome = detail["argument"], detail["result"], detail["outcome"]
+    argument = detail["argument"]
+    result = detail["result"]
+    outcome = detail["outcome"]
     words = [detail["f"], str(detail["key"])]
     if detail["f"] == "cas":
         words += [_short(argument[0]), "⇒", _short(argument[1])]
@@ -168,19 +170,20 @@ def _operation(event: TraceEvent) -> SceneSpan:
 def _ending(detail: dict[str, Any]) -> list[str]:
     if detail["outcome"] == "ok":
         return []
-    return [
-        f"✗ {detail['error'] or 'failed'}" if detail["outcome"] == "fail" else f"? {detail['error'] or ''}"
-    ]
+    if detail["outcome"] == "fail":
+        return [f"✗ {detail['error'] or 'failed'}"]
+    return [f"? {detail['error'] or ''}"]
 
 
-def _short(value: Any) -> str:
-    """Return a value with the number of its write after a dot: `29·17`."""
+def _short(value: object) -> str:
+    """Abbreviate a value for a label, so that `29 (write 17)` becomes `29·17`."""
     if value is None:
         return "∅"
     text = str(value)
     found = _WRITE.search(text)
     body = text[: found.start()] if found else text
-    body = body if len(body) <= _SHOWN else f"{body[: _SHOWN - 1]}…"
+    if len(body) > _SHOWN:
+        body = f"{body[: _SHOWN - 1]}…"
     return f"{body}·{found[1]}" if found else body
 
 
@@ -203,11 +206,8 @@ def _add_call(scene: Scene, event: TraceEvent) -> None:
         number,
     )
     scene.spans.append(span)
-    answered = detail["outcome"] != "unknown" or detail["error"] not in {
-        None,
-        "DeadlineExceeded",
-        "Unavailable",
-    }
+    has_error_reply = detail["error"] not in {None, "DeadlineExceeded", "Unavailable"}
+    answered = detail["outcome"] != "unknown" or has_error_reply
     if not detail["handled"] and detail["target"] in scene.hosts:
         scene.arrows.append(Arrow(event.host, event.time_s, detail["target"], None, "call"))
     for host, start_s, end_s, outcome in detail["handled"]:

@@ -1,4 +1,7 @@
-"""Refuses known clients whose C code opens sockets, where the seal cannot stop them or name their place."""
+"""Refuses known client libraries whose C code opens real sockets.
+
+This covers the cases in which the network sandbox in `seal` is unavailable, or cannot name the calling line.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ _WITH_THREADS = {
     "grpc.aio": ("insecure_channel", "secure_channel"),
     "zmq": ("Context",),
 }
-"""By module, the functions and classes that connect. These do so in threads that Python knows nothing of."""
+"""The functions and classes that connect from C threads, which have no Python stack, by module."""
 _OTHERS = {
     "MySQLdb.connections": ("Connection",),
     "_mysql_connector": ("MySQL",),
@@ -35,15 +38,21 @@ _OTHERS = {
 
 
 def patch(patches: Patches, *, always: bool = False) -> None:
-    """Refuse the clients to simulated code; or `always`, and then Python's own sockets too."""
+    """Make the clients raise `Refused` in simulated code.
+
+    With `always`, they raise in all code, and so do Python's own sockets if there is no network sandbox.
+    """
 
     def refusing(client: str, original: Any) -> Any:
         function = original.__new__ if isinstance(original, type) else original
 
         def checked(*args: Any, **options: Any) -> Any:
             if (always or current_environment() is not None) and not is_bridging():
-                raise note_attempt(f"{client}{'' if is_sealed() else ' (this process has no seal)'}")
-            return function(args[0]) if function is object.__new__ else function(*args, **options)
+                remark = "" if is_sealed() else " (this process has no seal)"
+                raise note_attempt(f"{client}{remark}")
+            if function is object.__new__:
+                return function(args[0])
+            return function(*args, **options)
 
         if isinstance(original, type):
             return type(original)(original.__name__, (original,), {"__new__": checked})
@@ -54,7 +63,8 @@ def patch(patches: Patches, *, always: bool = False) -> None:
         for name in vars(module).keys() & names:
             patches.replace(module, name, functools.partial(refusing, client))
 
-    for name, names in (_WITH_THREADS if is_sealed() else _WITH_THREADS | _OTHERS).items():
+    clients = _WITH_THREADS if is_sealed() else _WITH_THREADS | _OTHERS
+    for name, names in clients.items():
         patches.when_imported(name, functools.partial(adapt, names))
     if always and not is_sealed():
         for name in ("connect", "connect_ex", "sendto"):

@@ -13,14 +13,14 @@ from ..loop.threads import SimulatedThread
 from .environment import Environment, LockWait
 from .patches import Patches
 
-__all__ = ["blocked_for_good", "patch", "waiting_for"]
+__all__ = ["find_deadlock", "patch", "waiting_for"]
 
-_PATIENCE_S = 30.0
-"""A shorter wait may still be ended by a timeout."""
+_MIN_WAIT_S = 30.0
+"""How long a lock wait must last to count as a deadlock. A shorter wait may still time out."""
 
 
 def patch(patches: Patches) -> None:
-    """Let the locks of asyncio know who holds them."""
+    """Make each `asyncio.Lock` record the task that holds it."""
     patches.simulate(asyncio.Lock, {"acquire": _acquire, "release": _release})
 
 
@@ -39,12 +39,13 @@ def waiting_for(here: Environment, waiter: object, lock: Any) -> Generator[None,
         here.lock_waits.pop(waiter, None)
 
 
-def blocked_for_good(here: Environment) -> list[str]:
-    """Return the lines of a process that wait for each other, or for a holder that is gone."""
-    before_s = here.loop.time() - _PATIENCE_S
+def find_deadlock(here: Environment) -> list[str]:
+    """Return the source locations of lock waits that form a cycle, or whose lock holder has ended."""
+    before_s = here.loop.time() - _MIN_WAIT_S
     waits = {who: each for who, each in here.lock_waits.items() if each.since_s < before_s}
     for first in waits:
-        chain, holder = list[object](), first
+        chain: list[object] = []
+        holder = first
         while holder in waits and holder not in chain:
             chain.append(holder)
             holder = getattr(waits[holder].lock, "holder", None)

@@ -20,7 +20,7 @@ FIRST_DIRECTORIES = frozenset({"/", "/tmp"})  # noqa: S108 - the simulated one
 
 
 class File:
-    """The contents of a file: `data` as programs see them, `safe` as they were synced."""
+    """The contents of a file: `data` as programs see it, and `safe` as of the last fsync."""
 
     __slots__ = ("changed_s", "data", "locks", "mode", "number", "safe")
 
@@ -28,12 +28,12 @@ class File:
         self.data: bytearray = bytearray()
         self.safe: bytes = b""
         self.number: int = number
-        """The file's number on its disk, which it keeps when it is renamed."""
+        """The file's inode number, which it keeps when it is renamed."""
         self.mode: int = mode
         self.changed_s: float = 0.0
-        """When it was last written, by the clock of the host."""
+        """The file's modification time, by the host's wall clock."""
         self.locks: dict[object, bool] = {}
-        """Who has a lock on it, and whether that is exclusive."""
+        """The open files that hold an `flock` on this file, and whether each lock is exclusive."""
 
 
 class Disk:
@@ -67,7 +67,7 @@ class Disk:
         return found
 
     def number(self, path: str) -> int:
-        """Return the number of the directory at `path`, or a new one for a file that is created there."""
+        """Return the inode number for `path`, allocating one on first use."""
         return self._numbers.setdefault(path, len(self._numbers) + 1)
 
     def create(self, path: str, mode: int = 0o644) -> File:
@@ -114,7 +114,6 @@ class Disk:
         self._pending.clear()
 
     def sync_all(self) -> None:
-        """Sync everything."""
         for file in dict.fromkeys(self.files.values()):
             self.sync(file)
         self.sync()
@@ -145,7 +144,7 @@ class Disk:
         self._change(change)
 
     def lose_power(self) -> None:
-        """Keep what was synced, and as much of the rest as the tape says; calm is all of it."""
+        """Simulate a power loss: keep the synced data, and a random prefix of the unsynced changes."""
         survive = len(self._pending)
         if survive:
             survive -= self._stream.below(survive + 1)
@@ -159,7 +158,7 @@ class Disk:
         self._safe_files = dict(self.files)
 
     def _torn(self, file: File) -> bytes:
-        """Return what is left of a file: its synced bytes, then others up to a cut."""
+        """Return a file's contents after a torn write: unsynced bytes survive only up to a random offset."""
         data = bytes(file.data)
         if data == file.safe:
             return data
@@ -169,4 +168,6 @@ class Disk:
             same += 1
         fresh = len(data) - same
         kept = fresh - self._stream.below(fresh + 1)
-        return data[: same + kept] if kept == fresh else data[: same + kept] + file.safe[same + kept :]
+        if kept == fresh:
+            return data[: same + kept]
+        return data[: same + kept] + file.safe[same + kept :]

@@ -42,7 +42,7 @@ def refuse_second_version() -> None:
 
 
 def prepare() -> None:
-    """Keep mail in memory, and import what Django would import at the first request of each universe."""
+    """Keep mail in memory, and do Django's lazy imports now, so that each forked simulation need not."""
     settings = import_module("django.conf").settings
     settings.EMAIL_BACKEND = f"{_MAIL_MODULE}.EmailBackend"
     vars(import_module("django.core.mail")).setdefault("outbox", [])
@@ -82,7 +82,7 @@ def _separate(patches: Patches, owner: type, name: str, initial: Callable[[], ob
 
 
 def _separate_view_errors(patches: Patches, client: ModuleType) -> None:
-    """A signal reports a view's exception to every test client with an open request, and all would raise."""
+    """Keep a view's exception in its own process. Django signals it to every active test client."""
     _separate(patches, client.ClientMixin, "exc_info", lambda: None)
 
 

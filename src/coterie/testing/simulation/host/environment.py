@@ -1,4 +1,4 @@
-"""What a program sees of the machine it runs on: clocks, entropy, names and numbers."""
+"""The machine as a simulated process sees it: clocks, entropy, host name and process id."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _identities = itertools.count(1)
 
 
 class Stretch(NamedTuple):
-    """A period in which nobody changed the clocks of a host. It begins and ends by true time."""
+    """A period, in true time, during which a host's clock kept the same offset and drift settings."""
 
     begin_s: float
     end_s: float
     first_ahead_s: float
     """How far the wall clock was ahead of true time at the beginning."""
     last_ahead_s: float
-    """The same at the end. In between it changed evenly."""
+    """How far the wall clock was ahead of true time at the end. The skew changes linearly in between."""
 
 
 class LockWait(NamedTuple):
@@ -42,8 +42,8 @@ class LockWait(NamedTuple):
 class HostClock:
     """The clocks of one machine. True time is that of the loop, from 0.
 
-    `drift_ppm` (parts in a million) makes both clocks run fast or slow, `offset_s` sets the wall clock
-    off. Timers follow true time.
+    `drift_ppm` (parts per million) makes the wall and monotonic clocks run fast or slow. `offset_s` shifts
+    the wall clock. Timers follow true time.
     """
 
     __slots__ = (
@@ -69,7 +69,7 @@ class HostClock:
         self._base_wall_s = 0.0
         self._past: list[Stretch] = []
         self._began = (0.0, 0.0)
-        """When the current stretch began, and how far the wall clock was ahead then."""
+        """When the clock was last set, and how far the wall clock was ahead of true time then."""
 
     @property
     def drift_ppm(self) -> float:
@@ -83,11 +83,11 @@ class HostClock:
         return self._base_wall_s + (self._loop.time() - self._base_s) * self._rate
 
     def monotonic(self) -> float:
-        """Return seconds since the universe began, by this machine's oscillator."""
+        """Return the seconds since the simulation began, including this host's drift."""
         return self._base_monotonic_s + (self._loop.time() - self._base_s) * self._rate
 
     def without_jumps(self) -> SystemClock:
-        """Return a clock for an engine on this machine, by which no lease runs out when the time jumps."""
+        """Return a clock whose monotonic time omits `VirtualLoop.jump`s, so that a jump expires no lease."""
         clock = SystemClock()
         clock.monotonic = lambda: self.monotonic() - self._loop.jumped_s
         return clock
@@ -98,7 +98,9 @@ class HostClock:
         if drift_ppm is not None:
             now = self._loop.time()
             wall = self._since_epoch_s()
-            self._base_monotonic_s, self._base_wall_s, self._base_s = self.monotonic(), wall, now
+            self._base_monotonic_s = self.monotonic()
+            self._base_wall_s = wall
+            self._base_s = now
             self._rate = 1.0 + drift_ppm / 1e6
         if offset_s is not None:
             # Setting a clock also removes what its drift has added up to.
@@ -108,7 +110,7 @@ class HostClock:
         self._began = (self._loop.time(), self._ahead_s())
 
     def stretches(self) -> tuple[Stretch, ...]:
-        """Return how far the wall clock has been off true time, in order."""
+        """Return the history of the wall clock's skew from true time, oldest first."""
         return (*self._past, self._stretch())
 
     def _stretch(self) -> Stretch:
@@ -120,9 +122,9 @@ class HostClock:
 
 
 class Environment:
-    """What the code of one process sees of its machine.
+    """One simulated process's view of its machine: clocks, entropy, network, files and signals.
 
-    The code of the world has one as well; its files are the real ones.
+    The test's own code, outside all hosts, has an environment too, but uses the real files.
     """
 
     def __init__(self, descriptors: Descriptors, stack: Stack, name: str, number: int) -> None:
@@ -134,19 +136,19 @@ class Environment:
         self.pid: int = 1000 + number
         self.is_world: bool = number == 0
         self.identity: int = next(_identities)
-        """Unique among the environments of all universes in this interpreter."""
-        self.unasked: dict[Future[Any], None] = {}
-        """The jobs of its thread pools about which nobody has asked."""
+        """A number that is unique among the environments of all simulations in this interpreter."""
+        self.unobserved_futures: dict[Future[Any], None] = {}
+        """The thread pool futures whose result the program has never retrieved, watched or cancelled."""
         self.lock_waits: dict[object, LockWait] = {}
-        """By the thread or the task that waits."""
+        """The current waits for locks, by waiting thread or task."""
         self.executors: dict[object, Any] = {}
-        """Its own pools of threads, by what each stands for."""
+        """This process's thread pools, by the shared pool that each replaces. None is the loop's default."""
         self.clock: HostClock = HostClock(self.loop)
         self.files: Files | None = None
         self.signals: dict[int, Any] = {}
-        """What handles each signal: a function, or a callback of the loop with its arguments."""
+        """The handler of each signal: a function, or an event loop callback with its arguments."""
         self.random: random.Random = random.Random(self.fabric.tape.stream(f"entropy/{name}").seed())  # noqa: S311 - repeatable is the point
 
     def entropy(self, size: int) -> bytes:
-        """Return `size` bytes: what the machine's `urandom` gives."""
+        """Return `size` seeded random bytes, in place of `os.urandom`."""
         return self.random.randbytes(size)

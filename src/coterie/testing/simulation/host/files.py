@@ -32,7 +32,7 @@ __all__ = [
 ]
 
 FIRST_FD = 1 << 30
-"""Above all real descriptors, and those of simulated sockets."""
+"""The lowest descriptor of simulated files. It is above real descriptors and simulated sockets."""
 _WRITING = os.O_WRONLY | os.O_RDWR
 _DEVICE = 0xC07E
 
@@ -45,7 +45,11 @@ class SimulatedFile(io.RawIOBase):
         self.files: Files = files
         self.disk: Disk = files.disk
         self.name = path
-        self.mode: str = "rb" if not flags & _WRITING else "rb+" if flags & os.O_RDWR else "wb"
+        self.mode: str = "rb"
+        if flags & os.O_RDWR:
+            self.mode = "rb+"
+        elif flags & os.O_WRONLY:
+            self.mode = "wb"
         self.file = file
         self._fd = fd
         self.flags: int = flags
@@ -108,7 +112,7 @@ class SimulatedFile(io.RawIOBase):
 
 
 class DirectoryEntry:
-    """What `os.scandir` yields."""
+    """The simulated `os.DirEntry`."""
 
     def __init__(self, folder: str, where: str, name: str) -> None:
         self.name: str = name
@@ -163,7 +167,7 @@ class DirectoryEntries:
 
 
 class Files:
-    """What a process has open, and its calls on paths, which are absolute. One for each process."""
+    """One process's open files, and its file system calls on the simulated disk. Paths are absolute."""
 
     def __init__(self, disk: Disk, now: Callable[[], float]) -> None:
         self.disk = disk
@@ -171,7 +175,7 @@ class Files:
         self._open: dict[int, SimulatedFile] = {}
         self._next_fd = FIRST_FD
 
-    # Where something is.
+    # Resolving paths.
 
     def locate(self, path: Any, folder: int | None = None) -> str:
         """Return the absolute path of `path`, which may be a descriptor, or relative to one."""
@@ -187,7 +191,7 @@ class Files:
         return path in self.disk.files or self.is_directory(path)
 
     def hides_real(self, path: str) -> bool:
-        """Whether the program made a directory around `path`, so that the real disk does not show there."""
+        """Whether `path` is in a directory that the program created, where real files are not visible."""
         made = self.disk.directories - FIRST_DIRECTORIES
         return bool(made) and (path in made or any(str(each) in made for each in PurePosixPath(path).parents))
 
@@ -204,14 +208,14 @@ class Files:
     # Open files.
 
     def get(self, fd: int) -> SimulatedFile:
-        """Return what is open as `fd`; raise `OSError`."""
+        """Return the open file with the descriptor `fd`. Raises `OSError` (EBADF) if there is none."""
         found = self._open.get(fd)
         if found is None:
             raise os_error(errno.EBADF)
         return found
 
     def forget(self, fd: int) -> None:
-        """Let `fd` name nothing any more."""
+        """Remove `fd` from the table of open files."""
         self._open.pop(fd, None)
 
     def release_locks(self) -> None:
@@ -275,8 +279,13 @@ class Files:
                 raise ValueError("can't have unbuffered text I/O")
             return raw
         size = io.DEFAULT_BUFFER_SIZE if buffering in {-1, 1} else buffering
-        kinds: Any = (io.BufferedReader, io.BufferedWriter, io.BufferedRandom)
-        buffer = kinds[2 if "+" in mode else bool(flags & _WRITING)](raw, size)
+        buffer: io.BufferedRandom | io.BufferedWriter | io.BufferedReader
+        if "+" in mode:
+            buffer = io.BufferedRandom(raw, size)
+        elif flags & _WRITING:
+            buffer = io.BufferedWriter(raw, size)
+        else:
+            buffer = io.BufferedReader(raw, size)
         if binary:
             return buffer
         known = "utf-8" if encoding in {None, "locale"} else encoding
@@ -295,7 +304,7 @@ class Files:
         return os.stat_result((stat.S_IFDIR | 0o755, self.disk.number(where), _DEVICE, 1, 0, 0, 0, 0, 0, 0))
 
     def names(self, where: str) -> list[str]:
-        """Return what is in a directory."""
+        """Return the sorted names of a directory's entries."""
         if where in self.disk.files:
             raise os_error(errno.ENOTDIR, f"Not a directory: {where!r}")
         if not self.is_directory(where):
@@ -316,7 +325,7 @@ class Files:
         self.disk.directories.discard(where)
 
     def rename(self, source: str, target: str) -> None:
-        self._own(source)
+        self._refuse_real_file(source)
         if not self.has(source):
             raise self._missing(source)
         if self.is_directory(target):
@@ -328,12 +337,12 @@ class Files:
         self.disk.rename(source, target)
 
     def remove(self, where: str) -> None:
-        self._own(where)
+        self._refuse_real_file(where)
         if self.is_directory(where):
             raise os_error(errno.EISDIR, f"Is a directory: {where!r}")
         self.disk.remove(where)
 
-    def _own(self, where: str) -> None:
+    def _refuse_real_file(self, where: str) -> None:
         if not self.has(where) and not self.hides_real(where) and os.path.lexists(where):
             raise refuse(f"changing the real file {where!r}", "write it within the simulation first")
 
@@ -349,7 +358,7 @@ def _exists_in_project(where: str) -> bool:
 
 
 def describe(file: File) -> os.stat_result:
-    """Return what `os.stat` says of a file."""
+    """Return the `os.stat` result for a simulated file."""
     seconds = int(file.changed_s)
     plain = (
         stat.S_IFREG | file.mode,

@@ -20,14 +20,14 @@ from . import (
     sqlite_files,
 )
 from .patches import Patches
-from .seal import keeping_in, seal
+from .seal import checking_sandbox, seal
 
 __all__ = ["importing", "installed"]
 
 
 @contextmanager
 def installed() -> Generator[None, None, None]:
-    """Let simulated code see its own host while the block runs. A block within another does nothing."""
+    """Patch the standard library for the duration of the `with` block. Nested uses do nothing."""
     if hasattr(time.sleep, "__wrapped__"):
         yield
         return
@@ -49,9 +49,9 @@ def installed() -> Generator[None, None, None]:
 
 @contextmanager
 def importing() -> Generator[None, None, None]:
-    """Seal this process for good. Raises `Refused` if the program that the block imports tries to get out."""
+    """Sandbox this process permanently, for importing a program. Raises `Refused` if the import connects."""
     seal()
-    with closing(Patches()) as patches, keeping_in():
+    with closing(Patches()) as patches, checking_sandbox():
         c_clients.patch(patches, always=True)
         sqlite_files.patch(patches, always=True)
         patches.replace_imported()

@@ -1,4 +1,4 @@
-"""Module globals of its own for each host, as they are in separate processes.
+"""Gives each simulated host its own module globals, as separate processes would have.
 
 A host that runs a program by its name, `module:function`, executes each module of that program for itself,
 so that a cache or a registry at module level is not shared by accident. The program is every module that is
@@ -34,13 +34,13 @@ __all__ = ["PrivateModules"]
 _OURS = __name__.partition(".")[0]
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 _PER_HOST = ("prometheus_client.", "celery.", "kombu.", f"{_OURS}.celery.")
-"""Installed packages in whose modules a program registers things, which it can do only once."""
+"""Installed packages that each host imports anew, because programs register things in their globals."""
 
 Copies: TypeAlias = dict[str, ModuleType]
 
 
 class PrivateModules:
-    """Keeps a copy of the program's modules for each host. `current` returns what runs now.
+    """Keeps a copy of the program's modules for each host. `current` returns the running process.
 
     `names` are other modules and packages of which each host has its own copy.
     """
@@ -53,18 +53,18 @@ class PrivateModules:
         self._by_user: dict[str, bool] = {}
         """Whether a top-level module belongs to the program."""
         self._public: set[str] = set()
-        """Modules that are known not to be private."""
+        """The modules that are known to be shared by all hosts."""
         self._shared: Copies = {}
-        """The copies of the world, and of hosts that run no program by its name."""
+        """The module copies used by the test's own code, and by hosts not started as `module:function`."""
         self._mounted: Copies | None = None
-        """The copies that `sys.modules` holds now."""
-        self._mounter = 0
-        """The thread that has put them there."""
-        self._split = False
-        """Whether some host has copies."""
+        """The module copies that are in `sys.modules` now, during an import."""
+        self._importing_thread = 0
+        """The id of the thread that last put module copies into `sys.modules`."""
+        self._has_copies = False
+        """Whether any host has imported its own copy of a module."""
 
     def find(self, host: Host, target: Any) -> Any:
-        """Return a function, or `module:attribute`, as `host` has it."""
+        """Return `host`'s own copy of `target`, which is a function or a string `module:attribute`."""
         if self._shares_all and host.path:
             django_project.refuse_second_version()
         if isinstance(target, str):
@@ -77,7 +77,8 @@ class PrivateModules:
                 self._named += (f"{module}.",)
                 self._public.clear()
         else:
-            module, path = getattr(target, "__module__", ""), getattr(target, "__qualname__", "")
+            module = getattr(target, "__module__", "")
+            path = getattr(target, "__qualname__", "")
             if "<" in path or not self._is_named(module):
                 return target
         with self._mount(host.modules, host.path):
@@ -105,8 +106,8 @@ class PrivateModules:
             yield
         finally:
             builtins.__import__ = before
-            if self._split:
-                self._take()
+            if self._has_copies:
+                self._remove_private()
                 sys.modules.update(self._shared)
 
     def _is_named(self, name: str) -> bool:
@@ -128,8 +129,11 @@ class PrivateModules:
         fromlist: Any = (),
         level: int = 0,
     ) -> Any:
-        """Stand in for `__import__`."""
-        package = ((globals or {}).get("__package__") or "").rsplit(".", level - 1)[0] if level else ""
+        """Replace `__import__`: import the current host's own copy of a module."""
+        package = ""
+        if level:
+            importing_package = (globals or {}).get("__package__") or ""
+            package = importing_package.rsplit(".", level - 1)[0]
         absolute = f"{package}.{name}".strip(".")
         process = self._current()
         host = process.host if isinstance(process, Process) else None
@@ -139,8 +143,9 @@ class PrivateModules:
         if self._mounted is copies:
             return self._import(name, globals, locals, fromlist, level)
         if host is not None and not copies and not self._is_named(absolute):
-            host, copies = None, self._shared
-        if (host is None and not self._split) or (
+            host = None
+            copies = self._shared
+        if (host is None and not self._has_copies) or (
             absolute.partition(".")[0] in sys.modules and not self._is_private(absolute)
         ):
             return self._import(name, globals, locals, fromlist, level)
@@ -152,28 +157,32 @@ class PrivateModules:
 
     @contextlib.contextmanager
     def _mount(self, copies: Copies, path: Iterable[str]) -> Generator[None, None, None]:
-        """Let `sys.modules` hold these copies, and modules be found in the folders `path` first."""
+        """Put `copies` into `sys.modules`, and `path` at the front of `sys.path`, during the block."""
         if copies is self._mounted:
             yield
             return
-        if self._mounted is not None and self._mounter != threading.get_ident():
+        if self._mounted is not None and self._importing_thread != threading.get_ident():
             raise refuse(
                 "an import while another host waits in one", "let no module wait while it is imported"
             )
-        outer, before, self._mounter = self._mounted, self._take(), threading.get_ident()
+        outer = self._mounted
+        before = self._remove_private()
+        self._importing_thread = threading.get_ident()
         if outer is None:
             self._shared.update(
                 {name: each for name, each in before.items() if type(each) is not _Dispatcher}
             )
         sys.modules.update(copies)
-        self._mounted, self._split = copies, True
-        folders, sys.path[:] = sys.path[:], [*path, *sys.path]
+        self._mounted = copies
+        self._has_copies = True
+        folders = sys.path[:]
+        sys.path[:] = [*path, *sys.path]
         try:
             yield
         finally:
             sys.path[:] = folders
             copies.clear()
-            copies.update(self._take())
+            copies.update(self._remove_private())
             self._mounted = outer
             if outer is None:
                 names = before.keys() | copies.keys()
@@ -181,22 +190,22 @@ class PrivateModules:
             else:
                 sys.modules.update(before)
 
-    def _take(self) -> Copies:
-        """Remove from `sys.modules` what hosts have copies of, and return it."""
+    def _remove_private(self) -> Copies:
+        """Remove the per-host modules from `sys.modules`, and return them."""
         candidates = [name for name in sys.modules if name not in self._public]
         taken = {name: sys.modules.pop(name) for name in candidates if self._is_private(name)}
         self._public.update(name for name in candidates if name not in taken)
         return taken
 
     def copy(self, name: str) -> ModuleType | None:
-        """Return the copy that the running code has of a module, or else that of the world."""
+        """Return the current host's copy of a module, or else the test's own copy."""
         process = self._current()
         copies = process.host.modules if isinstance(process, Process) else self._shared
         return copies.get(name) or self._shared.get(name)
 
 
 class _Dispatcher(ModuleType):
-    """Stands in `sys.modules` for all copies of a module, and has the attributes of the current host's."""
+    """A proxy in `sys.modules` that forwards attribute access to the current host's copy of a module."""
 
     def __init__(self, name: str, find: Callable[[str], ModuleType | None]) -> None:
         object.__setattr__(self, "_find", lambda: find(name))
@@ -225,8 +234,10 @@ def _is_by_user(name: str, module: object) -> bool:
     spec = getattr(module, "__spec__", None)
     if name in sys.stdlib_module_names or name in {_OURS, "__main__"} or spec is None:
         return False
-    places = list(spec.submodule_search_locations or ()) or ([spec.origin] if spec.has_location else [])
-    return any(not _is_installed(Path(place).parent) for place in places)
+    locations = list(spec.submodule_search_locations or ())
+    if not locations and spec.has_location:
+        locations = [spec.origin]
+    return any(not _is_installed(Path(location).parent) for location in locations)
 
 
 def _is_installed(folder: Path) -> bool:

@@ -1,4 +1,4 @@
-"""Files as a simulated host has them: what takes the place of `open` and of the calls of `os`."""
+"""Replacements for `open` and the file functions of `os`, which use the simulated host's disk."""
 
 from __future__ import annotations
 
@@ -19,23 +19,27 @@ from ..errors import os_error, refuse
 from .disk import File
 from .environment import Environment
 from .files import FIRST_FD, DirectoryEntries, DirectoryEntry, Files, SimulatedFile, describe, open_flags
-from .patches import Answer, Patches, refused
+from .patches import Patches, Replacement, refused
 
 __all__ = ["patch"]
 
 
 def patch(patches: Patches) -> None:
-    """Let files be those of the host."""
+    """Redirect the file operations of simulated code to its host's disk."""
     patches.simulate(builtins, {"open": _open})
     patches.simulate_class(io, "FileIO", _raw_file, SimulatedFile)
     patches.simulate(os, {"open": _os_open, "rename": _rename, "replace": _rename, "sendfile": _sendfile})
     patches.simulate(os, {"sync": _sync, "copy_file_range": _copy_range})
-    for kind, calls in ((_on_descriptor, _DESCRIPTORS), (_looking, _LOOKS), (_changing, _CHANGES)):
+    for kind, calls in (
+        (_on_descriptor, _DESCRIPTORS),
+        (_reading_path, _PATH_READS),
+        (_writing_path, _PATH_WRITES),
+    ):
         patches.simulate(os, {name: kind(act) for name, act in calls.items()})
     patches.simulate(fcntl, dict.fromkeys(("flock", "lockf"), _on_descriptor(_lock)))
     hint = "use files and directories only"
     for name in ("link", "symlink", "chdir", "mkfifo", "chroot"):
-        patches.simulate(os, {name: _never(refused(f"os.{name}", hint))})
+        patches.simulate(os, {name: _only_on_hosts(refused(f"os.{name}", hint))})
     patches.replace(mmap, "mmap", _memory_map)
     # These classes keep functions of `os` from the time of their import, in some versions of Python.
     for module, name in ((tempfile, "_TemporaryFileCloser"), (glob, "_StringGlobber")):
@@ -60,7 +64,8 @@ def _open(here: Environment, original: Any, file: Any, mode: str = "r", *args: A
     if options.get("opener") is not None:
         file = options.pop("opener")(file, open_flags(mode))
     if isinstance(file, int):
-        return (original if file < FIRST_FD else files.open)(file, mode, *args, **options)
+        open_descriptor = original if file < FIRST_FD else files.open
+        return open_descriptor(file, mode, *args, **options)
     if os.fsdecode(file) == "/proc/sys/kernel/random/boot_id":
         raise os_error(errno.ENOENT)  # With it, a seed would not give the same universe on another machine.
     if _is_device(file) or (set(mode) <= set("rbt") and _is_real(files, files.locate(file))):
@@ -97,7 +102,7 @@ def _is_device(path: Any) -> bool:
 
 
 def _is_real(files: Files, where: str) -> bool:
-    """Whether a program that looks for something finds what is on the real disk, if there is anything."""
+    """Whether a read of the path `where` falls through to the real disk."""
     return not files.has(where) and not files.hides_real(where)
 
 
@@ -110,7 +115,10 @@ def _rename(here: Environment, original: Any, source: Any, target: Any, **folder
 
 
 def _sync(here: Environment, original: Any) -> None:
-    (original if here.files is None else here.files.disk.sync_all)()
+    if here.files is None:
+        original()
+    else:
+        here.files.disk.sync_all()
 
 
 def _sendfile(  # noqa: PLR0917 - the order of its parameters
@@ -130,31 +138,33 @@ def _copy_range(_here: Environment, original: Any, source: int, out: int, *args:
     return int(original(source, out, *args, **options))
 
 
-def _never(answer: Answer) -> Answer:
-    """Refuse a call of a host; the world's own code has the real disk."""
+def _only_on_hosts(replacement: Replacement) -> Replacement:
+    """Apply `replacement` only on hosts. The test's own code uses the real disk."""
 
     def checked(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
-        return original(*args, **options) if here.files is None else answer(here, original)
+        if here.files is None:
+            return original(*args, **options)
+        return replacement(here, original)
 
     return checked
 
 
-def _on_descriptor(act: Callable[..., Any]) -> Answer:
-    """Answer a call on a descriptor, unless that is a real one."""
+def _on_descriptor(act: Callable[..., Any]) -> Replacement:
+    """Return a replacement that calls `act` for simulated descriptors, and the original for real ones."""
 
-    def answer(here: Environment, original: Any, fd: Any, *args: Any) -> Any:
+    def replacement(here: Environment, original: Any, fd: Any, *args: Any) -> Any:
         number = fd if isinstance(fd, int) else fd.fileno()
         if here.files is None or number < FIRST_FD:
             return original(fd, *args)
         return act(here.files.get(number), *args)
 
-    return answer
+    return replacement
 
 
-def _looking(act: Callable[..., Any]) -> Answer:
-    """Answer a call that changes nothing; what is not on the simulated disk is looked for on the real one."""
+def _reading_path(act: Callable[..., Any]) -> Replacement:
+    """Return a replacement for a read-only call on a path, which falls back to the real disk."""
 
-    def answer(
+    def replacement(
         here: Environment,
         original: Any,
         path: Any = ".",
@@ -164,7 +174,9 @@ def _looking(act: Callable[..., Any]) -> Answer:
     ) -> Any:
         files = here.files
         if files is None or (isinstance(path, int) and path < FIRST_FD):
-            return original(path, *args, **options, **({} if dir_fd is None else {"dir_fd": dir_fd}))
+            if dir_fd is not None:
+                options["dir_fd"] = dir_fd
+            return original(path, *args, **options)
         where = files.locate(path, dir_fd)
         if not _is_real(files, where):
             return act(files, where, path, *args)
@@ -174,21 +186,23 @@ def _looking(act: Callable[..., Any]) -> Answer:
             raise os_error(errno.ENOENT, f"No such file or directory: {path!r}")
         return found
 
-    return answer
+    return replacement
 
 
-def _changing(act: Callable[..., Any]) -> Answer:
-    """Answer a call that changes something, which happens on the simulated disk only."""
+def _writing_path(act: Callable[..., Any]) -> Replacement:
+    """Return a replacement for a call that modifies a path. On a host it never changes the real disk."""
 
-    def answer(
+    def replacement(
         here: Environment, original: Any, path: Any, *args: Any, dir_fd: int | None = None, **options: Any
     ) -> Any:
         files = here.files
         if files is None:
-            return original(path, *args, **options, **({} if dir_fd is None else {"dir_fd": dir_fd}))
+            if dir_fd is not None:
+                options["dir_fd"] = dir_fd
+            return original(path, *args, **options)
         return act(files, files.locate(path, dir_fd), *args, **options)
 
-    return answer
+    return replacement
 
 
 def _read(raw: SimulatedFile, size: int) -> bytes:
@@ -205,7 +219,7 @@ def _write_at(raw: SimulatedFile, data: Any, offset: int) -> int:
 
 
 def _lock(raw: SimulatedFile, operation: int, *_range: int) -> None:
-    """Answer `flock` and `lockf`, which here locks the whole file."""
+    """Simulate `flock` and `lockf`. Byte ranges are ignored, so both lock the whole file."""
     locks = raw.file.locks
     exclusive = bool(operation & fcntl.LOCK_EX)
     if operation & fcntl.LOCK_UN:
@@ -222,11 +236,13 @@ def _list(files: Files, where: str, path: Any) -> list[Any]:
     names = files.names(where)
     if where not in files.disk.directories and not files.hides_real(where):
         with suppress(OSError):
-            names = sorted({*names, *_really(os.listdir, where)})
-    return [os.fsencode(name) for name in names] if isinstance(path, bytes) else names
+            names = sorted({*names, *_call_original(os.listdir, where)})
+    if isinstance(path, bytes):
+        return [os.fsencode(name) for name in names]
+    return names
 
 
-def _really(replaced: Any, *args: Any) -> Any:
+def _call_original(replaced: Any, *args: Any) -> Any:
     """Call the function that was replaced."""
     return replaced.__wrapped__(*args)
 
@@ -246,14 +262,15 @@ def _not_a_link(files: Files, where: str, _path: Any) -> str:
 
 
 def _space(files: Files, _where: str, _path: Any) -> os.statvfs_result:
-    disk, block = files.disk, 4096
+    disk = files.disk
+    block = 4096
     total = (1 << 40 if disk.capacity is None else disk.capacity) // block
     free = max(0, total - disk.used // block)
     return os.statvfs_result((block, block, total, free, free, 1 << 20, 1 << 20, 1 << 20, 0, 255))
 
 
 def _changeable(files: Files, where: str) -> File | None:
-    """Return the file at `where`, or None if it is a directory or real, which stay as they are."""
+    """Return the simulated file at `where`, or None for a directory or a real file."""
     if not files.has(where):
         os.stat(where)  # noqa: PTH116 - it raises if there is nothing
     return files.disk.files.get(where)
@@ -261,8 +278,14 @@ def _changeable(files: Files, where: str) -> File | None:
 
 def _touch(files: Files, where: str, times: Any = None, *, ns: Any = None, **_options: Any) -> None:
     file = _changeable(files, where)
-    if file is not None:
-        file.changed_s = ns[1] / 1e9 if ns else times[1] if times else files.now()
+    if file is None:
+        return
+    if ns:
+        file.changed_s = ns[1] / 1e9
+    elif times:
+        file.changed_s = times[1]
+    else:
+        file.changed_s = files.now()
 
 
 def _chmod(files: Files, where: str, mode: int, **_options: Any) -> None:
@@ -272,7 +295,7 @@ def _chmod(files: Files, where: str, mode: int, **_options: Any) -> None:
 
 
 def _ignore(*_args: Any, **_options: Any) -> None:
-    """Owners and extended attributes are not kept."""
+    """Do nothing, because the simulated disk stores no owners or extended attributes."""
 
 
 _DESCRIPTORS: dict[str, Callable[..., Any]] = {
@@ -292,7 +315,7 @@ _DESCRIPTORS: dict[str, Callable[..., Any]] = {
     "fchmod": lambda raw, mode: _chmod(raw.files, raw.name, mode),
     "fchown": _ignore,
 }
-_LOOKS: dict[str, Callable[..., Any]] = {
+_PATH_READS: dict[str, Callable[..., Any]] = {
     "stat": lambda files, where, _path: files.stat(where),
     "lstat": lambda files, where, _path: files.stat(where),
     "listdir": _list,
@@ -302,7 +325,7 @@ _LOOKS: dict[str, Callable[..., Any]] = {
     "statvfs": _space,
     "listxattr": lambda *_: [],
 }
-_CHANGES: dict[str, Callable[..., Any]] = {
+_PATH_WRITES: dict[str, Callable[..., Any]] = {
     "remove": Files.remove,
     "unlink": Files.remove,
     "mkdir": lambda files, where, *mode: files.mkdir(where),

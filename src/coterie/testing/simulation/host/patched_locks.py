@@ -1,4 +1,4 @@
-"""Locks and queues at which a simulated thread ends its turn. All else in `threading` is made of these.
+"""Locks and queues that block in virtual time. The other primitives of `threading` are built on these.
 
 Outside of a simulation they behave as the real ones do, so they can be in place before a program is imported.
 """
@@ -23,7 +23,7 @@ __all__ = ["SimulatedLock", "patch"]
 
 
 def patch(patches: Patches) -> None:
-    """Let all locks and simple queues that are made from now on be ours."""
+    """Replace `threading.Lock`, `threading.RLock` and `queue.SimpleQueue`. Existing objects are unchanged."""
     if threading.RLock is not RLock:  # type: ignore[comparison-overlap]
         patches.replace(threading, "RLock", lambda _: RLock)
         patches.replace(queue, "SimpleQueue", lambda _: _SimpleQueue)
@@ -33,11 +33,11 @@ def patch(patches: Patches) -> None:
 
 
 class _State:
-    """A lock in one process."""
+    """The state of a `SimulatedLock` within one simulated process."""
 
     def __init__(self, here: Environment, *, is_reentrant: bool) -> None:
         self.holder: object = None
-        """The thread or the task that has it."""
+        """The thread or task that holds the lock."""
         self._here = here
         self._is_reentrant = is_reentrant
         self._owner = self._count = 0
@@ -49,10 +49,13 @@ class _State:
             timeout_s = None if timeout < 0 else timeout
             if not blocking or timeout == 0:
                 return False
-            with waiting_for(self._here, me, self) if timeout_s is None else nullcontext():
+            tracking = waiting_for(self._here, me, self) if timeout_s is None else nullcontext()
+            with tracking:
                 if not wait_until(lambda: not self._count, self._waiters, timeout_s, "waiting for a thread"):
                     return False
-        self.holder, self._owner, self._count = me, get_ident(), self._count + 1
+        self.holder = me
+        self._owner = get_ident()
+        self._count = self._count + 1
         return True
 
     def release(self) -> None:
@@ -71,7 +74,8 @@ class _State:
         return self._count > 0 and self._owner == get_ident()
 
     def _release_save(self) -> int:
-        count, self._count = self._count, 1
+        count = self._count
+        self._count = 1
         self.release()
         return count
 
@@ -81,9 +85,10 @@ class _State:
 
 
 class SimulatedLock:
-    """`threading.Lock`. Hosts share installed libraries, so it has a state for each process.
+    """Replaces `threading.Lock`. Hosts share installed libraries, so each process gets a separate state.
 
-    The world's own code shares the state of whoever has made the lock, so that tests can use events.
+    If the test's own code creates or uses a lock, the creator's state is used, so that tests can share events
+    with hosts.
     """
 
     _is_reentrant = False
@@ -96,10 +101,12 @@ class SimulatedLock:
         self._states: dict[int, Any] = {}
 
     def _state(self) -> Any:
-        here, maker = current_environment(), self.maker
+        here = current_environment()
+        maker = self.maker
         if here is not None and maker is not None and (here.is_world or maker.is_world):
             here = maker
-        found = self._states.get(key := 0 if here is None else here.identity)
+        key = 0 if here is None else here.identity
+        found = self._states.get(key)
         if found is None:
             real = _RealRLock if self._is_reentrant else _real_lock
             made = real() if here is None else _State(here, is_reentrant=self._is_reentrant)
@@ -137,10 +144,11 @@ class RLock(SimulatedLock):
 
 
 class _SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # noqa: SLF001 - the one made of locks
-    """`queue.SimpleQueue`, at which the threads of pools wait for work."""
+    """Replaces `queue.SimpleQueue`, and marks a waiting thread as idle. Thread pools wait for work here."""
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
-        if (thread := running_thread()) is None:
+        thread = running_thread()
+        if thread is None:
             return super().get(block, timeout)
         thread.is_idle = True
         try:

@@ -18,7 +18,7 @@ _EVENTS = {"readable": select.POLLIN, "writable": select.POLLOUT}
 
 
 def patch(patches: Patches) -> None:
-    """Let these wait for simulated sockets. Real descriptors alone are left to the system."""
+    """Make `select`, `poll` and selectors work on simulated sockets."""
     patches.simulate(select, {"select": _select, "poll": _Poll})
     for name in ("DefaultSelector", "PollSelector", "SelectSelector"):
         patches.simulate_class(selectors, name, _Selector, _Selector)
@@ -28,7 +28,7 @@ def patch(patches: Patches) -> None:
 def _ready(
     here: Environment, wanted: Iterable[tuple[Any, str]], timeout_s: float | None, woken: Wakeup | None = None
 ) -> list[tuple[Any, str]]:
-    """Return those of the files or descriptors that are "readable" or "writable", once there are any."""
+    """Wait until some `wanted` pairs of a file and "readable" or "writable" are ready, and return them."""
     sockets = {(each, what): here.descriptors.open.get(_number(each)) for each, what in wanted}
     wait_for_sockets([(sock, what) for (_, what), sock in sockets.items() if sock], timeout_s, woken)
     return [(each, what) for (each, what), sock in sockets.items() if sock and getattr(sock, what)]
@@ -43,17 +43,32 @@ def _are_real(here: Environment, files: Iterable[Any]) -> bool:
 
 
 def _select(here: Environment, original: Any, *args: Any) -> Any:
-    reading, writing, _, timeout_s, *_ = *args, None
+    reading, writing, _exceptional, *rest = args
+    timeout_s = rest[0] if rest else None
     if _are_real(here, (*reading, *writing)):
         return original(*args)
-    wanted = [(each, "readable") for each in reading] + [(each, "writable") for each in writing]
-    ready = _ready(here, wanted, timeout_s)
-    return *([each for each, what in ready if what == kind] for kind in _EVENTS), []
+    return _select_simulated(here, reading, writing, timeout_s)
+
+
+def _select_simulated(
+    here: Environment,
+    reading: Iterable[Any],
+    writing: Iterable[Any],
+    timeout_s: float | None,
+    wakeup: Wakeup | None = None,
+) -> tuple[list[Any], list[Any], list[Any]]:
+    """Like `select.select`, for simulated sockets."""
+    wanted = [(file, "readable") for file in reading] + [(file, "writable") for file in writing]
+    ready = _ready(here, wanted, timeout_s, wakeup)
+    readable = [file for file, event in ready if event == "readable"]
+    writable = [file for file, event in ready if event == "writable"]
+    return readable, writable, []
 
 
 class _Poll:
     def __init__(self, here: Environment, original: Callable[[], Any]) -> None:
-        self._here, self._real = here, original()
+        self._here = here
+        self._real = original()
         self._masks: dict[int, int] = {}
 
     def register(self, file: Any, mask: int = select.POLLIN | select.POLLOUT) -> None:
@@ -69,7 +84,9 @@ class _Poll:
     def poll(self, timeout_ms: float | None = None) -> Any:
         if not self._masks or _are_real(self._here, self._masks):
             return self._real.poll(timeout_ms)
-        wanted = [(fd, what) for fd, mask in self._masks.items() for what in _EVENTS if mask & _EVENTS[what]]
+        wanted: list[tuple[int, str]] = []
+        for fd, mask in self._masks.items():
+            wanted.extend((fd, event) for event, bit in _EVENTS.items() if mask & bit)
         found: dict[int, int] = {}
         timeout_s = None if timeout_ms is None or timeout_ms < 0 else timeout_ms / 1000
         for fd, what in _ready(self._here, wanted, timeout_s):
@@ -84,9 +101,7 @@ class _Selector(selectors.SelectSelector):
         self._here = here
 
     def _select(self, reading: Iterable[int], writing: Iterable[int], _: Any, timeout: float | None) -> Any:
-        wanted = [(fd, "readable") for fd in reading] + [(fd, "writable") for fd in writing]
-        ready = _ready(self._here, wanted, timeout, self.wakeup)
-        return *([fd for fd, what in ready if what == kind] for kind in _EVENTS), []
+        return _select_simulated(self._here, reading, writing, timeout, self.wakeup)
 
 
 class _ThreadLoop(asyncio.SelectorEventLoop):

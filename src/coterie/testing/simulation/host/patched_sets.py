@@ -1,9 +1,9 @@
-"""Each process walks through sets in an order of its own, and has its own `hash()` of a string.
+"""Gives each simulated process its own iteration order for sets, and its own `hash()` of strings.
 
-Real processes do, because Python salts the hashes of strings. All hosts here share one interpreter, and so
-one salt. Instead, a host compiles the program's own modules so that they ask this module wherever they walk
-through something. The sets stay what they are, whoever has made them. A library that walks through a set, or
-prints it, finds the same order on every host.
+Real processes differ in both, because Python salts the hashes of strings. Simulated hosts share one
+interpreter, and so one salt. A host therefore rewrites the program's own modules as it compiles them, so that
+every iteration goes through this module. The sets themselves are unchanged, so a library that iterates over a
+set, or prints it, sees the same order on every host.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from .patches import Patches, current_environment
 
 __all__ = ["compile_ahead", "compile_on_hosts", "patch"]
 
-_WALK, _CALL = "__coterie_walk__", "__coterie_call__"
+_WALK = "__coterie_walk__"
+_CALL = "__coterie_call__"
 _WALKERS = {
     each.__name__: each for each in (list, tuple, iter, enumerate, zip, map, filter, sorted, min, max)
 }
@@ -37,19 +38,19 @@ _SALTED = frozenset(each.__hash__ for each in (str, bytes, enum.Enum, dt.date, d
 
 
 def compile_on_hosts(patches: Patches) -> None:
-    """Let hosts compile the modules of the program in this way."""
+    """Make hosts rewrite the program's modules on import, so that set order differs between processes."""
     patches.simulate(SourceFileLoader, {"get_code": _get_code})
 
 
 def patch(patches: Patches) -> None:
-    """Provide the functions that the compiled modules call."""
+    """Add the helpers that rewritten modules call to `builtins`."""
     for name, function in ((_WALK, _walk), (_CALL, _call)):
         setattr(builtins, name, function)
         patches.on_close(delattr, builtins, name)
 
 
 def compile_ahead() -> None:
-    """Compile what has been imported of the program, so that the universes of later forks need not."""
+    """Rewrite and cache the program's imported modules now, so that each forked simulation need not."""
     for module in list(sys.modules.values()):
         loader = vars(module).get("__loader__") if type(module) is ModuleType else None
         if type(loader) is SourceFileLoader and is_own(loader.path):
@@ -68,7 +69,7 @@ def _compiled(source: bytes, file: str) -> CodeType:
 
 
 class _Rewriter(ast.NodeTransformer):
-    """Puts `_walk` around what is walked through, and `_call` around functions that may walk."""
+    """Wraps each iterated expression in `_walk`, and each function that may iterate or hash in `_call`."""
 
     def visit(self, node: ast.AST) -> Any:
         if isinstance(node, ast.FunctionDef) and node.name == "__hash__":
@@ -97,7 +98,7 @@ def _around(helper: str, node: ast.expr) -> ast.expr:
 
 
 def _walk(items: Any) -> Any:
-    """Return `items`, or if it is a set whose order would depend on the process, an iterator over it."""
+    """Return `items` unchanged, or for a set with salted hashes, an iterator in this process's order."""
     if type(items) not in {set, frozenset} or not any(map(_is_salted, items)):
         return items
     # Zipped with the set itself, which raises if it is changed meanwhile.
@@ -105,31 +106,36 @@ def _walk(items: Any) -> Any:
 
 
 def _call(function: Any) -> Any:
-    """Return what to call in place of `function`, which may only have the name of a built-in one."""
+    """Wrap a builtin so that it uses this process's set order and hashes. Return other functions as is."""
     name = getattr(function, "__name__", "") if type(function) in {type, BuiltinMethodType} else ""
     if function is hash:
         return lambda value: _salted_hash(value) if _is_salted(value) else hash(value)
     if name == "pop":
-        return partial(_pop, function.__self__) if type(function.__self__) is set else function
+        if type(function.__self__) is set:
+            return partial(_pop, function.__self__)
+        return function
     if _WALKERS.get(name) is function or (name in _METHODS and type(function.__self__) in {str, bytes, list}):
         return partial(_walking, function)
     return function
 
 
 def _walking(function: Callable[..., object], /, *args: object, **options: object) -> object:
-    are_compared = function in (min, max) and len(args) > 1
-    return function(*(args if are_compared else map(_walk, args)), **options)
+    compares_arguments = function in (min, max) and len(args) > 1
+    if compares_arguments:
+        return function(*args, **options)
+    return function(*map(_walk, args), **options)
 
 
 def _pop(items: set[object]) -> object:
     if not any(map(_is_salted, items)):
         return items.pop()
-    items.remove(first := min(items, key=_salted_hash))
+    first = min(items, key=_salted_hash)
+    items.remove(first)
     return first
 
 
 def _is_salted(value: object) -> bool:
-    """Return whether real processes differ in the hash of `value`. They agree on that of a number."""
+    """Return whether the hash of `value` differs between real processes, as the hash of a string does."""
     if isinstance(value, msgspec.Struct):
         value = msgspec.structs.astuple(value)
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):

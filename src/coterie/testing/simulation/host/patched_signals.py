@@ -1,4 +1,4 @@
-"""Signals, which stay on their host."""
+"""Replacements for `signal` and `os.kill`, which deliver signals only within a simulated host."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from ..errors import os_error, refuse
 from .environment import Environment
-from .patches import Answer, Patches
+from .patches import Patches, Replacement
 from .process import Process, ProcessState
 
 __all__ = ["patch"]
@@ -22,13 +22,15 @@ def patch(patches: Patches) -> None:
     patches.simulate(os, {name: _on_host(act) for name, act in _PROCESSES.items()})
 
 
-def _on_host(act: Any) -> Answer:
-    """Answer the programs of hosts. The world's own code has the real signals."""
+def _on_host(act: Any) -> Replacement:
+    """Return a replacement that calls `act` on simulated hosts, and the original in the test's own code."""
 
-    def answer(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
-        return act(here, *args, **options) if isinstance(here, Process) else original(*args, **options)
+    def replacement(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
+        if isinstance(here, Process):
+            return act(here, *args, **options)
+        return original(*args, **options)
 
-    return answer
+    return replacement
 
 
 def _signal(here: Process, number: int, handler: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The machine, its names and its sockets as a simulated host has them, and the processes that it refuses."""
+"""Replacements for system information, DNS, sockets, tasks and imports. Subprocesses are refused."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ..loop.scope import SimulatedTask
 from ..network.names import lookup_now
 from ..network.sockets import SimulatedSocket
 from .environment import Environment
-from .patches import Answer, Patches, outside, refused
+from .patches import Patches, Replacement, outside, refused
 
 __all__ = ["patch"]
 
@@ -28,7 +28,7 @@ _PROCESSORS = 4
 
 
 def patch(patches: Patches) -> None:
-    """Let the operating system be that of the host."""
+    """Make simulated code see its host's name, processors, network and tasks, and refuse subprocesses."""
     patches.simulate(asyncio, {"all_tasks": _all_tasks})
     patches.simulate_class(asyncio, "Task", _new_task, SimulatedTask)
     if sys.version_info >= (3, 12):
@@ -47,7 +47,7 @@ def patch(patches: Patches) -> None:
 
 
 def _on_the_machine(_here: Environment, original: Any, *args: Any) -> Any:
-    """Answer what depends only on the machine, and is found by a subprocess."""
+    """Call the original function outside the simulation, since it may need a real subprocess."""
     with outside():
         return original(*args)
 
@@ -57,7 +57,7 @@ def _uname(here: Environment, original: Any) -> Any:
     return type(found)((found.sysname, here.hostname, found.release, found.version, found.machine))
 
 
-_MACHINE: dict[str, Answer] = {
+_MACHINE: dict[str, Replacement] = {
     "uname": _uname,
     "cpu_count": lambda here, _original: _PROCESSORS,
     "process_cpu_count": lambda here, _original: _PROCESSORS,
@@ -67,7 +67,7 @@ _MACHINE: dict[str, Answer] = {
 
 
 def _all_tasks(here: Environment, original: Any, loop: Any = None) -> Any:
-    """Return the tasks of the program that asks: it must not cancel those of other hosts."""
+    """Return only the calling process's tasks, so that it cannot cancel the tasks of other hosts."""
     if (loop or asyncio.get_running_loop()) is not here.loop:
         return original(loop)
     scope = here.loop.scope
@@ -75,19 +75,20 @@ def _all_tasks(here: Environment, original: Any, loop: Any = None) -> Any:
 
 
 def _new_task(here: Environment, coro: Any, *, loop: Any = None, **options: Any) -> asyncio.Task[Any]:
-    """Return a task that is made without `create_task`, as eager ones are. It ends with its process, too."""
-    if (loop := loop or asyncio.get_running_loop()) is not here.loop:
-        return SimulatedTask(coro, here.loop.scope, loop=loop, **options)
+    """Replace the `asyncio.Task` constructor, so that such tasks also belong to a simulated process."""
+    task_loop: object = loop or asyncio.get_running_loop()
+    if task_loop is not here.loop:
+        return SimulatedTask(coro, here.loop.scope, loop=task_loop, **options)
     return here.loop.new_task(coro, **options)
 
 
 def _import_module(_here: Environment, _original: Any, name: str, package: str | None = None) -> Any:
-    """Import as the statement does, which finds the host's own copy."""
+    """Replace `importlib.import_module` by a call of `__import__`, which finds the host's own copy."""
     return builtins.__import__(importlib.util.resolve_name(name, package), fromlist=("__name__",))
 
 
 def _reload(_here: Environment, _original: Any, module: Any) -> Any:
-    """Execute the host's copy again. `importlib` would not, since that is not what `sys.modules` holds."""
+    """Reload the host's copy of a module. `importlib.reload` rejects it, as it is not in `sys.modules`."""
     module.__spec__.loader.exec_module(module)
     return module
 
@@ -110,7 +111,7 @@ def _getnameinfo(here: Environment, _original: Any, address: Any, flags: int) ->
     return name, str(address[1])
 
 
-_NETWORK: dict[str, Answer] = {
+_NETWORK: dict[str, Replacement] = {
     "gethostname": lambda here, _original: here.hostname,
     "getfqdn": lambda here, _original, name="": name or here.hostname,
     "getaddrinfo": _getaddrinfo,

@@ -1,4 +1,4 @@
-"""Threads and their pools as a simulated process has them; see `loop.threads`."""
+"""Replacements for threads, thread pools and `time.sleep`. `loop.threads` schedules the threads."""
 
 from __future__ import annotations
 
@@ -36,8 +36,10 @@ _C_ARES = refused(
     "or aiohttp's ThreadedResolver",
 )
 _LIBRARIES: dict[str, Callable[[Patches, Any], None]] = {
-    "aiohttp.resolver": lambda patches, module: patches.replace(module, "DefaultResolver", _by_the_loop),
-    "anyio.lowlevel": lambda patches, module: patches.replace(module.RunVar, "_current_vars", _by_host),
+    "aiohttp.resolver": lambda patches, module: patches.replace(module, "DefaultResolver", _loop_resolver),
+    "anyio.lowlevel": lambda patches, module: patches.replace(
+        module.RunVar, "_current_vars", _per_host_run_vars
+    ),
     "kombu.common": lambda patches, module: patches.simulate(module, {"generate_oid": _celery_oid}),
     "pycares": lambda patches, module: patches.simulate(module.Channel, {"__init__": _C_ARES}),
 }
@@ -45,7 +47,7 @@ _LIBRARIES: dict[str, Callable[[Patches, Any], None]] = {
 
 
 def patch(patches: Patches) -> None:
-    """Let threads take turns, and adapt the libraries that have threads in C."""
+    """Make new threads run one at a time, and adapt the libraries whose threads would break determinism."""
     patch_thread_pool_submit()  # Now, or closing the patches would undo it.
     patches.simulate(threading.Thread, {"start": _start, "join": _join})
     patches.simulate(_thread, dict.fromkeys(("start_new_thread", "start_joinable_thread"), _RAW))
@@ -71,14 +73,16 @@ def _start(here: Environment, original: Any, thread: threading.Thread) -> None:
 
 
 def _join(_here: Environment, original: Any, thread: threading.Thread, timeout: float | None = None) -> None:
-    if (simulated := vars(thread).get("simulated")) is None or simulated is running_thread():
+    simulated = vars(thread).get("simulated")
+    if simulated is None or simulated is running_thread():
         original(thread, timeout)
     else:
         wait_until(lambda: simulated.has_ended, simulated.joiners, timeout, "waiting for a thread")
 
 
 def _sleep(_here: Environment, _original: Any, seconds: float) -> None:
-    if (thread := running_thread()) is None:
+    thread = running_thread()
+    if thread is None:
         raise refuse("time.sleep", "it would stop every host; await asyncio.sleep")
     thread.wait(seconds)
 
@@ -93,7 +97,10 @@ def after_round_trip(_here: Environment, original: Any, *args: object, **options
 
 def _ident() -> int:
     """Return a number for the running thread that is the same in each run. Django names savepoints by it."""
-    return threading.get_ident() if (thread := running_thread()) is None else thread.number
+    thread = running_thread()
+    if thread is None:
+        return threading.get_ident()
+    return thread.number
 
 
 def _celery_oid(
@@ -116,13 +123,13 @@ def _submit(here: Environment, original: Any, pool: Any, /, *args: Any, **option
     for thread in vars(pool)["_threads"]:  # The interpreter would wait for these at its end.
         vars(concurrent.futures.thread)["_threads_queues"].pop(thread, None)
 
-    def ask(method: Callable[..., object], *given: Any, **named: Any) -> object:
-        here.unasked.pop(future, None)
+    def mark_observed(method: Callable[..., object], *given: object, **named: object) -> object:
+        here.unobserved_futures.pop(future, None)
         return method(*given, **named)
 
-    here.unasked[future] = None
+    here.unobserved_futures[future] = None
     for name in ("result", "exception", "add_done_callback", "cancel"):
-        vars(future)[name] = partial(ask, getattr(future, name))
+        vars(future)[name] = partial(mark_observed, getattr(future, name))
     return future
 
 
@@ -130,17 +137,19 @@ def _own_threads(here: Environment, _original: Any) -> Any:
     return here.executors.get(pools) or here.executors.setdefault(pools, pools.Threads(32, "coterie"))
 
 
-def _by_host(original: property) -> property:
+def _per_host_run_vars(original: property) -> property:
     """Give each host its own values of anyio's `RunVar`s, such as its threads. All have the same loop."""
 
     def values(variable: object) -> Any:
         here = current_environment()
-        return original.__get__(variable) if here is None else here.executors.setdefault(original, {})
+        if here is None:
+            return original.__get__(variable)
+        return here.executors.setdefault(original, {})
 
     return property(values)
 
 
-def _by_the_loop(original: Any) -> Any:
+def _loop_resolver(original: Any) -> Any:
     """Return a resolver for aiohttp that asks the loop. With aiodns it would ask in a thread of C code."""
     if original.__name__ != "AsyncResolver":
         return original
@@ -148,6 +157,8 @@ def _by_the_loop(original: Any) -> Any:
 
     def resolver(*args: Any, **options: Any) -> Any:
         simulated = type(asyncio.get_running_loop()).__module__.startswith(__package__.rpartition(".")[0])
-        return module.ThreadedResolver() if simulated else original(*args, **options)
+        if simulated:
+            return module.ThreadedResolver()
+        return original(*args, **options)
 
     return resolver

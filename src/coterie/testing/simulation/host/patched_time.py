@@ -1,4 +1,4 @@
-"""Time and randomness as a simulated host has them."""
+"""Replacements for clocks, `random`, `os.urandom` and UUIDs, which make them repeatable on each host."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from .environment import Environment
-from .patches import Answer, Patches, current_environment
+from .patches import Patches, Replacement, current_environment
 
 __all__ = ["patch"]
 
 
 def patch(patches: Patches) -> None:
-    """Let time and randomness be those of the host."""
+    """Make simulated code use its host's virtual clocks and seeded randomness."""
     patches.simulate(time, _TIME)
     patches.simulate(random, {name: _of_random(name) for name in random.__all__ if name[0].islower()})
     patches.replace(random.Random, "seed", _seed)
@@ -33,16 +33,16 @@ def patch(patches: Patches) -> None:
     _patch_datetime(patches)
 
 
-def _reads(clock: Callable[[Environment], float]) -> Answer:
+def _reads(clock: Callable[[Environment], float]) -> Replacement:
     return lambda here, _original: clock(here)
 
 
-def _reads_ns(clock: Callable[[Environment], float]) -> Answer:
+def _reads_ns(clock: Callable[[Environment], float]) -> Replacement:
     return lambda here, _original: int(clock(here) * 1e9)
 
 
 def _wall(here: Environment) -> float:
-    """Return the time of day, and note whether it is the program that asks."""
+    """Return the host's wall-clock time, and record if code other than Coterie or `logging` has read it."""
     if not here.clock.was_read:
         frame = sys._getframe(1)  # noqa: SLF001 - documented
         while (module := frame.f_globals.get("__name__", "")).startswith(__package__) and frame.f_back:
@@ -65,13 +65,13 @@ def _broken_down(here: Environment, original: Any, seconds: float | None = None)
 
 
 def _formatted(here: Environment, original: Any, *args: Any) -> Any:
-    """Answer `strftime` and `asctime`, whose last argument is a time, by default now."""
+    """Replace `strftime` and `asctime`, so that their time argument defaults to the host's time."""
     if len(args) == (1 if original.__name__ == "strftime" else 0):
         args = (*args, time.localtime())
     return original(*args)
 
 
-_TIME: dict[str, Answer] = {
+_TIME: dict[str, Replacement] = {
     "time": _reads(_wall),
     "time_ns": _reads_ns(_wall),
     "clock_gettime": _clock,
@@ -85,7 +85,7 @@ _TIME: dict[str, Answer] = {
 }
 
 
-def _of_random(name: str) -> Answer:
+def _of_random(name: str) -> Replacement:
     return lambda here, _original, *args, **options: getattr(here.random, name)(*args, **options)
 
 
@@ -94,7 +94,9 @@ def _seed(original: Any) -> Any:
 
     def seed(self: Any, a: Any = None, version: int = 2) -> None:
         here = current_environment()
-        original(self, here.entropy(32) if a is None and here is not None else a, version)
+        if a is None and here is not None:
+            a = here.entropy(32)
+        original(self, a, version)
 
     return seed
 
@@ -108,7 +110,7 @@ def _node(here: Environment, _original: Any) -> int:
 
 
 def _uuid1(here: Environment, _original: Any) -> tuple[bytes, None]:
-    """Answer for libuuid, which has a clock of its own."""
+    """Generate a version 1 UUID from the host's clock, since libuuid would read the real one."""
     ticks = int(here.clock.wall() * 1e7) + 0x01B2_1DD2_1381_4000
     sequence = here.random.getrandbits(14)
     fields = (ticks & 0xFFFFFFFF, ticks >> 32 & 0xFFFF, ticks >> 48 & 0x0FFF)
@@ -121,7 +123,7 @@ _uuid_counters: WeakKeyDictionary[Environment, dict[str, Any]] = WeakKeyDictiona
 
 
 def _rising_uuid(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
-    """Answer for UUIDs that rise within a process. So each process needs the module's counters for itself."""
+    """Call `uuid6` or `uuid7` with this process's own copy of the counters that keep them increasing."""
     module = vars(uuid)
     real = {name: module[name] for name in _UUID_COUNTERS}
     module.update(_uuid_counters.get(here, _UUID_COUNTERS))
@@ -141,19 +143,21 @@ def _utcnow(here: Environment, cls: Any) -> Any:
 
 
 def _patch_datetime(patches: Patches) -> None:
-    """Change methods of `datetime` itself: another class would not be what annotations and `type` mean.
+    """Patch `now`, `utcnow` and `today` in place, because a subclass would break exact type checks.
 
-    It is written in C and takes no assignment, so its dictionary is changed.
+    The classes are written in C and reject assignment, so this edits their dictionaries directly.
     """
 
-    def patch_method(owner: type, name: str, answer: Answer) -> None:
+    def patch_method(owner: type, name: str, replacement: Replacement) -> None:
         attributes = gc.get_referents(owner.__dict__)[0]
         original = attributes[name]
 
         def simulated(cls: Any, *args: Any, **options: Any) -> Any:
             here = current_environment()
             real = original.__get__(None, cls)
-            return real(*args, **options) if here is None else answer(here, cls, *args, **options)
+            if here is None:
+                return real(*args, **options)
+            return replacement(here, cls, *args, **options)
 
         def exchange(method: Any) -> None:
             attributes[name] = method

@@ -1,4 +1,4 @@
-"""TLS towards stand-ins, which have no certificates: clients send their bytes as they are."""
+"""Turns off TLS for connections to fakes of external servers, which have no certificates."""
 
 from __future__ import annotations
 
@@ -25,10 +25,12 @@ def patch(patches: Patches, names: Container[str]) -> None:
         return sock if is_plain(options) else original(context, sock, **options)
 
     def wrap_bio(_here: Environment, original: Any, context: object, *buffers: Any, **options: Any) -> object:
-        return _Plain(*buffers) if is_plain(options) else original(context, *buffers, **options)
+        if is_plain(options):
+            return _Plain(*buffers)
+        return original(context, *buffers, **options)
 
     patches.simulate(ssl.SSLContext, {"wrap_socket": wrap_socket, "wrap_bio": wrap_bio})
-    # Each client would load the machine's authorities, which takes as long as a tenth of a universe.
+    # Loading the system's CA certificates would cost each client a tenth of a simulation's run time.
     unused = ("load_verify_locations", "set_default_verify_paths")
     patches.simulate(ssl.SSLContext, dict.fromkeys(unused, _nothing))
 

@@ -1,7 +1,7 @@
 """Replaces functions of the standard library, so that simulated programs see their host and not the machine.
 
-A replaced function answers code of a simulation from the `Environment` that this runs in, and all other code
-as before, so that the test's own process is undisturbed. Names that modules have imported
+When simulated code calls a patched function, the replacement receives the `Environment` of the calling
+process. All other code gets the original, so the test runner is undisturbed. Names that modules have imported
 (`from time import monotonic`) are replaced as well.
 """
 
@@ -15,21 +15,21 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from ..errors import is_own, refuse
 from ..loop.scope import THREADS, running_loop
 from ..network.loop import SimulationLoop
 from .environment import Environment
 
-__all__ = ["Answer", "Patches", "current_environment", "outside", "refused"]
+__all__ = ["Patches", "Replacement", "current_environment", "outside", "refused"]
 
-Answer: TypeAlias = Callable[..., Any]
-"""Answers for a replaced function. Called with the environment, the original function and its arguments."""
+Replacement: TypeAlias = Callable[..., Any]
+"""The simulated version of a function. Takes the environment, the original function and its arguments."""
 
 _OWN = __name__.rpartition(".host")[0]
-_OF_IMPORTS = frozenset({"posix", "_io"})
-"""By these `import` finds programs and caches their byte code, which it does on the real disk."""
+_UNPATCHED_MODULES = frozenset({"posix", "_io"})
+"""The modules that stay unpatched, because `import` uses them to reach the real disk."""
 
 
 def current_environment() -> Environment | None:
@@ -54,61 +54,63 @@ def outside() -> Generator[None, None, None]:
         asyncio._set_running_loop(loop)  # noqa: SLF001
 
 
-def refused(what: str, hint: str) -> Answer:
-    """Return the answer of a function that cannot be simulated."""
+def refused(what: str, hint: str) -> Replacement:
+    """Return a replacement that raises `Refused`, for a function that cannot be simulated."""
 
-    def answer(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
+    def replacement(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
         raise refuse(what, hint)
 
-    return answer
+    return replacement
 
 
 class Patches:
-    """Replaces functions, until it is closed."""
+    """A set of monkey patches, which `close` undoes."""
 
     def __init__(self) -> None:
         self._originals = ExitStack()
         self._substitutes: dict[int, Any] = {}
-        """By the identity of the original."""
-        self._adapting = _Adapting()
+        """Each substitute function or class, by the `id` of the original."""
+        self._import_hook = _ImportHook()
 
-    def simulate(self, owner: Any, answers: Mapping[str, Answer]) -> None:
-        """Let functions of `owner`, where there are such, be answered for code that is simulated."""
-        for name, answer in answers.items():
+    def simulate(self, owner: Any, replacements: Mapping[str, Replacement]) -> None:
+        """Make simulated code call replacements for the named functions of `owner`. Skip missing names."""
+        for name, replacement in replacements.items():
             if hasattr(owner, name):
-                self.replace(owner, name, functools.partial(_dispatcher, answer))
+                self.replace(owner, name, functools.partial(_dispatcher, replacement))
 
     def simulate_class(
         self, owner: Any, name: str, make: Callable[..., object], made: type, *, always: bool = False
     ) -> None:
-        """Let simulated code that calls the class `owner.name` get `make(environment, ...)`, a `made`.
+        """Make simulated code that instantiates the class `owner.name` get `make(environment, ...)`.
 
-        With `always`, all other code gets `make(None, ...)`.
+        `made` is the type of the result, which `isinstance` also accepts. With `always`, all other code gets
+        `make(None, ...)`.
         """
         self.replace(owner, name, functools.partial(_dispatching_class, make, made, always))
 
     def replace(self, owner: Any, name: str, make: Callable[[Any], Any]) -> None:
-        """Replace `owner.name` by what `make` returns for it."""
+        """Replace `owner.name` by `make(original)`."""
         original = getattr(owner, name)
         substitute = self._substitutes[id(original)] = make(original)
         self._originals.callback(setattr, owner, name, original)
         setattr(owner, name, substitute)
 
     def replace_imported(self) -> None:
-        """Replace the same functions where modules have imported them by name."""
+        """Apply the patches also where modules have imported the originals with `from ... import`."""
         imports = _imports_of(frozenset(self._substitutes))
         for module_name, module in list(sys.modules.items()):
             names = getattr(module, "__dict__", None)
-            if type(names) is not dict or module_name.startswith(_OWN) or module_name in _OF_IMPORTS:
+            if type(names) is not dict or module_name.startswith(_OWN) or module_name in _UNPATCHED_MODULES:
                 continue
             for name in imports.within(module_name, names):
-                substitute = self._substitutes.get(id(value := names.get(name)))
+                value = names.get(name)
+                substitute = self._substitutes.get(id(value))
                 if substitute is not None:
                     self._originals.callback(names.__setitem__, name, value)
                     names[name] = substitute
 
     def replace_within(self, owner: type) -> None:
-        """Replace the same functions where `owner` has them as static methods, or as defaults of methods."""
+        """Apply the patches also to the static methods and default arguments of the class `owner`."""
         for name, method in list(vars(owner).items()):
             if isinstance(method, staticmethod) and id(method.__func__) in self._substitutes:
                 self._originals.callback(setattr, owner, name, method)
@@ -122,22 +124,30 @@ class Patches:
         """Call `adapt` with a module: at once if it has been imported, and whenever a copy is imported."""
         if name in sys.modules:
             adapt(sys.modules[name])
-        if not self._adapting.modules:
-            sys.meta_path.insert(0, self._adapting)
-            self.on_close(sys.meta_path.remove, self._adapting)
-        self._adapting.modules.setdefault(name, []).append(adapt)
+        if not self._import_hook.modules:
+            sys.meta_path.insert(0, self._import_hook)
+            self.on_close(sys.meta_path.remove, self._import_hook)
+        self._import_hook.modules.setdefault(name, []).append(adapt)
 
     def on_close(self, undo: Callable[..., object], *args: Any) -> None:
         """Call `undo(*args)` when the originals are put back."""
         self._originals.callback(undo, *args)
 
     def close(self) -> None:
-        """Put the originals back."""
+        """Undo all patches."""
         self._originals.close()
 
 
+class _ModuleScan(NamedTuple):
+    """The cached result of searching a module's globals, which had `size` entries at the time."""
+
+    namespace: dict[str, Any]
+    size: int
+    found: list[str]
+
+
 class _Imports:
-    """Finds the names under which modules hold certain functions.
+    """Finds the global names under which modules have imported the patched functions.
 
     Searching all libraries takes longer than a short universe. So a library's module is searched again only
     if it has gained or lost names. A name that is None counts as found, since it may be filled in on first
@@ -146,25 +156,24 @@ class _Imports:
 
     def __init__(self, identities: frozenset[int]) -> None:
         self._identities = identities
-        self._of_libraries: dict[str, tuple[dict[str, Any], int, list[str]]] = {}
-        """By module: its globals, how many they were, and the names that were found."""
+        self._library_scans: dict[str, _ModuleScan] = {}
 
     def within(self, module_name: str, names: dict[str, Any]) -> list[str]:
-        known = self._of_libraries.get(module_name)
-        if known is not None and known[0] is names and known[1] == len(names):
-            return known[2]
+        known = self._library_scans.get(module_name)
+        if known is not None and known.namespace is names and known.size == len(names):
+            return known.found
         now = names.copy()
         found = [name for name, value in now.items() if value is None or id(value) in self._identities]
         if not is_own(str(now.get("__file__"))):
-            self._of_libraries[module_name] = names, len(now), found
+            self._library_scans[module_name] = _ModuleScan(names, len(now), found)
         return found
 
 
 _imports_of = functools.lru_cache(maxsize=1)(_Imports)
 
 
-class _Adapting:
-    """Finds modules as Python would, and adapts them when they have been executed."""
+class _ImportHook:
+    """An import hook that runs callbacks on a module right after it has been executed."""
 
     def __init__(self) -> None:
         self.modules: dict[str, list[Callable[[ModuleType], object]]] = {}
@@ -183,17 +192,19 @@ class _Adapting:
         return spec
 
 
-def _dispatcher(answer: Answer, original: Any) -> Any:
+def _dispatcher(replacement: Replacement, original: Any) -> Any:
     def simulated(*args: Any, **options: Any) -> Any:
         here = current_environment()
-        return original(*args, **options) if here is None else answer(here, original, *args, **options)
+        if here is None:
+            return original(*args, **options)
+        return replacement(here, original, *args, **options)
 
     simulated.__annotations__ = {}  # A C function has none to put in their place.
     return functools.update_wrapper(simulated, original, updated=())
 
 
 def _dispatching_class(make: Callable[..., object], made: type, always: bool, original: Any) -> Any:
-    """Return a substitute for a class, which makes objects of both kinds and knows both as its instances."""
+    """Return a substitute class that creates real or simulated objects. `isinstance` accepts both."""
 
     class Kind(type(original)):  # type: ignore[misc]
         def __call__(cls, *args: Any, **options: Any) -> Any:

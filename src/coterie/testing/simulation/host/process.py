@@ -33,9 +33,9 @@ class ProcessState(enum.Enum):
     RUNNING = "running"
     PAUSED = "paused"
     ENDED = "ended"
-    """Its main coroutine returned or raised."""
+    """The process exited by itself, for example because its main coroutine returned or raised."""
     KILLED = "killed"
-    """It was killed, and had no chance to react."""
+    """The process was killed, and had no chance to clean up."""
 
 
 class Process(Environment):
@@ -55,7 +55,7 @@ class Process(Environment):
         self.args = args
         self.state: ProcessState = ProcessState.RUNNING
         self.error: BaseException | None = None
-        """What the main coroutine raised."""
+        """The exception that ended the process, if any."""
         self.scope: ProcessScope = ProcessScope(host.name)
         host.loop.environments[self.scope] = self
         self.ended: asyncio.Future[None] = host.loop.create_future()
@@ -124,13 +124,13 @@ class Process(Environment):
             self.ended.set_result(None)
 
     def pause(self) -> None:
-        """Stop as after SIGSTOP. The kernel still works for the process."""
+        """Suspend the process as SIGSTOP does. Its sockets still receive data."""
         if self.state is ProcessState.RUNNING:
             self.state = ProcessState.PAUSED
             self.scope.gate = hold
 
     def resume(self) -> None:
-        """Go on. Timers that came due meanwhile fire now."""
+        """Resume a paused process. Timers that came due meanwhile fire now."""
         if self.state is ProcessState.PAUSED:
             self.state = ProcessState.RUNNING
             self.scope.gate = None
@@ -144,8 +144,8 @@ class Process(Environment):
             self._run_callbacks()
 
     def _run_callbacks(self) -> None:
-        """Let callbacks run, at the pace of the process."""
-        self.scope.gate = self._pace if self._step_s else None
+        """Let the process run callbacks again: throttled if it is slowed, and otherwise at full speed."""
+        self.scope.gate = self._throttle if self._step_s else None
         if not self._step_s:
             self._release()
 
@@ -154,19 +154,19 @@ class Process(Environment):
         while backlog:
             self.host.loop.push(backlog.popleft())
 
-    def _pace(self, scope: ProcessScope, handle: ScopedHandle) -> None:
-        """The gate of a slow process: one callback at a time, in order."""
+    def _throttle(self, scope: ProcessScope, handle: ScopedHandle) -> None:
+        """Queue a callback of a slowed process, which runs one callback every `_step_s` seconds."""
         scope.backlog.append(handle)
         if not self._stepping:
             self._stepping = True
             self.host.loop.call_in_world(self.host.loop.time() + self._step_s, self._step)
 
     def _step(self) -> None:
-        """Run the callback whose time has come."""
+        """Run the next queued callback of a slowed process, and schedule the one after it."""
         backlog = self.scope.backlog
-        if self.scope.gate == self._pace and backlog:
+        if self.scope.gate == self._throttle and backlog:
             self.host.loop.run_now(backlog.popleft())
-        if self.scope.gate == self._pace and backlog:
+        if self.scope.gate == self._throttle and backlog:
             self.host.loop.call_in_world(self.host.loop.time() + self._step_s, self._step)
         else:
             self._stepping = False
@@ -205,15 +205,16 @@ class Process(Environment):
             self.host.loop.call_soon(callback, *args)
 
     def set_alarm(self, seconds: float) -> float:
-        """Send SIGALRM after `seconds`, or never for 0. Return how long the alarm before had left."""
-        loop, before = self.host.loop, self._alarm
+        """Send SIGALRM after `seconds`, or never for 0. Return the remaining time of the previous alarm."""
+        loop = self.host.loop
+        before = self._alarm
         left_s = 0.0 if before is None or before.cancelled() else max(0.0, before.when() - loop.time())
         if before is not None:
             before.cancel()
-        self._alarm = loop.call_in_world(loop.time() + seconds, self._ring) if seconds else None
+        self._alarm = loop.call_in_world(loop.time() + seconds, self._on_alarm) if seconds else None
         return left_s
 
-    def _ring(self) -> None:
+    def _on_alarm(self) -> None:
         if self.alive:
             self.signal(signal.SIGALRM)
 

@@ -1,4 +1,4 @@
-"""The seal, which keeps a process from all servers that the simulator has not started.
+"""A network sandbox (the "seal"), which keeps the process from servers that the simulator did not start.
 
 C libraries open real sockets, which no patch of Python sees. So a seccomp filter lets the kernel stop
 `connect`, and each `send` that can name an address. It needs no privilege, cannot be removed, and
@@ -25,11 +25,11 @@ from typing import Any, NamedTuple
 
 from ..errors import Refused, os_error, own_place
 
-__all__ = ["bridging", "connect_own", "is_bridging", "is_sealed", "keeping_in", "note_attempt", "seal"]
+__all__ = ["bridging", "checking_sandbox", "connect_own", "is_bridging", "is_sealed", "note_attempt", "seal"]
 
 
 class _Machine(NamedTuple):
-    """The numbers of one kind of processor, from the headers of Linux."""
+    """The Linux system call numbers and register layout of one CPU architecture."""
 
     architecture: int
     connect: int
@@ -49,17 +49,30 @@ _MACHINE = {
 }.get((sys.platform, platform.machine()) if sys.maxsize > 2**32 else ("", ""))
 
 _IO_URING_SETUP = 425
-_PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _MODE_FILTER, _SA_SIGINFO = 22, 38, 2, 4
-_LOAD, _SUBTRACT, _IF_EQUAL, _IF_AT_LEAST, _RETURN = 0x20, 0x14, 0x15, 0x35, 0x06
-_ALLOW, _SIGNAL, _FAIL = 0x7FFF0000, 0x00030000, 0x00050000
-_NUMBER, _ARCHITECTURE, _CALLER, _ARGUMENTS, _UPPER_HALF = 0, 4, 8, 16, 4
+_PR_SET_SECCOMP = 22
+_PR_SET_NO_NEW_PRIVS = 38
+_MODE_FILTER = 2
+_SA_SIGINFO = 4
+_LOAD = 0x20
+_SUBTRACT = 0x14
+_IF_EQUAL = 0x15
+_IF_AT_LEAST = 0x35
+_RETURN = 0x06
+_ALLOW = 0x7FFF0000
+_SIGNAL = 0x00030000
+_FAIL = 0x00050000
+_NUMBER = 0
+_ARCHITECTURE = 4
+_CALLER = 8
+_ARGUMENTS = 16
+_UPPER_HALF = 4
 """Offsets in `struct seccomp_data`, which the filter reads."""
 _OWN = 0x0C07E21E
 """Marks the simulator's own `connect`, in the upper half of the descriptor, which the kernel ignores."""
 _LIBC_BYTES = 4 << 20
-"""No function of libc is further from another."""
+"""An upper bound on the distance in memory between any two functions of libc."""
 _LOOKUPS = ("/nscd/", "/systemd/", "/sss/", "/uuidd/")
-"""The local services that the system's libraries ask for names and ids. They do without them."""
+"""The socket paths of optional system daemons for names and ids. Connections to them fail silently."""
 _HINT = (
     "nothing may reach a real server: do not connect while the program is imported (create tables in "
     "@sim.simulated_database), and use a client that is written in Python, a driver that the simulator "
@@ -74,7 +87,7 @@ class _State:
     is_sealed: bool = False
     is_bridging: bool = False
     attempt: Refused | None = None
-    """The first attempt to get out that `keeping_in` has yet to raise."""
+    """The error for the first blocked connection attempt, until `checking_sandbox` raises it."""
 
 
 _state = _State()
@@ -91,36 +104,38 @@ def is_bridging() -> bool:
 
 
 def seal() -> None:
-    """Seal this process for good, if the system can. It must have only one thread."""
+    """Block this process's outgoing connections permanently, if the OS allows. Requires a single thread."""
     if _state.is_sealed:
         return
     _cut_inherited()
     if _MACHINE is None:
         return
     code = _filter(_MACHINE)
-    buffer, word = ctypes.create_string_buffer(code), ctypes.c_ulong
+    buffer = ctypes.create_string_buffer(code)
+    word = ctypes.c_ulong
     program = struct.pack("HP", len(code) // 8, ctypes.addressof(buffer))
     action = struct.pack("P128xiP", _address_of(_HANDLER), _SA_SIGINFO, 0)
-    _state.is_sealed = not (
-        _libc.sigaction(signal.SIGSYS, action, None)
-        or _libc.prctl(_PR_SET_NO_NEW_PRIVS, word(1), word(0), word(0), word(0))
-        or _libc.prctl(_PR_SET_SECCOMP, word(_MODE_FILTER), program)
-    )
+    if _libc.sigaction(signal.SIGSYS, action, None) != 0:
+        return
+    if _libc.prctl(_PR_SET_NO_NEW_PRIVS, word(1), word(0), word(0), word(0)) != 0:
+        return
+    _state.is_sealed = _libc.prctl(_PR_SET_SECCOMP, word(_MODE_FILTER), program) == 0
 
 
 @contextmanager
-def keeping_in() -> Generator[None, None, None]:
-    """Raise `Refused` after the block if the program has tried to get out, whatever it made of the error."""
+def checking_sandbox() -> Generator[None, None, None]:
+    """Raise `Refused` after the block if the program tried a real connection, even if it caught the error."""
     try:
         yield
     finally:
-        attempt, _state.attempt = _state.attempt, None
+        attempt = _state.attempt
+        _state.attempt = None
         if attempt is not None:
             raise attempt
 
 
 def note_attempt(what: str, frame: FrameType | None = None) -> Refused:
-    """Return the error for an attempt to get out, which `keeping_in` will raise as well."""
+    """Record an attempt to reach a real server, and return its error. `checking_sandbox` raises it too."""
     error = Refused(f"{what} cannot be simulated, at {own_place(frame) or 'an unknown place'}", hint=_HINT)
     _state.attempt = _state.attempt or error
     return error
@@ -132,7 +147,8 @@ def bridging() -> Generator[None, None, None]:
 
     The caller then puts a socket of its own in the place of the driver's.
     """
-    before, _state.is_bridging = _state.is_bridging, True
+    before = _state.is_bridging
+    _state.is_bridging = True
     try:
         yield
     finally:
@@ -145,7 +161,8 @@ def connect_own(path: str) -> _socket.socket:
     if _MACHINE is None:
         connection.connect(path)
         return connection
-    address, word = struct.pack("H", _socket.AF_UNIX) + os.fsencode(path), ctypes.c_long
+    address = struct.pack("H", _socket.AF_UNIX) + os.fsencode(path)
+    word = ctypes.c_long
     if _libc.syscall(
         word(_MACHINE.connect), word(_OWN << 32 | connection.fileno()), address, word(len(address))
     ):
@@ -155,7 +172,10 @@ def connect_own(path: str) -> _socket.socket:
 
 
 def _filter(machine: _Machine) -> bytes:
-    """Return the program for the kernel. A test names where to go if it holds, and if it does not."""
+    """Assemble the seccomp BPF program.
+
+    Each instruction is (operation, value, label if true, label if false). An empty label means the next one.
+    """
     libc = _address_of(_libc.connect)
     parts: dict[str, list[tuple[int, int, str, str]]] = {
         "start": [
@@ -183,11 +203,16 @@ def _filter(machine: _Machine) -> bytes:
         "fail": [(_RETURN, _FAIL | errno.ENETUNREACH, "", "")],
         "allow": [(_RETURN, _ALLOW, "", "")],
     }
-    names = [name for name, steps in parts.items() for _ in steps]
-    return b"".join(
-        struct.pack("HBBI", operation, *(names.index(to) - at - 1 if to else 0 for to in jumps), value)
-        for at, (operation, value, *jumps) in enumerate(step for steps in parts.values() for step in steps)
-    )
+    instructions: list[tuple[int, int, str, str]] = []
+    starts: dict[str, int] = {}
+    for label, part in parts.items():
+        starts[label] = len(instructions)
+        instructions.extend(part)
+    code = b""
+    for index, (operation, value, *targets) in enumerate(instructions):
+        offsets = [starts[target] - index - 1 if target else 0 for target in targets]
+        code += struct.pack("HBBI", operation, *offsets, value)
+    return code
 
 
 def _address_of(function: Any) -> int:
@@ -195,7 +220,7 @@ def _address_of(function: Any) -> int:
 
 
 def _on_signal(_signal: int, info: ctypes._Pointer[ctypes.c_int], context: int) -> None:
-    """Stand in for a system call that was stopped. This runs at once, in the thread that has made it."""
+    """Handle SIGSYS: fail the blocked system call, and record the attempt. Runs in the calling thread."""
     assert _MACHINE is not None  # noqa: S101 - otherwise there is no filter
     registers = (ctypes.c_long * 16).from_address(context + _MACHINE.registers_at)
     descriptor, *arguments = (registers[each] for each in _MACHINE.arguments)
@@ -220,24 +245,28 @@ _HANDLER = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.POINTER(ctypes.c_int), ct
 
 
 def _server(address: bytes) -> str | None:
-    """Return a `struct sockaddr` in words, or None if it names the kernel."""
-    family, port = int.from_bytes(address[:2], sys.byteorder), int.from_bytes(address[2:4])
+    """Format a `struct sockaddr` as a path or `host:port`. Return None for other families, like netlink."""
+    family = int.from_bytes(address[:2], sys.byteorder)
+    port = int.from_bytes(address[2:4])
     if family == _socket.AF_UNIX:
         return os.fsdecode(address[2:].lstrip(b"\0").partition(b"\0")[0])
     host = {_socket.AF_INET: address[4:8], _socket.AF_INET6: address[8:24]}.get(family)
-    return None if host is None else f"{_socket.inet_ntop(family, host)}:{port}"
+    if host is None:
+        return None
+    return f"{_socket.inet_ntop(family, host)}:{port}"
 
 
 def _is_for_datagrams(descriptor: int) -> bool:
-    kind, size = ctypes.c_int(), ctypes.c_int(4)
+    kind = ctypes.c_int()
+    size = ctypes.c_int(4)
     _libc.getsockopt(descriptor, _socket.SOL_SOCKET, _socket.SO_TYPE, ctypes.byref(kind), ctypes.byref(size))
     return kind.value == _socket.SOCK_DGRAM
 
 
 def _cut_inherited() -> None:
-    """Replace the connections that are open already, which the filter cannot tell from files.
+    """Disconnect the sockets that are already open, since seccomp cannot tell their writes from file writes.
 
-    What is written to one of them from here on raises SIGIO.
+    A later write to one of them raises SIGIO, and is recorded as an attempt to reach a real server.
     """
     for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208 - they are numbers
         if descriptor > 2 and _is_connection(descriptor):

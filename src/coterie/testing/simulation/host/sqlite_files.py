@@ -1,4 +1,4 @@
-"""The SQLite files of a universe. All hosts share them, and none is the real file of that name.
+"""The SQLite files of one simulation. All hosts share them, and the program's real files are untouched.
 
 They are real files in a folder of their own, so locks and journals behave as they always do. SQLite itself
 never waits: a thread that meets a lock sleeps in virtual time, and tries again.
@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Self, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Self, TypeAlias, TypeVar
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from coterie._core.kernel.settings.config import DEFAULT_URL
@@ -33,13 +33,20 @@ from .sqlite_functions import make_repeatable
 __all__ = ["URL", "SqliteFiles", "patch", "remove_folders"]
 
 T = TypeVar("T")
-_Touched = tuple[frozenset[str], frozenset[str]]
-"""The tables that a statement uses, and those that it changes."""
-_NOTHING: _Touched = (frozenset(), frozenset())
+
+
+class _Touched(NamedTuple):
+    """The tables that a statement reads or writes (`used`), and the subset that it writes."""
+
+    used: frozenset[str]
+    written: frozenset[str]
+
+
+_NOTHING = _Touched(frozenset(), frozenset())
 
 _DEFAULT = "simulated.sqlite3"
 URL = f"{urlsplit(DEFAULT_URL).scheme}:///{_DEFAULT}"
-"""The default database. A file without a template of its own begins as a copy of it."""
+"""The URL of the default simulated database. Other files start as its copy, unless they have a template."""
 _PARAMETERS = (
     "timeout",
     "detect_types",
@@ -54,17 +61,18 @@ _RETRY_S = (0.001, 0.002, 0.005, 0.01, 0.015, 0.02, 0.025, 0.025, 0.025, 0.05, 0
 
 _Connection: TypeAlias = sqlite3.Connection
 _Cursor: TypeAlias = sqlite3.Cursor
-_of_loop: dict[object, SqliteFiles] = {}
+_files_by_loop: dict[object, SqliteFiles] = {}
 
 
 def patch(patches: Patches, *, always: bool = False) -> None:
-    """Lead simulated code to the files of its universe. With `always`, other code gets empty databases."""
+    """Redirect `sqlite3` to the simulation's files. With `always`, other code gets in-memory databases."""
 
     def connect(original: Any, database: Any, *args: Any, **options: Any) -> Any:
         options.update(zip((*_PARAMETERS, "uri"), args, strict=False))
-        here, name = current_environment(), _name_of(os.fsdecode(database), options)
+        here = current_environment()
+        name = _name_of(os.fsdecode(database), options)
         if here is not None:
-            return _of_loop[here.loop].connect(here, name, database, options)
+            return _files_by_loop[here.loop].connect(here, name, database, options)
         if name is None or not always:
             return original(database, **options)
         return original(f"file:{name.encode().hex()}?mode=memory&cache=shared", **options | {"uri": True})
@@ -80,10 +88,12 @@ def patch(patches: Patches, *, always: bool = False) -> None:
 
 
 def _name_of(database: str, options: dict[str, Any]) -> str | None:
-    """Return the path that a connection is to, or None if it changes no file."""
+    """Return the path of a connection's database, or None if it is in memory, temporary or immutable."""
     query: dict[str, list[str]] = {}
     if database.startswith("file:") and options.get("uri"):
-        database, query = unquote(urlsplit(database).path), parse_qs(urlsplit(database).query)
+        uri = urlsplit(database)
+        database = unquote(uri.path)
+        query = parse_qs(uri.query)
     if database in {"", ":memory:"} or query.get("mode") == ["memory"] or query.get("immutable") == ["1"]:
         return None
     return _DEFAULT if database.endswith(_DEFAULT) else os.path.abspath(database)  # noqa: PTH100 - not on disk
@@ -94,36 +104,37 @@ def _folders() -> Path:
 
 
 def remove_folders(group: int) -> None:
-    """Remove what the universes of a process group have left, since they were killed."""
+    """Delete the temporary SQLite folders that the killed simulations of a process group left behind."""
     for folder in _folders().glob(f"coterie-sqlite-{group}-*"):
         shutil.rmtree(folder, ignore_errors=True)
 
 
 class SqliteFiles:
-    """The files of one universe, by the paths that the program has for them."""
+    """The temporary SQLite files of one simulation, by the paths under which the program opens them."""
 
     def __init__(self, loop: SimulationLoop) -> None:
         self.template: Mapping[str, bytes] = {}
-        """What the files begin with."""
+        """The initial contents of the database files, by path."""
         self.changes: int = 0
         """How many commits have changed something."""
         self.on_statement: Callable[[str, frozenset[str], str, str], None] = lambda *_: None
-        """Called with the host, the tables, the text and the program's line."""
+        """Called after a statement, with the host, the tables, the SQL and the calling source line."""
         self.around_commit: Callable[[str, str, bool], AbstractContextManager[None]]
         self.around_commit = lambda *_: nullcontext()
-        """Called with the host, the tables that it has changed, and whether the commit is done already."""
+        """Wraps each commit. Takes the host, the changed tables, and whether the commit is already done."""
         self.touched: dict[str, _Touched] = {}
-        """By the text of a statement. SQLite says so only when it prepares one."""
+        """The tables of each statement, by its SQL. SQLite reports them only while it prepares one."""
         self._loop = loop
         self._folder: Path | None = None
         self._paths: dict[str, Path] = {}
         self._numbers = itertools.count(1)
-        self._open: weakref.WeakValueDictionary[int, _Simulated] = weakref.WeakValueDictionary()
-        _of_loop[loop] = self
+        self._open: weakref.WeakValueDictionary[int, _SimulatedConnection] = weakref.WeakValueDictionary()
+        _files_by_loop[loop] = self
 
     def connect(self, here: Environment, name: str | None, given: Any, options: dict[str, Any]) -> Any:
-        """Return a connection to the file `name`; or, without one, to the database in memory `given`."""
-        factory, timeout_s = options.pop("factory", _Connection), options.pop("timeout", 5.0)
+        """Connect to the simulated file `name`. If `name` is None, pass `given` to SQLite unchanged."""
+        factory = options.pop("factory", _Connection)
+        timeout_s = options.pop("timeout", 5.0)
         if name is None:
             with outside():
                 connection = factory(given, **options)
@@ -131,7 +142,7 @@ class SqliteFiles:
             only_thread = get_ident() if options.pop("check_same_thread", True) else None
             session = _Session(self, here, next(self._numbers), timeout_s, only_thread)
             options |= {"timeout": 0, "check_same_thread": False}
-            kind = _mixed(_Simulated, factory)
+            kind = _mixed(_SimulatedConnection, factory)
             connection = self._open[session.number] = kind.__new__(kind)
             connection.session = session  # The program's own `__init__` may run statements.
             connection.__init__(self._path(name), **options)
@@ -154,17 +165,19 @@ class SqliteFiles:
             return self.template.get(name, b"")
         connection = _Connection(self._paths[name], timeout=0)
         try:
-            return connection.serialize() if connection.execute("PRAGMA page_count").fetchone()[0] else b""
+            if connection.execute("PRAGMA page_count").fetchone()[0]:
+                return connection.serialize()
+            return b""
         finally:
             connection.close()
 
     def contents(self) -> dict[str, bytes]:
-        """Return what has been committed, as a template for other universes."""
+        """Close all connections and return each file's committed bytes, as a template for later runs."""
         self._close(lambda _: True)
         return {name: self._content(name) for name in self._paths}
 
     def close_dead(self) -> bool:
-        """Close the connections of processes that have ended, which rolls back. Return whether any had."""
+        """Close the connections of ended processes, rolling them back. Return whether there were any."""
         running = self._loop.environment
         return self._close(lambda here: isinstance(here, Process) and not here.alive and here is not running)
 
@@ -177,26 +190,32 @@ class SqliteFiles:
     def close(self) -> None:
         """Remove the files."""
         self._close(lambda _: True)
-        _of_loop.pop(self._loop, None)
+        _files_by_loop.pop(self._loop, None)
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
 
 
 class _Session:
-    """What the simulator knows of a connection. It holds no reference to it, so dropping it closes it."""
+    """The simulator's state for one SQLite connection.
+
+    It has no reference to the connection, so that a connection that the program drops is closed at once.
+    """
 
     def __init__(
         self, files: SqliteFiles, here: Environment, number: int, timeout_s: float, only_thread: int | None
     ) -> None:
-        self.here, self.number = here, number
-        self._files, self._timeout_s, self._only_thread = files, timeout_s, only_thread
+        self.here = here
+        self.number = number
+        self._files = files
+        self._timeout_s = timeout_s
+        self._only_thread = only_thread
         self._sql = ""
         self._used: frozenset[str] = frozenset()
         """The tables of the open transaction."""
         self._written: frozenset[str] = frozenset()
 
     def authorize(self, action: int, first: str | None, second: str | None, *_: object) -> int:
-        """Hear what a statement will do, while SQLite prepares it."""
+        """SQLite's authorizer callback: record the tables used, deny ATTACH, and capture `busy_timeout`."""
         if action == sqlite3.SQLITE_ATTACH and first not in {"", ":memory:"}:
             refuse("ATTACH or VACUUM INTO with a file", "open a connection for each file")
             return sqlite3.SQLITE_DENY
@@ -205,32 +224,30 @@ class _Session:
             return sqlite3.SQLITE_IGNORE
         if first and (action in _WRITES or action == sqlite3.SQLITE_READ):
             used, written = self._files.touched.get(self._sql, _NOTHING)
-            self._files.touched[self._sql] = (
-                used | {first},
-                written | {first} if action in _WRITES else written,
-            )
+            if action in _WRITES:
+                written |= {first}
+            self._files.touched[self._sql] = _Touched(used | {first}, written)
         return sqlite3.SQLITE_OK
 
     def run(self, connection: sqlite3.Connection, sql: str, act: Callable[[], T], values: object = ()) -> T:
-        """Carry out a statement, which `act` does."""
+        """Execute the statement `sql` by calling `act`, with simulated latency and lock waits."""
         if self._only_thread not in {None, get_ident()}:
             raise sqlite3.ProgrammingError(
                 "SQLite objects created in a thread can only be used in that thread"
             )
         verb = sql.lstrip()[:8].upper()
-        is_commit, is_rollback = (
-            verb.startswith(("COMMIT", "END")),
-            verb == "ROLLBACK" and " TO " not in sql.upper(),
-        )
-        self._take_time(verb)
+        is_commit = verb.startswith(("COMMIT", "END"))
+        is_rollback = verb == "ROLLBACK" and " TO " not in sql.upper()
+        self._add_latency(verb)
         changes = connection.total_changes
         try:
             with self._committing(self._written if is_commit else frozenset(), is_done=False):
                 result = self._when_unlocked(sql, act, may_wait=is_commit or not self._used)
-                used, written = self._note(sql, values)
-                self._files.changes += is_commit and bool(self._written)
+                used, written = self._record(sql, values)
+                if is_commit and self._written:
+                    self._files.changes += 1
         except sqlite3.Error as error:
-            self._note(sql, values, f": {error}")
+            self._record(sql, values, f": {error}")
             raise
         finally:
             if not connection.in_transaction:
@@ -238,7 +255,8 @@ class _Session:
         if is_commit or is_rollback:
             self._used = self._written = frozenset()
         elif connection.in_transaction:
-            self._used, self._written = self._used | used, self._written | written
+            self._used = self._used | used
+            self._written = self._written | written
         elif connection.total_changes != changes:
             with self._committing(written, is_done=True):
                 self._files.changes += 1
@@ -246,20 +264,24 @@ class _Session:
 
     def _committing(self, tables: frozenset[str], *, is_done: bool) -> AbstractContextManager[None]:
         names = ", ".join(sorted(tables))
-        return self._files.around_commit(self.here.hostname, names, is_done) if names else nullcontext()
+        if names:
+            return self._files.around_commit(self.here.hostname, names, is_done)
+        return nullcontext()
 
-    def _take_time(self, verb: str) -> None:
-        """Let others come between two statements, unless they could only wait for this writer."""
-        if (thread := running_thread()) and not self._written and not verb.startswith(("PRAGMA", "ROLLBACK")):
+    def _add_latency(self, verb: str) -> None:
+        """Sleep before a statement so that other threads can interleave, unless we hold the write lock."""
+        thread = running_thread()
+        if thread and not self._written and not verb.startswith(("PRAGMA", "ROLLBACK")):
             stream = self.here.fabric.tape.stream(f"sql/latency/{self.here.hostname}")
             thread.wait(stream.spread(0.005, 0.3, calm=0.005) if stream.chance(0.1) else 0.0002)
 
     def _when_unlocked(self, sql: str, act: Callable[[], T], *, may_wait: bool) -> T:
-        """A transaction that has read may not wait to write, since two of them would wait for each other."""
-        pauses, left_s = (
-            itertools.chain(_RETRY_S, itertools.repeat(0.1)),
-            self._timeout_s if may_wait else 0.0,
-        )
+        """Call `act`, and retry in virtual time while the database is locked, if `may_wait`.
+
+        A transaction that has read must not wait to write, since two such transactions would deadlock.
+        """
+        pauses = itertools.chain(_RETRY_S, itertools.repeat(0.1))
+        left_s = self._timeout_s if may_wait else 0.0
         while True:
             self._sql = sql
             try:
@@ -271,22 +293,25 @@ class _Session:
                     continue
                 if left_s <= 0:
                     raise
-            if (thread := running_thread()) is None:
+            thread = running_thread()
+            if thread is None:
                 raise refuse("waiting for a lock of SQLite on the event loop", "use a thread, or aiosqlite")
-            thread.wait(pause_s := min(next(pauses), left_s))
+            pause_s = min(next(pauses), left_s)
+            thread.wait(pause_s)
             left_s -= pause_s
 
-    def _note(self, sql: str, values: object, failure: str = "") -> _Touched:
+    def _record(self, sql: str, values: object, failure: str = "") -> _Touched:
         touched = self._files.touched.get(sql, _NOTHING)
-        if tables := touched[0] or self._written:
+        tables = touched.used or self._written
+        if tables:
             given = f" with {values!r:.200}" if values else ""
             text = f"[{self.number}] {' '.join(sql[:1000].split())}{given}{failure}"
             self._files.on_statement(self.here.hostname, tables, text, own_place())
         return touched
 
 
-class _Simulated(_Connection):
-    """A connection whose statements go through its session."""
+class _SimulatedConnection(_Connection):
+    """A SQLite connection whose statements are delayed, retried and recorded by a `_Session`."""
 
     session: _Session
 
@@ -312,14 +337,17 @@ class _Simulated(_Connection):
 
     def __exit__(self, kind: object, *_: object) -> Any:
         try:
-            (self.commit if kind is None else self.rollback)()
+            if kind is None:
+                self.commit()
+            else:
+                self.rollback()
         except sqlite3.Error:
             self.rollback()
             raise
 
 
 class _SimulatedCursor(_Cursor):
-    """Fetches all rows at once. So it holds no lock, and only `execute` can meet one."""
+    """A cursor that fetches all rows at once. It holds no read lock, and only `execute` can block."""
 
     _rows: Iterator[Any] = iter(())
 
@@ -362,5 +390,7 @@ class _SimulatedCursor(_Cursor):
 
 @cache
 def _mixed(ours: type, theirs: type) -> Any:
-    """Return a class with the program's methods on top of ours."""
-    return ours if issubclass(ours, theirs) else type(theirs)(theirs.__name__, (theirs, ours), {})
+    """Combine the program's connection or cursor class with the simulator's. The program's methods win."""
+    if issubclass(ours, theirs):
+        return ours
+    return type(theirs)(theirs.__name__, (theirs, ours), {})

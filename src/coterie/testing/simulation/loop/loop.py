@@ -1,16 +1,16 @@
 """asyncio's own event loop on a virtual clock.
 
-What differs from the loop that programs run on is how callbacks are scheduled: `_run_once` and the
+Only the scheduling of callbacks differs from asyncio's ordinary loop: `_run_once` and the
 `call_*` methods. Transports, servers, TLS and `sock_*` are asyncio's own code; see `network.loop`.
 
 Time moves only when nothing is left to do at the present moment, and then at once to the next timer,
 so an hour of waiting costs nothing. Each pass over the ready callbacks takes `PASS_S` of virtual
 time, as it would on a real machine, so that a loop which spins on `sleep(0)` sees time pass.
 
-Everything runs in a `ProcessScope`, inherited by what it schedules, which is how one loop carries many
-hosts: a killed or paused host is a scope whose gate is shut. Order is the order of scheduling, the
-same in every run; with `schedule` set, a tape's stream interleaves the callbacks of different scopes
-that are ready at one moment. Within a scope asyncio promises first in, first out, and that is kept.
+Each callback runs in a `ProcessScope`, and so do the callbacks that it schedules. This lets one loop run many
+hosts: the scope of a killed process drops its callbacks, and the scope of a paused process holds them back.
+Callbacks run in the order in which they were scheduled. If `schedule` is set, the ready callbacks of
+different scopes are interleaved at random. Within a scope they stay first in, first out, as asyncio requires.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 EPOCH_S = 1_767_225_600.0
-"""When a universe begins unless its date is drawn: 2026-01-01 00:00:00 UTC, in seconds since 1970."""
+"""The default start date of a simulation: 2026-01-01 00:00:00 UTC, in seconds since 1970."""
 PASS_S = 10e-6
 """The virtual seconds that one pass over the ready callbacks takes."""
 
@@ -67,33 +67,33 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     _stopping: bool
 
     def __init__(self, *, max_events: int = 1 << 62, trace: Trace | None = None) -> None:
-        super().__init__(selectors.SelectSelector())  # which is never asked
+        super().__init__(selectors.SelectSelector())  # The selector is never polled.
         self.trace: Trace = trace or Trace()
         self.world: ProcessScope = ProcessScope("world")
-        """The scope of what belongs to no host: the test itself, and the network."""
+        """The scope of the code that runs outside all hosts: the test itself, and the network."""
         self.scope: ProcessScope = self.world
         """The scope of the callback that runs now."""
         self.events: int = 0
         """How many callbacks have run."""
         self.max_events = max_events
         self.end_s: float = float("inf")
-        """The virtual time at which the run is over; `BudgetExhausted` beyond it."""
+        """The limit on virtual time. Advancing to a later timer raises `BudgetExhausted`."""
         self.epoch_s: float = EPOCH_S
-        """What true wall clocks show at the time 0."""
+        """The true wall-clock time at virtual time 0, in seconds since 1970."""
         self.jumped_s: float = 0.0
-        """How much of the time has passed in jumps."""
+        """The total virtual time that `jump` has skipped."""
         self.schedule: Stream | None = None
-        """Interleaves scopes at random when it is set."""
+        """If set, the random stream that interleaves the ready callbacks of different processes."""
         self.unhandled: list[dict[str, Any]] = []
         """The contexts of exceptions that nobody caught, each with the name of its `scope`."""
         self.on_exit: Callable[[ProcessScope, BaseException], object] | None = None
-        """Called with a `SystemExit` of a process, which ends that process and no other."""
+        """Called when a simulated process raises `SystemExit` or `KeyboardInterrupt`, to end that process."""
         self.threads: dict[Any, None] = {}
         """Each `SimulatedThread` that has not ended, in order."""
         self.has_turn: Any = None
-        """The one that is running, if any."""
+        """The `SimulatedThread` that is running now, or None."""
         self.refusals: list[Refused] = []
-        """What programs were refused, even if they caught the error."""
+        """The errors for operations that could not be simulated, including errors that a program caught."""
         self._world_context = contextvars.copy_context()
         self._world_context.run(SCOPE.set, self.world)
         self._now = 0.0
@@ -115,7 +115,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     ) -> Any:
         self._order = order = self._order + 1
         if context is None:
-            context, scope = _current_context(), self.scope
+            context = _current_context()
+            scope = self.scope
         else:
             # A callback belongs to the process of its context, and not to whoever completes the future.
             scope = context.get(SCOPE) or self.scope
@@ -126,17 +127,17 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def call_soon_threadsafe(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> Any:
-        """Do what `call_soon` does: the loop stands still while a thread has its turn."""
+        """Like `call_soon`. No lock is needed, because the loop is blocked while a simulated thread runs."""
         if context is not None and SCOPE not in context:
             context = context.copy()
             context.run(SCOPE.set, self.scope)
         return self.call_soon(callback, *args, context=context)
 
     def jump(self, seconds: float) -> None:
-        """Let `seconds` pass at once. Timers that are overdue then fire soon, but not all at the same moment.
+        """Advance the clock by `seconds` at once. Overdue timers then fire soon, in their original order.
 
-        They keep their order, and the next tenth of a second stays as it was: so no answer that is on its way
-        comes after its timeout. One that was ten minutes away fires after a second.
+        Timers that were due within 0.1 s keep their delay, so that a response in flight still arrives before
+        its timeout. Longer delays shrink logarithmically: ten minutes become a second.
         """
         began = self._now
         self._now += seconds
@@ -170,7 +171,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     ) -> Any:
         self._order = order = self._order + 1
         if context is None:
-            context, scope = _current_context(), self.scope
+            context = _current_context()
+            scope = self.scope
         else:
             scope = context.get(SCOPE) or self.scope
         handle = TimerHandle((when, order, callback, args, context, scope, self))
@@ -178,14 +180,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return handle
 
     def call_in_world(self, when: float, callback: Callable[..., object], *args: Any) -> TimerHandle:
-        """Run `callback` at `when` in the scope of the world, as the network does."""
+        """Schedule `callback` at `when` outside all hosts, so that no kill or pause affects it."""
         timer: TimerHandle = self.call_at(when, callback, *args, context=self._world_context)
         return timer
 
     @contextmanager
     def within(self, scope: ProcessScope) -> Generator[None, None, None]:
         """Run a block of code as if it belonged to `scope`. The block may not wait."""
-        before, self.scope = self.scope, scope
+        before = self.scope
+        self.scope = scope
         token = SCOPE.set(scope)
         try:
             yield
@@ -194,14 +197,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             self.scope = before
 
     def push(self, handle: ScopedHandle) -> None:
-        """Make a held-back handle ready."""
+        """Queue a callback that was held back while its process was paused or slow."""
         self._ready.append(handle)
 
     def run_now(self, handle: ScopedHandle) -> None:
-        """Run a held-back handle at once, in its own scope."""
+        """Run a callback of a slowed process immediately, in that process's scope."""
         if handle[CALLBACK] is None:
             return
-        before, self.scope = self.scope, handle.scope
+        before = self.scope
+        self.scope = handle.scope
         self.trace.mix(handle[ORDER])
         self.events += 1
         try:
@@ -212,7 +216,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             self.scope = before
 
     def timer_cancelled(self) -> None:
-        """Count a cancelled timer, and now and then throw all of them out of the heap."""
+        """Count a cancelled timer, and purge the heap once most of its timers are cancelled."""
         self._cancelled_timers += 1
         if self._cancelled_timers > 100 and self._cancelled_timers * 2 > len(self._scheduled):
             self._scheduled[:] = [timer for timer in self._scheduled if timer[CALLBACK] is not None]
@@ -220,7 +224,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             self._cancelled_timers = 0
 
     def next_order(self) -> int:
-        """Return a number that rises with each call: the order in which things were first seen."""
+        """Return the next sequence number. These order and identify objects the same way in every run."""
         self._order += 1
         return self._order
 
@@ -254,7 +258,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def new_task(
         self, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], *, name: object = None, **options: Any
     ) -> asyncio.Task[T]:
-        """Return a task of the present scope, as `asyncio.Task` does: without asking a task factory."""
+        """Create a task in the current process, bypassing any task factory as `asyncio.Task` does."""
         if name is None:
             self._tasks_named += 1
             name = f"Task-{self._tasks_named}"
@@ -273,8 +277,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self._world_context.copy().run(super().run_until_complete, future)
 
     def _run_once(self) -> None:
-        """Run until the loop is stopped. This is the hot path: it runs for every event of every universe."""
-        ready, timers = self._ready, self._scheduled
+        """Run callbacks until the loop is stopped.
+
+        This is the hot path, so it indexes handles by literal numbers. `ScopedHandle` lists the fields.
+        """
+        ready = self._ready
+        timers = self._scheduled
         mixed = self._hash
         try:
             while not self._stopping:
@@ -337,7 +345,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         )
 
     def _interleave(self, stream: Stream) -> None:
-        """Merge the ready callbacks of the scopes at random; each scope's own stay in their order."""
+        """Shuffle the ready callbacks of different processes, keeping the order within each process."""
         ready = self._ready
         queues: dict[ProcessScope, deque[ScopedHandle]] = {}
         for handle in ready:
@@ -355,7 +363,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     # Exceptions that nobody caught.
 
     def callback_failed(self, error: BaseException, handle: ScopedHandle) -> None:
-        """Report an exception that a callback raised; let those that end a process end it."""
+        """Report an exception from a callback. `SystemExit` and `KeyboardInterrupt` end its process."""
         if isinstance(error, (SystemExit, KeyboardInterrupt)):
             if self.on_exit is None or handle.scope is self.world:
                 raise error
@@ -395,13 +403,13 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._generators[id(generator)] = self.scope
 
     def _asyncgen_finalizer_hook(self, generator: AsyncGenerator[Any, Any]) -> None:
-        """Close a generator in the scope that began it."""
+        """Close an abandoned async generator in the process that started it."""
         scope = self._generators.pop(id(generator), self.world)
         if not self.is_closed():
             with self.within(scope):
                 self.call_soon(self.create_task, generator.aclose())
 
-    # Nothing has to wake it, since it never sleeps.
+    # The loop never blocks on a selector, so it needs no wakeup pipe.
 
     def _make_self_pipe(self) -> None: ...
 

@@ -36,15 +36,17 @@ __all__ = [
 T = TypeVar("T")
 
 SCOPE: ContextVar[ProcessScope] = ContextVar("coterie_scope")
-"""The scope that a context belongs to. Tasks carry it with them."""
+"""The simulated process that the current context belongs to. Tasks inherit it."""
 THREADS: dict[int, Any] = {}
 """Each `SimulatedThread`, by the identity of its real thread."""
 
 
 def running_loop() -> Any:
     """Return the loop of the simulated thread that this code runs in, or else the running loop, or None."""
-    if THREADS and (thread := THREADS.get(get_ident())) is not None:
-        return thread.loop
+    if THREADS:
+        thread = THREADS.get(get_ident())
+        if thread is not None:
+            return thread.loop
     loop = asyncio._get_running_loop()  # noqa: SLF001 - quicker than the function that raises
     return loop.outer if type(loop) is DeterministicLoop else loop  # A workflow's body belongs to its host.
 
@@ -67,11 +69,11 @@ class ProcessScope:
 
 
 def drop(scope: ProcessScope, handle: ScopedHandle) -> None:
-    """The gate of a killed process: its callbacks never run."""
+    """Discard a callback. This is the `ProcessScope.gate` of a process that has ended."""
 
 
 def hold(scope: ProcessScope, handle: ScopedHandle) -> None:
-    """The gate of a paused process: its callbacks wait, in order, until it continues."""
+    """Queue a callback until its process resumes. This is the `ProcessScope.gate` of a paused process."""
     scope.backlog.append(handle)
 
 
@@ -80,17 +82,17 @@ def leak(thing: object) -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
 
 
-# Where the parts of a handle lie.
+# The indexes of the fields of a handle.
 WHEN, ORDER, CALLBACK, ARGS, CONTEXT, SCOPE_OF, LOOP = range(7)
 
 
 class ScopedHandle(list[Any]):
     """A callback that will run in the scope (the host's process) that scheduled it.
 
-    A list in disguise: `[when_s, order, callback, args, context, scope]`. There are several for each
-    event, a list costs half as much to make as an object with attributes, and timers then compare
-    in C, by time and then by order. `order` counts up over all handles of a loop and names this one
-    in the trace; `callback` is None once it is cancelled.
+    The fields are stored as a list: `[when_s, order, callback, args, context, scope]`. A list costs half as
+    much to create as an object with attributes, and timers then compare in C, by time and then by order.
+    `order` is the handle's sequence number, which identifies it in the trace. `callback` is None once the
+    handle is cancelled.
     """
 
     __slots__ = ("__weakref__",)
@@ -107,7 +109,6 @@ class ScopedHandle(list[Any]):
         return scope
 
     def cancel(self) -> None:
-        """Never run it. Idempotent."""
         self[CALLBACK] = None
         self[ARGS] = ()
 
@@ -116,7 +117,7 @@ class ScopedHandle(list[Any]):
 
 
 class TimerHandle(ScopedHandle):
-    """A callback that runs at a time of the loop's clock; it holds its loop as well."""
+    """A callback that is scheduled for a given virtual time. An extra field holds its loop."""
 
     __slots__ = ()
 
@@ -134,8 +135,8 @@ class TimerHandle(ScopedHandle):
 class SimulatedTask(asyncio.Task[T]):
     """A task that knows the scope it runs in, and hashes by the order of first use.
 
-    So a set of tasks, as `asyncio.wait` returns, iterates the same in every run. Futures are
-    asyncio's own: those it awaits by a quicker path, and they are seldom put into sets.
+    A set of tasks, such as `asyncio.wait` returns, therefore has the same order in every run. Futures are not
+    subclassed, because asyncio awaits plain futures faster, and they are seldom put into sets.
     """
 
     __slots__ = ("_order", "scope")

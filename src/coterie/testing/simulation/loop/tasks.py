@@ -1,4 +1,4 @@
-"""The tasks that still wait, and where."""
+"""Lists unfinished tasks and the source lines on which they wait, for reports of deadlocks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def describe_task(task: asyncio.Task[Any]) -> str:
 
 
 def _waits_at(coroutine: Any) -> str:
-    """Return the innermost line on which it waits, of the program or of an installed library."""
+    """Return the innermost source line on which a coroutine waits, in user code or an installed library."""
     where = "an unknown place"
     while coroutine is not None:
         frame = getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)
@@ -39,7 +39,7 @@ def _waits_at(coroutine: Any) -> str:
 
 
 def describe_waiting(loop: asyncio.AbstractEventLoop) -> str:
-    """Return a line for each task that waits and is not frozen."""
+    """Return a line for each waiting task, up to 50, leaving out ended, paused and slowed processes."""
     lines = [
         describe_task(task)
         for task in pending_tasks(loop)

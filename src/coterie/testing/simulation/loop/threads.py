@@ -25,24 +25,30 @@ os.register_at_fork(after_in_child=THREADS.clear)
 
 
 class SimulatedThread:
-    """Gives turns to `thread`, which belongs to the process that runs now. The caller starts it."""
+    """Schedules a real thread of the current process, so that it never runs at the same time as other code.
+
+    The caller starts `thread`.
+    """
 
     def __init__(self, loop: VirtualLoop, thread: threading.Thread, join: Callable[[], None]) -> None:
         self.loop: VirtualLoop = loop
         self.scope: ProcessScope = loop.scope
         self.number: int = loop.next_order()
         self.is_ready: bool = False
-        """Whether it has been woken, and only waits for its turn."""
+        """Whether the thread has been woken, and is waiting to be scheduled."""
         self.is_idle: bool = False
-        """Whether it waits for work, so that it can be ended together with its universe."""
+        """Whether the thread is waiting for work, so that it can be stopped when the simulation ends."""
         self.has_ended: bool = False
         self.joiners: list[SimulatedThread] = []
-        self._name, self._run, self._join = thread.name, thread.run, join
+        self._name = thread.name
+        self._run = thread.run
+        self._join = join
         self._context = Context()
         self._context.run(SCOPE.set, self.scope)
-        self._go, self._back = allocate_lock(), allocate_lock()
-        self._go.acquire()
-        self._back.acquire()
+        self._resumed = allocate_lock()
+        self._yielded = allocate_lock()
+        self._resumed.acquire()
+        self._yielded.acquire()
         self._turn: ScopedHandle | None = None
         self.ident: int = 0
         self._is_dismissed = False
@@ -51,7 +57,7 @@ class SimulatedThread:
         self.wake()
 
     def _main(self) -> None:
-        self._go.acquire()
+        self._resumed.acquire()
         self.ident = get_ident()
         THREADS[self.ident] = self
         SCOPE.set(self.scope)
@@ -59,24 +65,25 @@ class SimulatedThread:
             self._run()
         except SystemExit:
             pass
-        except BaseException as error:  # noqa: BLE001 - as `threading` does, and the universe hears of it
+        except BaseException as error:  # noqa: BLE001 - reported as an unhandled exception, as in `threading`
             self.loop.default_exception_handler({"message": f"Exception in {self._name}", "exception": error})
         finally:
             self.has_ended = True
-            self._back.release()
+            self._yielded.release()
 
     def wake(self) -> None:
-        """Let it have a turn soon."""
+        """Schedule this thread to run, unless it is already scheduled or has ended."""
         if not self.is_ready and not self.has_ended:
             self._cancel_turn()
-            self.is_ready, self._turn = True, self.loop.call_soon(self.take_turn, context=self._context)
+            self.is_ready = True
+            self._turn = self.loop.call_soon(self.take_turn, context=self._context)
 
     def take_turn(self) -> None:
-        """Let it run until it waits or ends."""
+        """Run this thread until it blocks or ends. The caller is blocked meanwhile."""
         self._cancel_turn()
         self.loop.has_turn = self
-        self._go.release()
-        self._back.acquire()
+        self._resumed.release()
+        self._yielded.acquire()
         if self.has_ended:
             self._join()  # Its thread-locals are freed before anything else runs.
             del THREADS[self.ident], self.loop.threads[self]
@@ -87,26 +94,28 @@ class SimulatedThread:
     def _cancel_turn(self) -> None:
         if self._turn is not None:
             self._turn.cancel()
-        self.is_ready, self._turn = False, None
+        self.is_ready = False
+        self._turn = None
 
     def wait(self, timeout_s: float | None) -> None:
-        """In the thread: end its turn. The next one comes with `wake`, or after `timeout_s`."""
+        """Block this thread until `wake` is called or `timeout_s` passes. Call it from the thread itself."""
         if self.has_ended:
             raise refuse("waiting in a finalizer", "close the object before its thread ends")
         if not self._is_dismissed:
             if timeout_s is not None and not self.is_ready:
                 after_s = max(timeout_s, PASS_S)
                 self._turn = self.loop.call_later(after_s, self.take_turn, context=self._context)
-            self._back.release()
-            self._go.acquire()
+            self._yielded.release()
+            self._resumed.acquire()
         if self._is_dismissed:
             raise SystemExit
 
     def dismiss(self) -> None:
-        """Let it end, since its universe has."""
+        """Stop this thread, because the simulation has ended."""
         self._is_dismissed = True
         log = logging.getLogger("concurrent.futures")  # It would report the end of a worker.
-        was_disabled, log.disabled = log.disabled, True
+        was_disabled = log.disabled
+        log.disabled = True
         with self.loop.within(self.scope):
             self.take_turn()
         log.disabled = was_disabled
@@ -121,12 +130,14 @@ def running_thread() -> SimulatedThread | None:
 def wait_until(
     holds: Callable[[], object], waiters: list[SimulatedThread], timeout_s: float | None, what: str
 ) -> bool:
-    """Block until `holds` returns true, and return whether it has. Whoever makes it true wakes `waiters`.
+    """Block until `holds()` is true, or return False on timeout. Code that makes it true must wake `waiters`.
 
-    Code on the loop can wait only for what the threads of its process do at once.
+    The event loop cannot block. There, this runs the ready threads of the current process, and raises
+    `Refused` for the operation `what` if that is not enough.
     """
     loop: Any = running_loop()
-    thread, end_s = running_thread(), None if timeout_s is None else loop.time() + timeout_s
+    thread = running_thread()
+    end_s = None if timeout_s is None else loop.time() + timeout_s
     while not holds():
         if thread is None:
             ready = next((each for each in loop.threads if each.is_ready and each.scope is loop.scope), None)

@@ -1,4 +1,4 @@
-"""Connecting: the handshake of TCP over links that lose, delay and are cut."""
+"""The TCP handshake, over simulated links that may be slow, lossy or partitioned."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ SYN_RETRIES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
 
 
 class Dialing:
-    """Connects, and retries. `tell` is called with the connection, or with the error."""
+    """A TCP handshake in progress, with retries. `on_done` is called with the connection or the error."""
 
     def __init__(
         self,
         fabric: Fabric,
         source: Stack,
-        tell: Callable[[TcpEndpoint | OSError], object],
+        on_done: Callable[[TcpEndpoint | OSError], object],
         address: str = "",
         port: int = 0,
         *,
@@ -33,7 +33,7 @@ class Dialing:
     ) -> None:
         self._fabric = fabric
         self._source = source
-        self._tell = tell
+        self._on_done = on_done
         self._address = address
         self._port = port
         self._path = path
@@ -41,21 +41,21 @@ class Dialing:
         self._loop = fabric.loop
         self._boot = source.boots
         self._waits = iter(SYN_RETRIES_S)
-        self._over = False
+        self._is_done = False
         self._attempt()
 
     def give_up(self) -> None:
-        """Stop: the program has closed the socket. Idempotent."""
-        self._over = True
+        """Stop connecting, because the program has closed the socket. Idempotent."""
+        self._is_done = True
 
     def _end(self, outcome: TcpEndpoint | OSError) -> None:
-        if not self._over:
-            self._over = True
-            self._tell(outcome)
+        if not self._is_done:
+            self._is_done = True
+            self._on_done(outcome)
 
     def _attempt(self) -> None:
         """Send a SYN, and another one later if there is no answer."""
-        if self._over or self._boot != self._source.boots or not self._source.up:
+        if self._is_done or self._boot != self._source.boots or not self._source.up:
             return
         target = self._source if self._path else self._fabric.locate(self._source, self._address)
         now = self._loop.time()
@@ -64,9 +64,9 @@ class Dialing:
             if not link.cut and target.up:
                 self._loop.call_in_world(link.segment(now, 0), self._arrive, target)
                 return
-        self._again(now)
+        self._retry_later(now)
 
-    def _again(self, now: float) -> None:
+    def _retry_later(self, now: float) -> None:
         wait_s = next(self._waits, None)
         if wait_s is not None:
             self._loop.call_in_world(now + wait_s, self._attempt)
@@ -78,18 +78,19 @@ class Dialing:
         now = self._loop.time()
         back = self._fabric.link(target, self._source)
         if not target.up or back.cut or self._fabric.link(self._source, target).cut:
-            self._again(now)
+            self._retry_later(now)
             return
-        at = self._address, self._port
-        listener = target.unix.get(self._path) if self._path else target.listener_at(*at)
+        listener = (
+            target.unix.get(self._path) if self._path else target.listener_at(self._address, self._port)
+        )
         if listener is None:
             self._loop.call_in_world(back.control(now), self._end, os_error(errno.ECONNREFUSED))
             return
         if len(listener.queue) >= listener.backlog:
-            self._again(now)
+            self._retry_later(now)
             return
         client, server = self._pair(target, listener, back)
-        # The connection is the listener's when the handshake is complete, and the dialler's one way earlier.
+        # The client is connected when the SYN-ACK arrives, and the server when the final ACK does.
         self._loop.call_in_world(back.control(now), self._established, client, server, listener)
 
     def _pair(
@@ -98,17 +99,19 @@ class Dialing:
         there: tuple[str, int] | str
         here: tuple[str, int] | str
         if self._path:
-            here, there = "", self._path
+            here = ""
+            there = self._path
         else:
             here = self._local or (self._source.local_address(self._address), self._source.free_port())
             there = (target.local_address(self._address), listener.port)
         client = TcpEndpoint(self._source, self._fabric.link(self._source, target), here, there)
         server = TcpEndpoint(target, back, there, here)
-        client.peer, server.peer = server, client
+        client.peer = server
+        server.peer = client
         return client, server
 
     def _established(self, client: TcpEndpoint, server: TcpEndpoint, listener: TcpListenQueue) -> None:
-        if self._over or client.closed:  # Nobody waits any more.
+        if self._is_done or client.closed:  # Nobody waits any more.
             client.reset()
             server.vanish()
             return

@@ -1,4 +1,4 @@
-"""The network of a universe: the hosts' stacks, the links between them, partitions and DNS."""
+"""The simulated network: the hosts' network stacks, the links between them, partitions and DNS."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ __all__ = ["Fabric"]
 
 
 class Fabric:
-    """The network of one universe."""
+    """Connects the simulated hosts: resolves names, routes datagrams, and applies faults to links."""
 
     def __init__(self, loop: VirtualLoop, tape: Tape) -> None:
         self.loop = loop
         self.conditions: Conditions = Conditions()
-        """The conditions of links that have none of their own."""
+        """The default latency, loss and bandwidth of the links between hosts."""
         self.dns: dict[str, tuple[str, ...]] = {}
-        """More names, each with the hosts or addresses that it stands for."""
+        """Extra DNS records: the host names or addresses that each name resolves to."""
         self.without_dns: set[str] = set()
         """The hosts that get no answer from a name server."""
         self.on_unknown: Callable[[str], None] = lambda _name: None
-        """Is told of each name or address that is asked for, and that nobody serves. It may raise."""
+        """Called when a program uses a name or address that no simulated host serves. It may raise."""
         self.tape = tape
         self._stacks: dict[str, Stack] = {}
         self._by_address: dict[str, Stack] = {}
@@ -61,7 +61,7 @@ class Fabric:
         return found
 
     def _refresh(self, *links: NetworkLink) -> None:
-        """Apply cuts and conditions to `links`, or to all."""
+        """Recompute whether `links` are partitioned, and their latency and loss. The default is all links."""
         for link in links or self._links.values():
             pair = (link.source, link.target)
             link.conditions = self.undisturbed(pair)
@@ -79,7 +79,7 @@ class Fabric:
         return PERFECT if self.world.name in pair else self.conditions
 
     def set_conditions(self, conditions: Conditions, pair: tuple[str, str] | None = None) -> None:
-        """Set the conditions of one link (from, to), or of all between hosts that have none of their own."""
+        """Set the conditions of the link `pair` (source, target), or else the default conditions."""
         if pair is None:
             self.conditions = conditions
         else:
@@ -92,18 +92,18 @@ class Fabric:
         self._refresh()
 
     def settle(self, disturbance: Disturbance) -> None:
-        """End a disturbance. Idempotent."""
+        """Undo a change of link conditions that `disturb` made. Idempotent."""
         if disturbance in self._disturbances:
             self._disturbances.remove(disturbance)
         self._refresh()
 
     def cut(self, cut: Cut) -> None:
-        """Cut links. A link is open again when none of its cuts is left."""
+        """Block the links that `cut` covers. A link reopens when all cuts that cover it are healed."""
         self._cuts.append(cut)
         self._refresh()
 
     def heal(self, cuts: Iterable[Cut] | None = None) -> None:
-        """Remove `cuts`, or all there are."""
+        """Unblock the links that `cuts` cover. By default, remove all partitions."""
         for cut in list(self._cuts if cuts is None else cuts):
             if cut in self._cuts:
                 self._cuts.remove(cut)
@@ -122,7 +122,8 @@ class Fabric:
             raise os_error(errno.EDESTADDRREQ)
         if len(data) > MAX_DATAGRAM:
             raise os_error(errno.EMSGSIZE)
-        loop, now = self.loop, self.loop.time()
+        loop = self.loop
+        now = self.loop.time()
         loop.trace.mix_bytes(data)
         receiver = self.locate(sender, target[0])
         if receiver is None:
@@ -133,9 +134,12 @@ class Fabric:
         def arrive() -> None:
             if not receiver.up or link.cut:
                 return
-            if (found := receiver.port_at(*target, source[1])) is not None:
-                found.take(data, source)
-            elif not (back := self.link(receiver, sender)).cut:
+            receiving_port = receiver.port_at(*target, source[1])
+            if receiving_port is not None:
+                receiving_port.take(data, source)
+                return
+            back = self.link(receiver, sender)
+            if not back.cut:
                 loop.call_in_world(back.control(loop.time()), port.unreachable, target)
 
         arrivals = link.datagram(now, len(data))

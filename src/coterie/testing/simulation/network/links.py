@@ -19,16 +19,16 @@ from ..tape import Stream
 __all__ = ["LOOPBACK", "PERFECT", "RTO_MAX_S", "RTO_S", "Conditions", "Cut", "Disturbance", "NetworkLink"]
 
 RTO_S = 0.2
-"""How long a sender waits for an acknowledgement before it sends again, at first."""
+"""TCP's initial retransmission timeout."""
 RTO_MAX_S = 120.0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Conditions:
-    """What a link does to packets. Validated on construction."""
+    """The latency, loss and bandwidth of a network link. Validated on construction."""
 
     latency_s: tuple[float, float] = (0.0002, 0.001)
-    """The shortest, which is the calm choice, and the longest. Uniform in between."""
+    """The minimum and maximum one-way latency. Each packet draws uniformly from this range."""
     tail: float = 0.0
     """The probability that a packet takes `tail_s` longer."""
     tail_s: tuple[float, float] = (0.01, 0.5)
@@ -38,7 +38,7 @@ class Conditions:
     fragment: float = 0.0
     """The probability that a write to a stream arrives in two pieces."""
     bytes_per_s: float = math.inf
-    """The bandwidth. Packets above it queue."""
+    """The bandwidth of the link. Packets queue when it is exceeded."""
 
     def __post_init__(self) -> None:
         for name in ("tail", "loss", "duplicate", "fragment"):
@@ -53,14 +53,14 @@ class Conditions:
 
 
 LOOPBACK = Conditions(latency_s=(20e-6, 20e-6))
-"""Between processes of one host."""
+"""The link conditions between the processes of one host."""
 PERFECT = Conditions(latency_s=(50e-6, 50e-6))
-"""Between the test itself and any host."""
+"""The link conditions between the test's own code and any host."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Nothing passes from any of `sources` to any of `targets`. A partition is one in each direction."""
+    """Blocks all traffic from `sources` to `targets`. A full partition is one cut in each direction."""
 
     sources: frozenset[str]
     targets: frozenset[str]
@@ -71,14 +71,14 @@ class Cut:
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Disturbance:
-    """What a fault changes in the conditions of some links."""
+    """A temporary change that a fault makes to the `Conditions` of some links."""
 
     pairs: frozenset[tuple[str, str]]
     changes: Mapping[str, Any]
 
 
 class NetworkLink:
-    """One direction between two hosts."""
+    """The one-way path from one host to another. Decides when each packet arrives."""
 
     __slots__ = ("_busy_until_s", "_stream", "conditions", "cut", "source", "target")
 

@@ -1,7 +1,7 @@
 """`SimulationLoop`: the virtual loop with a simulated network under asyncio's own transports.
 
-asyncio reaches the network by few calls: it makes sockets, asks for the addresses of names, and watches
-descriptors. `socket.socket` is replaced in `host.patched_system`; what a socket does is in `sockets`.
+asyncio uses the network in three ways: it creates sockets, resolves names, and watches descriptors. This
+module handles the last two. `host.patched_system` replaces `socket.socket` with `SimulatedSocket`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class SimulationLoop(VirtualLoop):
 
     @property
     def environment(self) -> Environment:
-        """The environment of the code that runs now: a `Process`, or the world's."""
+        """The environment of the running code: its simulated `Process`, or that of the test itself."""
         return self.environments[self.scope]
 
     async def getaddrinfo(
@@ -71,7 +71,7 @@ class SimulationLoop(VirtualLoop):
             self.fabric, self.environment.stack, host, port, family=family, kind=type, flags=flags
         )
 
-    # Watching sockets: all that asyncio does with them comes to these four.
+    # All of asyncio's waiting on sockets goes through these four methods.
 
     def _add_reader(
         self, fd: Any, callback: Callable[..., object], *args: Any, context: Context | None = None
@@ -113,7 +113,7 @@ class SimulationLoop(VirtualLoop):
     ) -> None:
         """Serve a connection, unless its server was closed since.
 
-        asyncio leaves such a connection to garbage collection, and in a universe there is none.
+        asyncio leaves such a connection to the garbage collector, which a simulation cannot rely on.
         """
         if not server.sockets:
             conn.close()
@@ -121,7 +121,7 @@ class SimulationLoop(VirtualLoop):
         serve: Any = super()._accept_connection2  # type: ignore[misc]
         await serve(factory, conn, extra, tls, server, *more, **options)
 
-    # The trace holds only the size of what is encrypted: keys differ in every run.
+    # The trace hashes only the size of encrypted data, because TLS keys differ in every run.
 
     def _make_ssl_transport(self, rawsock: SimulatedSocket, *args: Any, **options: Any) -> Any:
         rawsock.encrypted()
@@ -150,9 +150,12 @@ class SimulationLoop(VirtualLoop):
 
     def remove_signal_handler(self, sig: int) -> bool:
         table = self.environment.signals
-        return isinstance(table.get(int(sig)), tuple) and bool(table.pop(int(sig)))
+        if not isinstance(table.get(int(sig)), tuple):
+            return False
+        del table[int(sig)]
+        return True
 
-    # What is refused.
+    # Operations that cannot be simulated.
 
     async def _refuse_process(self, *args: Any, **options: Any) -> Any:
         raise refuse("a subprocess", "use a fake, or a task with process=True")

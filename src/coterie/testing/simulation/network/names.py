@@ -1,4 +1,4 @@
-"""Name resolution as the loop offers it."""
+"""Simulated name resolution: `getaddrinfo`, with and without the delay of a name server."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _LOOKUP_S = (0.0002, 0.002)
 _TIMEOUT_S = 5.0
 
 
-def _port(port: Any) -> int:
+def _port(port: bytes | str | int | None) -> int:
     if port is None:
         return 0
     if isinstance(port, bytes):

@@ -1,7 +1,7 @@
-"""What `socket.socket` is inside a simulation.
+"""The replacement for `socket.socket` inside a simulation.
 
-A blocking socket ends the turn of its thread when it has to wait. On the loop that is refused, since it would
-stop every host.
+A blocking socket suspends its simulated thread while it waits. Blocking on the event loop is refused, since
+that would stop every host.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MAKEFILE: Any = socket.socket.makefile
 
 
 class Descriptors:
-    """The open sockets of one universe."""
+    """The open sockets of one simulation, by file descriptor."""
 
     def __init__(self, fabric: Fabric) -> None:
         self.fabric = fabric
@@ -72,11 +72,11 @@ class SimulatedSocket:
         self._options: dict[tuple[int, int], Any] = {}
         self._dialing: Dialing | None = None
         self._error = 0
-        """Why a connection failed, until `getsockopt` has returned it."""
+        """The errno of a failed `connect`, kept until `getsockopt(SO_ERROR)` reads it."""
         self._watchers: dict[str, Watcher] = {}
-        """What is called when the socket is `readable` or `writable`."""
+        """The callbacks for the events "readable" and "writable"."""
         self._files = 0
-        """How many files of `makefile` keep it open."""
+        """How many file objects from `makefile` are keeping this socket open."""
         self._is_closed = False
         self.scope: ProcessScope = stack.loop.scope
         self._fd = _FIRST_FD + stack.loop.next_order()
@@ -101,7 +101,9 @@ class SimulatedSocket:
                 return each.local
         if self.family == socket.AF_UNIX:
             return self._path or ""
-        return (ANY, 0) if self._address is None else (self._address.host, self._address.port)
+        if self._address is None:
+            return (ANY, 0)
+        return (self._address.host, self._address.port)
 
     def _remote(self) -> tuple[str, int] | str | None:
         if self.endpoint is not None:
@@ -129,7 +131,8 @@ class SimulatedSocket:
         if (level, option) == (socket.SOL_SOCKET, socket.SO_TYPE):
             return int(self.type)
         if (level, option) == (socket.SOL_SOCKET, socket.SO_ERROR):
-            error, self._error = self._error, 0
+            error = self._error
+            self._error = 0
             return error
         return self._options.get((level, option), 0)
 
@@ -151,13 +154,14 @@ class SimulatedSocket:
     def get_inheritable(self) -> bool:
         return False
 
-    # Life.
+    # Opening and closing.
 
     def bind(self, address: Any) -> None:
         if self.family == socket.AF_UNIX:
             self._path = str(address)
             return
-        host, port = address[0], address[1]
+        host = address[0]
+        port = address[1]
         host = self._fabric.resolve(self.stack, host)[0] if host else ANY
         if not self.stack.owns(host):
             raise os_error(errno.EADDRNOTAVAIL)
@@ -185,7 +189,7 @@ class SimulatedSocket:
         self.listener.on_readable = self.wake
 
     def connected(self, outcome: TcpEndpoint | OSError) -> None:
-        """Take the connection that was dialled or accepted, or the error instead of it."""
+        """Complete a `connect` or `accept` with the new connection, or with the error."""
         if isinstance(outcome, OSError):
             self._error = outcome.errno or 0
         else:
@@ -194,12 +198,12 @@ class SimulatedSocket:
         self.wake()
 
     def encrypted(self) -> None:
-        """Leave the contents of what is sent from here on out of the trace."""
+        """Mark the connection as TLS, so that the trace hashes only the size of later writes."""
         if self.endpoint is not None:
             self.endpoint.opaque = True
 
     def datagrams(self) -> Port:
-        """Return the port of a datagram socket, bound to any free one if it was not."""
+        """Return this socket's UDP port, binding a free port first if necessary."""
         if self.port is None:
             self.port = self.stack.bind_udp(ANY, 0)
         self.port.on_readable = self.wake
@@ -210,7 +214,7 @@ class SimulatedSocket:
         return _MAKEFILE(_ForFile(self), *args, **options)
 
     def file_closed(self) -> None:
-        """Note that a file of `makefile` needs it no more."""
+        """Record that a file object from `makefile` was closed, and finish a deferred `close`."""
         self._files -= 1
         if self._is_closed:
             self.close()
@@ -221,7 +225,7 @@ class SimulatedSocket:
             self.abandon()
 
     def abandon(self) -> None:
-        """Close it as the kernel does when its process ends."""
+        """Close the socket even if file objects still use it, as the kernel does when a process ends."""
         for each in (self.endpoint, self.listener, self.port):
             if each is not None:
                 each.close()
@@ -230,8 +234,9 @@ class SimulatedSocket:
         self.detach()
 
     def detach(self) -> int:
-        """Forget the descriptor; what it stood for stays as it is."""
-        fd, self._fd = self._fd, -1
+        """Release the file descriptor and return it, without closing the underlying connection."""
+        fd = self._fd
+        self._fd = -1
         self._descriptors.open.pop(fd, None)
         if self._address is not None:
             self.stack.bound.pop(self._address, None)
@@ -244,10 +249,10 @@ class SimulatedSocket:
         if how in {socket.SHUT_WR, socket.SHUT_RDWR}:
             self.endpoint.shutdown()
 
-    # Bytes.
+    # Connecting, sending and receiving.
 
     def _wait(self, what: str) -> None:
-        """Block until it is `readable` or `writable`, or raise what a real socket would."""
+        """Block until the socket is "readable" or "writable". Raises `BlockingIOError` or `TimeoutError`."""
         if self._timeout == 0.0:
             raise os_error(errno.EAGAIN)
         if not wait_for_sockets([(self, what)], self._timeout):
@@ -261,7 +266,7 @@ class SimulatedSocket:
         return self.endpoint
 
     def connect(self, address: Any) -> None:
-        """Connect. One that does not block is writable once it is connected or has failed."""
+        """Connect to `address`. A non-blocking socket becomes writable once it has connected or failed."""
         if self.type == socket.SOCK_DGRAM:
             host = self._fabric.resolve(self.stack, address[0])[0]
             self.datagrams().remote = (host, address[1])
@@ -282,7 +287,8 @@ class SimulatedSocket:
         if self._timeout == 0.0:
             raise os_error(errno.EINPROGRESS)
         self._wait("writable")
-        if error := self.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        error = self.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if error:
             raise os_error(error)
 
     def connect_ex(self, address: Any) -> int:
@@ -333,9 +339,12 @@ class SimulatedSocket:
         return self.send(b"".join(buffers))
 
     def sendall(self, data: Any, *_flags: int) -> None:
-        left = memoryview(bytes(data))
-        while left := left[self.send(left) :]:
-            pass
+        unsent = memoryview(bytes(data))
+        while True:
+            sent = self.send(unsent)
+            unsent = unsent[sent:]
+            if not unsent:
+                return
 
     def sendto(self, data: Any, *rest: Any) -> int:
         host = self._fabric.resolve(self.stack, rest[-1][0])[0]
@@ -358,7 +367,7 @@ class SimulatedSocket:
         return bool(self._error) or (self.endpoint is not None and self.endpoint.writable)
 
     def watch(self, what: str, watcher: Watcher) -> Watcher:
-        """Call `watcher` once a pass for as long as the socket is `readable` or `writable`."""
+        """Call `watcher` in each iteration of the loop while the socket is "readable" or "writable"."""
         self.unwatch(what)
         if self.type == socket.SOCK_DGRAM:
             self.datagrams()
@@ -367,7 +376,7 @@ class SimulatedSocket:
         return watcher
 
     def unwatch(self, what: str) -> bool:
-        """Call nothing any more. Return whether something was watching."""
+        """Remove the "readable" or "writable" callback, and return whether there was one."""
         watcher = self._watchers.pop(what, None)
         if watcher is not None:
             watcher.cancel()
@@ -388,16 +397,19 @@ class SimulatedSocket:
 
 
 class _ForFile:
-    """A socket as the standard library's `makefile` needs it."""
+    """Adapts a `SimulatedSocket` to the private interface that `socket.makefile` expects."""
 
     def __init__(self, sock: SimulatedSocket) -> None:
-        self._io_refs, self._decref_socketios = 0, sock.file_closed
-        self.recv_into, self.send, self.fileno = sock.recv_into, sock.send, sock.fileno
+        self._io_refs = 0
+        self._decref_socketios = sock.file_closed
+        self.recv_into = sock.recv_into
+        self.send = sock.send
+        self.fileno = sock.fileno
         self.settimeout = sock.settimeout
 
 
 class Wakeup:
-    """Ends a wait for sockets, or else the next one."""
+    """Interrupts the current `wait_for_sockets`, or the next one if no thread is waiting."""
 
     def __init__(self) -> None:
         self.has_rung: bool = False
@@ -412,7 +424,7 @@ class Wakeup:
 def wait_for_sockets(
     wanted: Sequence[tuple[SimulatedSocket, str]], timeout_s: float | None, wakeup: Wakeup | None = None
 ) -> bool:
-    """Block until one of the sockets is "readable" or "writable", as wanted. Return whether in time."""
+    """Block until a socket is "readable" or "writable", as `wanted` says. Return False on timeout."""
     wakeup = wakeup or Wakeup()
     is_ready = any(getattr(sock, what) for sock, what in wanted)
     if is_ready or (timeout_s is not None and timeout_s <= 0):

@@ -1,4 +1,4 @@
-"""A host's network stack: its address and ports, and how its sockets end with the process or the power."""
+"""A host's network stack: its IP address, its bound ports, and their cleanup after a kill or power loss."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class TcpAddress:
     host: str
     port: int
     has: Callable[[int], bool]
-    """Whether the socket has an option of the level SOL_SOCKET, which it may set later."""
+    """Returns whether the socket has a SOL_SOCKET option set. Options can change after `bind`."""
     listening: bool = False
 
 
@@ -36,7 +36,7 @@ class Stack(TcpStack):
         super().__init__(loop, name)
         self.address = address
         self.boots: int = 0
-        """How often it was booted. Connections do not outlive a boot."""
+        """How many times the host has booted. Connections do not survive a reboot."""
         self.bound: dict[TcpAddress, None] = {}
         self._ports: dict[tuple[str, int], list[Port]] = {}
         """The bound UDP ports."""
@@ -64,7 +64,7 @@ class Stack(TcpStack):
         raise os_error(errno.EADDRNOTAVAIL)
 
     def bind_tcp(self, address: TcpAddress, *, listening: bool) -> None:
-        """Take an address; raise `OSError` if another socket does not share it, by the rules of Linux."""
+        """Bind a TCP address. Raises EADDRINUSE if it conflicts with another socket, by Linux's rules."""
         for other in self.bound:
             if other is address or other.port != address.port or not _overlap(other.host, address.host):
                 continue
@@ -77,7 +77,7 @@ class Stack(TcpStack):
         self.bound[address] = None
 
     def bind_udp(self, address: str, port: int, *, shared: bool = False) -> Port:
-        """Open a port for datagrams, any free one for 0; raise `OSError` if it is taken and not shared."""
+        """Bind a UDP port, or a free one if `port` is 0. Raises EADDRINUSE if it is taken and not shared."""
         for (other, taken), ports in self._ports.items():
             sharing = shared and all(each.shared for each in ports)
             if port == taken and _overlap(other, address) and not sharing:
@@ -85,7 +85,7 @@ class Stack(TcpStack):
         return Port(self._ports, (address, port or self.free_port(datagrams=True)), shared=shared)
 
     def port_at(self, address: str, port: int, sender: int) -> Port | None:
-        """Return the datagram port that is bound to `address`, or to all; for one sender always the same."""
+        """Return the UDP socket that receives at an address. If several do, the sender's port picks one."""
         found = self._ports.get((address, port)) or self._ports.get((ANY, port))
         return found[sender % len(found)] if found else None
 
@@ -103,7 +103,7 @@ class Stack(TcpStack):
             endpoint.vanish()
 
     def boot(self) -> None:
-        """Start with no connections and no ports."""
+        """Bring the host's network up, as after a reboot."""
         self.up = True
         self.boots += 1
 

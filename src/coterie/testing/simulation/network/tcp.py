@@ -1,7 +1,7 @@
 """TCP: connections, listeners, and how they end.
 
-An `TcpEndpoint` is one end of a connection and keeps what TCP promises (RFC 9293): bytes arrive in order,
-each once; a window bounds what is under way; there are half-close and reset. Losses and partitions delay
+A `TcpEndpoint` is one end of a connection, with TCP's guarantees (RFC 9293): bytes arrive in order, each
+once; a window bounds the bytes in flight; there are half-close and reset. Losses and partitions delay
 bytes until the sender gives up. The peer of a dead process sees the end of the stream, or a reset; the
 peer of a machine without power sees nothing.
 
@@ -28,7 +28,7 @@ WINDOW = 256 * 1024
 """How many bytes may be sent and not yet read by the receiving program."""
 
 GIVE_UP_S = 924.0
-"""How long a sender repeats itself before the connection fails: Linux with tcp_retries2 = 15."""
+"""How long a sender retransmits before the connection fails: Linux with tcp_retries2 = 15."""
 
 _FIN = b""
 
@@ -43,7 +43,7 @@ class TcpStack:
         """Whether the machine has power."""
         self.endpoints: dict[TcpEndpoint, None] = {}
         self.listeners: dict[tuple[str, int], list[TcpListenQueue]] = {}
-        """By address. Several sockets can share one (SO_REUSEPORT)."""
+        """The listening sockets, by address. Several can share an address (SO_REUSEPORT)."""
         self.unix: dict[str, TcpListenQueue] = {}
         self._turn = 0
 
@@ -63,10 +63,10 @@ class TcpEndpoint:
     __slots__ = (
         "_acked",
         "_blocked",
+        "_delayed_ack",
         "_fin_sent",
         "_incoming",
         "_last_arrival_s",
-        "_owed",
         "_rto_s",
         "_sent",
         "_stuck_since_s",
@@ -94,19 +94,19 @@ class TcpEndpoint:
         self.local: tuple[str, int] | str = local
         self.remote: tuple[str, int] | str = remote
         self.closed: bool = False
-        """Whether the program has closed it."""
+        """Whether this end of the connection has been closed."""
         self.finished: bool = False
         """Whether the peer has ended its side of the stream."""
         self.error: OSError | None = None
         self.opaque: bool = False
-        """Whether its bytes are encrypted: they differ in every run, so only their number is traced."""
+        """Whether the connection uses TLS. Its bytes then differ in every run, so only sizes are traced."""
         self.on_readable: Callable[[], object] | None = None
         self.on_writable: Callable[[], object] | None = None
         self._incoming: deque[tuple[float, bytes]] = deque()
         self._unread: deque[bytes] = deque()
         self._sent = 0
         self._acked = 0
-        self._owed = 0
+        self._delayed_ack = 0
         self._blocked = False
         self._fin_sent = False
         self._last_arrival_s = 0.0
@@ -121,7 +121,7 @@ class TcpEndpoint:
 
     @property
     def readable(self) -> bool:
-        """Whether `receive` would return bytes or the end, or raise."""
+        """Whether `receive` would return data, report the end of the stream, or raise."""
         return bool(self._unread) or self.finished or self.error is not None
 
     @property
@@ -132,7 +132,7 @@ class TcpEndpoint:
     def send(self, data: bytes | memoryview) -> int:
         """Send as much of `data` as the window takes and return how much that was.
 
-        After less than all `on_writable` is called when there is room again. Raises the error that
+        After a partial send, `on_writable` is called when there is room again. Raises the error that
         the connection failed with, or `BrokenPipeError` after `shutdown`.
         """
         if self.error is not None:
@@ -143,7 +143,8 @@ class TcpEndpoint:
         size = len(data)
         if size > room:
             self._blocked = True
-            data, size = data[:room], room
+            data = data[:room]
+            size = room
         if size:
             self._sent += size
             data = bytes(data)
@@ -181,7 +182,7 @@ class TcpEndpoint:
         return b"" if self.finished else None
 
     def expect(self, arrival_s: float) -> None:
-        """Let nothing that is sent from now on arrive before `arrival_s`."""
+        """Delay all data that is sent from now on until `arrival_s` at the earliest."""
         self._last_arrival_s = max(self._last_arrival_s, arrival_s)
 
     def shutdown(self) -> None:
@@ -245,26 +246,27 @@ class TcpEndpoint:
         arrival = max(self.out.segment(now, len(payload)), self._last_arrival_s)
         self._last_arrival_s = arrival
         if trace.recording:
-            self._note("packet", arrive_s=arrival, size=len(payload))
+            self._trace("packet", arrive_s=arrival, size=len(payload))
         incoming = self.peer._incoming
         incoming.append((arrival, payload))
         if len(incoming) == 1:
-            loop.call_in_world(arrival, self.peer._pump)
+            loop.call_in_world(arrival, self.peer._receive_segments)
 
-    def _pump(self) -> None:
-        """Take what has arrived by now."""
+    def _receive_segments(self) -> None:
+        """Move the segments that have arrived into the receive buffer, and notify the socket."""
         loop = self.stack.loop
         now = loop.time()
         incoming = self._incoming
         while incoming:
             arrival, payload = incoming[0]
             if arrival > now:
-                loop.call_in_world(arrival, self._pump)
+                loop.call_in_world(arrival, self._receive_segments)
                 break
             if self.peer.out.cut or not self.stack.up:
                 self._retry(now)
                 break
-            self._rto_s, self._stuck_since_s = RTO_S, None
+            self._rto_s = RTO_S
+            self._stuck_since_s = None
             incoming.popleft()
             if self.closed or self.error is not None:
                 if payload:
@@ -279,36 +281,37 @@ class TcpEndpoint:
             self.on_readable()
 
     def _retry(self, now: float) -> None:
-        """Wait for the peer to send its first segment again, or to give up."""
+        """Schedule the retransmission of a blocked segment, or time the sender out after `GIVE_UP_S`."""
         if self._stuck_since_s is None:
             self._stuck_since_s = now
-            self.peer._note("lost", waiting=len(self._incoming))
+            self.peer._trace("lost", waiting=len(self._incoming))
         elif now - self._stuck_since_s > GIVE_UP_S:
             self._incoming.clear()
             self.peer.fail(os_error(errno.ETIMEDOUT))
             return
-        self.stack.loop.call_in_world(now + self._rto_s, self._pump)
+        self.stack.loop.call_in_world(now + self._rto_s, self._receive_segments)
         self._rto_s = min(2 * self._rto_s, RTO_MAX_S)
 
     def _acknowledge(self, size: int) -> None:
-        """Return `size` bytes of the window to the peer, once the acknowledgement can pass."""
+        """Reopen `size` bytes of the peer's send window. A partition delays the acknowledgement."""
         loop = self.stack.loop
         if self.out.cut:
-            if not self._owed:
-                loop.call_in_world(loop.time() + RTO_S, self._settle)
-            self._owed += size
+            if not self._delayed_ack:
+                loop.call_in_world(loop.time() + RTO_S, self._send_delayed_ack)
+            self._delayed_ack += size
             return
         peer = self.peer
         peer._acked += size
         if peer._blocked:
             peer._blocked = False
-            loop.call_in_world(self.out.control(loop.time()), peer._has_room)
+            loop.call_in_world(self.out.control(loop.time()), peer._notify_writable)
 
-    def _settle(self) -> None:
-        owed, self._owed = self._owed, 0
+    def _send_delayed_ack(self) -> None:
+        owed = self._delayed_ack
+        self._delayed_ack = 0
         self._acknowledge(owed)
 
-    def _has_room(self) -> None:
+    def _notify_writable(self) -> None:
         if self.on_writable is not None:
             self.on_writable()
 
@@ -317,10 +320,10 @@ class TcpEndpoint:
             return
         loop = self.stack.loop
         arrival = max(self.out.control(loop.time()), self._last_arrival_s)
-        self._note("reset", arrive_s=arrival)
+        self._trace("reset", arrive_s=arrival)
         loop.call_in_world(arrival, self.peer.fail, os_error(errno.ECONNRESET))
 
-    def _note(self, kind: str, **detail: object) -> None:
+    def _trace(self, kind: str, **detail: object) -> None:
         loop = self.stack.loop
         if loop.trace.recording:
             link = {"to": self.peer.stack.name, "local": self.local, "remote": self.remote}

@@ -17,7 +17,7 @@ RECEIVE_BUFFER = 212_992
 """How many bytes wait for a program before datagrams are dropped: Linux's net.core.rmem_default."""
 
 _OVERHEAD = 300
-"""What each waiting datagram counts besides its payload, about as in Linux."""
+"""The buffer space that a queued datagram uses besides its payload, about as in Linux."""
 
 
 class Port:
@@ -35,7 +35,7 @@ class Port:
         """The peer of a connected socket, which accepts datagrams from it only."""
         self.closed: bool = False
         self.error: OSError | None = None
-        """What an earlier datagram caused. A connected socket raises it once."""
+        """The pending error from an earlier datagram to a closed port. The next `receive` raises it."""
         self.on_readable: Callable[[], object] | None = None
         self._waiting: deque[tuple[bytes, tuple[str, int]]] = deque()
         self._waiting_size = 0
@@ -48,7 +48,8 @@ class Port:
     def receive(self, *, peek: bool = False) -> tuple[bytes, tuple[str, int]] | None:
         """Return the next datagram and its sender, or None. Raises the error that an earlier one caused."""
         if self.error is not None:
-            error, self.error = self.error, None
+            error = self.error
+            self.error = None
             raise error
         if not self._waiting:
             return None

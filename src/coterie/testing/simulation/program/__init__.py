@@ -1,9 +1,16 @@
-"""Runs a whole app under faults, and checks its promises. This package implements `coterie sim`.
+"""Runs a whole app under simulated faults, and checks its invariants. This implements `coterie sim`.
 
-A `Campaign` runs an app in many universes, with the app's workloads as clients. The operations of the app's
-blocks are recorded for failure explanations, for diagrams, and for the `judges` of a `Trial`.
+A *universe* is one deterministic simulation with one seed. A *promise* is a condition that must hold in it.
+A `Campaign` runs many universes with the settings of one `Trial`. In each of them:
 
-Start with `scenario`, which runs one universe, and then `campaign`.
+    scenario      starts the nodes, the workload `clients` and the fake external services (`outside`)
+    faults/       injects faults at the program's operations, and then skips ahead in time
+    recording/    records the operations of all hosts
+    checks/       decides whether a promise was broken
+    extensions/   adds the recording and the checks that the app's extensions need
+
+These parts share one `Stage`. Start with `scenario.py`, and then read `campaign.py`. Decision 66 explains the
+verdicts, 67 the choice of faults, and 68 the time jumps.
 """
 
 from .campaign import Campaign, CampaignProgress, ShrunkFailure

@@ -1,11 +1,11 @@
-"""A campaign: many universes of one app, and their results.
+"""A campaign runs many simulations (universes) of one app, and sums up their results.
 
     campaign = Campaign(trial, path=sys.path, seeds=range(200), jobs=2)
     for progress in campaign.run(): ...
     if campaign.failing is not None:
         print(campaign.find(campaign.failing, budget=200).result.message)
 
-A universe that fails is run a second time, which must give the same hash, and is then made small.
+A universe that fails is run a second time, which must give the same trace hash, and is then shrunk.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..tape import Edits
 from ..universes.finding import ShrunkFailure, investigate, record
 from ..universes.fork_server import ForkServer, Target, explore_pinned, run_pinned
 from ..universes.universe import Result, UniverseRequest, UniverseSettings, Verdict
-from .aim import FAULTS
+from .faults.aimed import FAULTS
 from .trial import Trial
 
 __all__ = ["Campaign", "CampaignProgress", "ShrunkFailure"]
@@ -31,7 +31,7 @@ _FAILED = frozenset({Verdict.VIOLATED, Verdict.CRASHED})
 
 @dataclass(slots=True)
 class CampaignProgress:
-    """What a campaign knows so far."""
+    """The statistics of the simulations that a campaign has finished so far."""
 
     total: int
     done: int = 0
@@ -42,34 +42,34 @@ class CampaignProgress:
     """Operations on maps, by their outcome."""
     calls: Counter[str] = field(default_factory=Counter)
     runs: Counter[str] = field(default_factory=Counter)
-    """Runs of workloads that came to their end, by client."""
+    """The number of completed workload runs, by client."""
     workflows: Counter[str] = field(default_factory=Counter)
-    """Runs of workflows, by what became of them."""
+    """The number of workflow runs, by final status."""
     merged: Counter[str] = field(default_factory=Counter)
-    """What was checked of eventual and causal maps."""
+    """The number of checks of eventual and causal maps, by kind of check."""
     events: int = 0
     """How many events the consumer groups have handled or dead-lettered."""
     messages: int = 0
-    """How many answers of actors were checked."""
+    """How many messages the actors have handled."""
     undrained: Counter[str] = field(default_factory=Counter)
-    """In how many universes each group could not be checked for lost events."""
+    """By consumer group, the number of simulations in which it could not be checked for lost events."""
     looks: int = 0
-    """How often the promises of the app were found to hold while faults happened."""
+    """How many checks of the app's `always` and `eventually` conditions have passed."""
     not_judged: Counter[str] = field(default_factory=Counter)
-    """In how many universes something could not be judged all of the time, although nothing is wrong."""
+    """By rate limit, the number of simulations in which clock skew prevented some of its checks."""
     time_s: float = 0.0
     """The virtual time of all universes together."""
     cpu_s: float = 0.0
     elapsed_s: float = 0.0
     undecided: list[Result] = field(default_factory=list)
     worked: set[str] = field(default_factory=set)
-    """The workloads of which a run has succeeded."""
+    """The names of the workloads that have succeeded at least once."""
     refused: dict[str, str] = field(default_factory=dict)
-    """By workload, an error of Coterie that has ended a run."""
+    """By workload, a `CoterieError` that ended one of its runs and that no injected fault explains."""
     parts: Counter[str] = field(default_factory=Counter)
-    """In how many universes each part of the program has run."""
+    """For each method, step, handler and so on of the program, the number of simulations that ran it."""
     sometimes: Counter[str] = field(default_factory=Counter)
-    """In how many universes each of `Simulation.sometimes` was true."""
+    """For each `@sim.sometimes` condition, the number of simulations in which it was true."""
     is_sealed: bool = True
 
     @property
@@ -104,11 +104,13 @@ class CampaignProgress:
             self.sometimes.update(result.value["sometimes"])
 
     def never_fired(self, classes: Sequence[str] | None) -> list[str]:
-        """Return the classes of faults that were wanted and never happened."""
-        return [name for name in (FAULTS if classes is None else classes) if not self.faults[name]]
+        """Return the enabled fault classes that were never injected. None means that all are enabled."""
+        if classes is None:
+            classes = FAULTS
+        return [name for name in classes if not self.faults[name]]
 
     def idle(self) -> list[str]:
-        """Return the clients that never came to the end of a run."""
+        """Return the clients that never completed a run of their workload."""
         return sorted(name for name, runs in self.runs.items() if not runs)
 
     def never_ran(self) -> list[str]:
@@ -116,22 +118,23 @@ class CampaignProgress:
         return [part for part, count in self.parts.items() if not count]
 
     def doubts(self) -> list[str]:
-        """Return why it means little that no promise was broken."""
-        count = len(self.undecided)
-        return [
-            *([f"{count} universes could not be judged"] if count else []),
-            *(["no run of a workload has ever succeeded"] if self.runs and not self.worked else []),
-            *(
-                f"{name!r} only met with {why}"
-                for name, why in self.refused.items()
-                if name not in self.worked
-            ),
-            *(f"{name!r} was never true" for name, times in self.sometimes.items() if not times),
-        ]
+        """Return the reasons why the campaign is inconclusive even if no simulation failed."""
+        doubts = []
+        if self.undecided:
+            doubts.append(f"{len(self.undecided)} universes could not be judged")
+        if self.runs and not self.worked:
+            doubts.append("no run of a workload has ever succeeded")
+        for name, error in self.refused.items():
+            if name not in self.worked:
+                doubts.append(f"{name!r} only met with {error}")
+        for name, times in self.sometimes.items():
+            if not times:
+                doubts.append(f"{name!r} was never true")
+        return doubts
 
 
 class Campaign:
-    """Tries an app in the universes of `seeds`, until one fails."""
+    """Simulates an app once for each of `seeds`, until a simulation fails."""
 
     def __init__(
         self,
@@ -151,7 +154,7 @@ class Campaign:
         self._settings = settings or UniverseSettings(max_time_s=trial.duration_s + trial.settle_s + 7300.0)
 
     def run(self) -> Generator[CampaignProgress, None, None]:
-        """Run universes; yield after each. Ends with the first that fails. Close it to stop."""
+        """Run simulations until one fails, yielding the progress after each. Close the generator to stop."""
         began = time.monotonic()
         requests = [UniverseRequest(seed=seed) for seed in self._seeds]
         results = explore_pinned(self.target, requests, self._settings, jobs=self._jobs)
@@ -168,12 +171,12 @@ class Campaign:
     def find(
         self, failing: Result, *, budget: int, on_run: Callable[[int, Result], object] | None = None
     ) -> ShrunkFailure:
-        """Investigate a universe that failed; see `investigate`."""
+        """Reproduce a failed simulation, and shrink it in at most `budget` runs. See `investigate`."""
         with ForkServer(self.target, self._settings) as server:
             return investigate(server.run, failing, budget=budget, on_run=on_run)
 
     def replay(self, seed: int, edits: Edits) -> ShrunkFailure:
-        """Run one universe twice, the second time with its record and in a fresh interpreter."""
+        """Run one seed in two interpreters to check that it is deterministic, and record the second run."""
         first = run_pinned(self.target, UniverseRequest(seed=seed, edits=edits), self._settings)
         with ForkServer(self.target, self._settings) as server:
             result = record(server.run, first)

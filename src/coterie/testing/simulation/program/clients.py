@@ -1,24 +1,23 @@
-"""The clients of a universe: each runs its workload again and again until it is told to stop."""
+"""The simulated clients. Each runs a `@sim.workload` function repeatedly until it is stopped."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 from itertools import count
-from typing import Any
 
 from coterie._core.concurrency.synchronous import as_async
 from coterie.errors import CoterieError
 
 from ...declarations import SimulationDeclarations, Workload
 from ..nodes import connected
-from .exceptions import ProgramFailure, described
+from .checks.exceptions import ProgramFailure, describe_error
 from .stage import Stage
 
 __all__ = ["WorkloadClient"]
 
-_LEFT_OUT_S = 0.01
-"""How long a run takes if it is left out. Time must pass, also for a workload without pauses."""
+_SKIPPED_RUN_S = 0.01
+"""The duration of a run that shrinking has removed. Time must advance even if the workload has no pauses."""
 
 
 class WorkloadClient:
@@ -31,19 +30,19 @@ class WorkloadClient:
         """How many runs of the workload were completed."""
         self.workload: str = declared.name
         self.refusal: str = ""
-        """The last error of Coterie that has ended a run, and that no fault explains."""
+        """The last `CoterieError` that ended a run of the workload and that no injected fault explains."""
         self.failed: ProgramFailure | None = None
         self.running: bool = False
-        """Whether a run is under way."""
+        """Whether the workload function is executing now."""
         self._stage = stage
         self._has_raised = False
         self._number = number
         self._run_numbers = count()
-        """Continues after a restart, so that each run has its own streams of the tape."""
+        """Numbers the runs across restarts of the client, so that each run has its own random streams."""
         self._stopping = False
 
     async def main(self) -> None:
-        """The main coroutine of its host."""
+        """Connect to the cluster and run the workload in a loop. This runs on the client's host."""
         stage = self._stage
         self.running = False  # The previous process may have been killed during a run.
         async with connected(stage.engine, stage.trial.app, watch=stage.watch(self.name, client=True)) as app:
@@ -52,53 +51,57 @@ class WorkloadClient:
                 None,
             )
             if declared is None:
-                return  # This host runs an old version of the program, which has no such users.
+                return  # This host runs an old version of the program, which lacks this workload.
             tape = stage.world.tape
             for number in self._run_numbers:
-                # A seed for each run keeps it as it is when shrinking takes others away.
-                if (seed := tape.stream(f"pause/{self.name}/{number}").fraction()) is not None:
+                # Each run has its own seed, so that it does not change when shrinking removes other runs.
+                seed = tape.stream(f"pause/{self.name}/{number}").fraction()
+                if seed is not None:
                     random.seed(f"{stage.workload_seed}/{seed}")
-                    now_s, chance = stage.world.time, random.random()  # noqa: S311 - the host's own
+                    now_s = stage.world.time
+                    chance = random.random()  # noqa: S311 - the simulated host's generator
                     await asyncio.sleep(
-                        stage.beat.pause_s(now_s, declared.pause_s, chance, is_first=not number)
+                        stage.rhythm.pause_s(now_s, declared.pause_s, chance, is_first=not number)
                     )
-                await stage.rest.passed()
+                await stage.jump_gate.passed()
                 if self._stopping:
                     return
                 if tape.stream(f"run/{self.name}/{number}").fraction() is None:
-                    await asyncio.sleep(_LEFT_OUT_S)
+                    await asyncio.sleep(_SKIPPED_RUN_S)
                 else:
-                    await self._once(declared)
+                    await self._run_once(declared)
                 if self.failed is not None:
                     return
 
-    async def _once(self, declared: Workload) -> None:
-        arguments: tuple[Any, ...] = (self._number,) if declared.numbered else ()
+    async def _run_once(self, declared: Workload) -> None:
+        arguments = (self._number,) if declared.numbered else ()
         self.running = True
         try:
             await as_async(declared.function)(*arguments)
             self.runs += 1
         except Exception as error:  # noqa: BLE001 - judged below
             self._has_raised = True
-            if isinstance(error, CoterieError) and not self._stage.exceptions.is_of_fault(error):
-                self.refusal = described(error)
+            if isinstance(error, CoterieError) and not self._stage.exceptions.is_caused_by_fault(error):
+                self.refusal = describe_error(error)
             if not self._stage.exceptions.is_expected(error):
-                sentence = f"the client {self.name} met with {described(error)}"
+                sentence = f"the client {self.name} met with {describe_error(error)}"
                 self.failed = ProgramFailure(f"workload {declared.name}", sentence, error)
                 self._stage.writes.mark(self.failed.promise)
         finally:
             self.running = False
 
     def stop(self) -> None:
-        """Begin no more runs."""
+        """Let the current run of the workload finish, and start no further one."""
         self._stopping = True
 
     @property
     def has_worked(self) -> bool:
-        """Whether a run was completed. A workload without an end has worked if it has got answers."""
-        return bool(self.runs) or (not self._has_raised and self._stage.notebook.got_answer(self.name, 0))
+        """Whether the client completed a run or, without ever raising, at least one operation."""
+        return bool(self.runs) or (
+            not self._has_raised and self._stage.history.has_succeeded_since(self.name, 0)
+        )
 
     @property
     def ended(self) -> bool:
-        """Whether it was stopped and its last run is over."""
+        """Whether the client was stopped and its last run has finished."""
         return self._stopping and not self.running

@@ -1,7 +1,7 @@
-"""Systems outside of the program: the stand-ins of `@sim.outside`, and fakes behind `httpx.MockTransport`.
+"""Fake external services: the ASGI apps of `@sim.outside` (stand-ins), and `httpx.MockTransport` handlers.
 
-Each stand-in has a host with its name, which is never killed. These hosts and the observer have one copy of
-the program between them, so that promises can read the variables of a stand-in.
+Each stand-in runs on a host with its name, which is never killed. These hosts share one copy of the program
+with the host that checks invariants, so that an invariant can read a stand-in's variables.
 """
 
 from __future__ import annotations
@@ -34,27 +34,31 @@ from ..host import patched_tls
 from ..host.environment import Environment
 from ..host.patches import Patches
 from ..nodes import WIRE_PORT, connected
-from .aim import Hit
-from .observer import OBSERVER
+from .checks.promises import OBSERVER
+from .faults.aimed import AimedFault
 from .stage import Stage
 
 __all__ = ["outside_systems", "start_outside"]
 
-_REFUSED, _SLOW = "refuses a request", "is slow to begin"
-_LOST, _LATE = "loses its answer", "answers late"
-_DELAYED, _REPEATED, _DOUBLED = "sends late", "sends again later", "sends twice at once"
+_REFUSED = "refuses a request"
+_SLOW = "is slow to begin"
+_LOST = "loses its answer"
+_LATE = "answers late"
+_DELAYED = "sends late"
+_REPEATED = "sends again later"
+_DOUBLED = "sends twice at once"
 _WEBHOOK_ATTEMPTS = 100
 
 
 @contextmanager
 def outside_systems(stage: Stage) -> Generator[None, None, None]:
-    """Let HTTP clients reach stand-ins and fakes in the block, and refuse all other addresses."""
+    """Within the block, let HTTP clients reach the fake services, and refuse all unknown addresses."""
     stage.world.network.on_unknown = _refuse_address
     with closing(Patches()) as patches:
         if stage.declared.stand_ins:
             patched_tls.patch(patches, stage.declared.stand_ins)
         for httpx in filter(None, map(sys.modules.get, ("httpx", "httpx2"))):
-            fakes = _Fakes(stage, httpx)
+            fakes = _MockTransportFaults(stage, httpx)
             answers = {"handle_request": fakes.answer, "handle_async_request": fakes.answer_async}
             patches.simulate(httpx.MockTransport, answers)
         yield
@@ -62,16 +66,18 @@ def outside_systems(stage: Stage) -> Generator[None, None, None]:
 
 def _refuse_address(name: str) -> None:
     if name not in {NOWHERE, f"localhost:{WIRE_PORT}"}:
-        host = "its.host.name" if name.replace(".", "").isdigit() or ":" in name else name
+        is_address = name.replace(".", "").isdigit() or ":" in name
+        host = "its.host.name" if is_address else name
         what = f"a connection to {name}, which {own_place() or 'the program'} asks for,"
         raise refuse(what, f'declare a stand-in for it with @sim.outside("{host}")')
 
 
 async def start_outside(stage: Stage) -> list[str]:
-    """Start a host for each stand-in, and return their names once they listen."""
-    world, systems = stage.world, dict[str, _System]()
+    """Start a host for each `@sim.outside` service, and return the host names once they are listening."""
+    world = stage.world
+    systems = dict[str, _FakeService]()
     for name in stage.declared.stand_ins:
-        system = systems[name] = _System(stage, name)
+        system = systems[name] = _FakeService(stage, name)
         world.add_host(name).modules = world.add_host(OBSERVER).modules
         process = await world.start(name, system.main, systems)
         await asyncio.wait((system.listening, process.ended), return_when=asyncio.FIRST_COMPLETED)
@@ -79,14 +85,15 @@ async def start_outside(stage: Stage) -> list[str]:
     return list(systems)
 
 
-def _send_webhook(systems: dict[str, _System], deliver: partial[object]) -> None:
-    if (system := systems.get(socket.gethostname())) is None:
+def _send_webhook(systems: dict[str, _FakeService], deliver: partial[object]) -> None:
+    system = systems.get(socket.gethostname())
+    if system is None:
         raise refuse("a webhook from a promise", "send it from a stand-in")
     system.send_webhook(deliver)
 
 
-class _System:
-    """Serves one stand-in, and sends its webhooks."""
+class _FakeService:
+    """Serves one `@sim.outside` app over HTTP and sends its webhooks, injecting faults into both."""
 
     def __init__(self, stage: Stage, name: str) -> None:
         self.listening: asyncio.Future[None] = stage.world.loop.create_future()
@@ -94,7 +101,7 @@ class _System:
         self._name = name
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def main(self, systems: dict[str, _System]) -> None:
+    async def main(self, systems: dict[str, _FakeService]) -> None:
         stage = self._stage
         watch = stage.watch(self._name, client=True)
         async with connected(stage.engine, stage.trial.app, watch=watch) as app:
@@ -140,7 +147,8 @@ class _System:
 
     async def _serve(self, transport: asyncio.Transport, scope: Scope, receive: Receive, send: Send) -> None:
         world = self._stage.world
-        client, server = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        client = transport.get_extra_info("peername")
+        server = transport.get_extra_info("sockname")
         scope.update(scheme="http" if server[1] == 80 else "https", client=client, server=server)
         # The whole request is read first: it has its effect even if the caller gives up meanwhile.
         parts = [await receive()]
@@ -150,37 +158,41 @@ class _System:
             return
         caller = world.network.name_of(client[0])
         site = _site(self._name, scope["method"], scope["path"])
-        hit = None if caller == OBSERVER else self._draw(site, _REFUSED, _SLOW, _LOST, _LATE)
+        fault = None if caller == OBSERVER else self._draw(site, _REFUSED, _SLOW, _LOST, _LATE)
 
         async def read() -> AsgiMessage:
             return parts.pop(0) if parts else await receive()
 
         async def answer(message: AsgiMessage) -> None:
             if message["type"] == "http.response.start":
-                await _wait_if(hit, _LATE)
-            if not (hit and hit.action == _LOST):
+                await _wait_if(fault, _LATE)
+            if not (fault and fault.action == _LOST):
                 await send({"headers": (), **message})
 
-        if hit and hit.action == _REFUSED:
+        if fault and fault.action == _REFUSED:
             return  # Without an answer, the server hangs up.
-        await _wait_if(hit, _SLOW)
-        self._stage.notebook.activity += caller != OBSERVER
+        await _wait_if(fault, _SLOW)
+        if caller != OBSERVER:
+            self._stage.history.activity += 1
         await self._asgi(scope, read, answer)
 
-    def _draw(self, site: str, *actions: str) -> Hit | None:
-        return self._stage.aim.draw(self._name, site, actions)
+    def _draw(self, site: str, *actions: str) -> AimedFault | None:
+        return self._stage.injector.draw(self._name, site, actions)
 
     def send_webhook(self, deliver: partial[object]) -> None:
         """Begin to send a webhook. The caller may be a thread."""
         self._stage.world.loop.call_soon_threadsafe(self._begin, deliver, context=self._context.copy())
 
     def _begin(self, deliver: partial[object]) -> None:
-        hit = self._draw(f"webhook {getattr(deliver.func, '__name__', '')}", _DELAYED, _REPEATED, _DOUBLED)
-        delays_s: tuple[float, ...] = (0.0,)
-        if hit is not None:
-            delays_s = {_DELAYED: (hit.lasts_s,), _REPEATED: (0.0, hit.lasts_s), _DOUBLED: (0.0, 0.0)}[
-                hit.action
-            ]
+        fault = self._draw(f"webhook {getattr(deliver.func, '__name__', '')}", _DELAYED, _REPEATED, _DOUBLED)
+        if fault is None:
+            delays_s = [0.0]
+        elif fault.action == _DELAYED:
+            delays_s = [fault.lasts_s]
+        elif fault.action == _REPEATED:
+            delays_s = [0.0, fault.lasts_s]
+        else:
+            delays_s = [0.0, 0.0]
         for delay_s in delays_s:
             self._spawn(self._deliver(deliver, delay_s))
 
@@ -189,7 +201,7 @@ class _System:
         for attempt in range(_WEBHOOK_ATTEMPTS):
             try:
                 result: object = as_async(deliver.func)(*deliver.args, **deliver.keywords)
-                if inspect.isawaitable(result):  # That of a lambda need not be.
+                if inspect.isawaitable(result):  # A lambda may return a plain value.
                     await result
             except Exception as error:  # noqa: BLE001 - judged here
                 self._stage.exceptions.judge(error, "a webhook")
@@ -198,40 +210,39 @@ class _System:
                 return
 
 
-class _Fakes:
-    """Runs the handlers of `httpx.MockTransport` as another system would run them, and loses answers."""
+class _MockTransportFaults:
+    """Runs `httpx.MockTransport` handlers as if they were remote, and drops or delays some responses."""
 
     def __init__(self, stage: Stage, httpx: ModuleType) -> None:
         self._stage = stage
         self._httpx = httpx
 
     def answer(self, here: Environment, original: Any, transport: object, request: Any) -> object:
-        with _apart():
+        with _outside_execution():
             response = original(transport, request)
         self._draw(here, request, _LOST)
         return response
 
     async def answer_async(self, here: Environment, original: Any, transport: object, request: Any) -> object:
-        with _apart():
+        with _outside_execution():
             response = await original(transport, request)
         await _wait_if(self._draw(here, request, _LOST, _LATE), _LATE)
         return response
 
-    def _draw(self, here: Environment, request: Any, *actions: str) -> Hit | None:
-        """Return the fault that hits an answer. Raises `httpx.ReadError` if the answer is lost."""
+    def _draw(self, here: Environment, request: Any, *actions: str) -> AimedFault | None:
+        """Draw a fault for the response to `request`. Raises `httpx.ReadError` if the response is lost."""
         name = request.url.host
         site = _site(name, request.method, request.url.path)
-        hit = None if here.hostname == OBSERVER else self._stage.aim.draw(name, site, actions)
-        if hit and hit.action == _LOST:
-            raise self._httpx.ReadError("the answer was lost", request=request) from os_error(
-                errno.ECONNRESET
-            )
-        return hit
+        fault = None if here.hostname == OBSERVER else self._stage.injector.draw(name, site, actions)
+        if fault and fault.action == _LOST:
+            reset = os_error(errno.ECONNRESET)
+            raise self._httpx.ReadError("the answer was lost", request=request) from reset
+        return fault
 
 
 @contextmanager
-def _apart() -> Generator[None, None, None]:
-    """Leave the caller's execution, whose journal would hide that a fake is asked a second time."""
+def _outside_execution() -> Generator[None, None, None]:
+    """Run the block outside the caller's durable execution, whose journal would hide duplicate requests."""
     call = CURRENT.get(None)
     if call is None:
         yield
@@ -244,11 +255,11 @@ def _apart() -> Generator[None, None, None]:
 
 
 def _site(host: str, method: str, path: str) -> str:
-    """Return the site of a request. Parts of a path with digits are mostly ids, which would all be rare."""
+    """Name the fault site of an HTTP request. Path segments with digits, which are mostly ids, become `*`."""
     parts = ("*" if any(map(str.isdigit, part)) else part for part in path.split("/"))
     return f"{method} {host}{'/'.join(parts)}"
 
 
-async def _wait_if(hit: Hit | None, action: str) -> None:
-    if hit is not None and hit.action == action:
-        await asyncio.sleep(hit.lasts_s)
+async def _wait_if(fault: AimedFault | None, action: str) -> None:
+    if fault is not None and fault.action == action:
+        await asyncio.sleep(fault.lasts_s)

@@ -1,9 +1,9 @@
-"""One universe of an app: its nodes, its clients and a storm of faults; then every promise is checked.
+"""One simulation of an app: starts its nodes and clients, injects faults, and checks its invariants.
 
     for result in explore_pinned(Target(f"{__name__}:scenario", (Trial(app="shop:app"),)), requests): ...
 
 The hosts are `engine`, `node-1`, `node-2`, ..., one for each client of a workload, named after it, and
-`observer`, which looks at what the app declares with `always` and `eventually`.
+`observer`, which checks the app's `always` and `eventually` conditions.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from importlib import import_module
-from typing import Any
 
 from coterie._core.node import App
 from coterie._core.tasks.workflow import Workflow
@@ -25,46 +24,47 @@ from ..database import fake_redis
 from ..database.host import HOST
 from ..database.setup import make_template, own_database
 from ..host import django_project
-from ..host.deadlocks import blocked_for_good
+from ..host.deadlocks import find_deadlock
 from ..host.install import installed
 from ..host.patched_sets import compile_ahead
 from ..nodes import load_app, run_node
 from ..universes.universe import Inconclusive, Scenario, Violation
 from ..world import CLASSES, Members, World
-from .aim import AIMED
-from .broken import Broken
+from .checks.broken import BrokenPromise
+from .checks.exceptions import raise_failure
+from .checks.promises import OBSERVER, PromiseChecker
+from .checks.stuck_runs import SETTLE_S
 from .clients import WorkloadClient
-from .coverage import parts_of
-from .exceptions import raise_failure
-from .jumps import Jumps
-from .observer import OBSERVER, PromiseChecker
+from .faults.aimed import AIMED
+from .faults.swarm import faults_of, with_length
+from .faults.time_jumps import TimeJumps
+from .faults.upgrade import begin_with_old, upgrade
 from .outside import outside_systems, start_outside
-from .record import write_down
-from .runs import SETTLE_S
+from .recording.coverage import parts_of
+from .recording.trace_events import add_to_trace
 from .stage import Stage, plugins_for
-from .swarm import faults_of, with_length
 from .target import find_app
 from .trial import Trial
-from .upgrade import begin_with_old, upgrade
 
 __all__ = ["NETWORK_FAULTS", "scenario"]
 
 NETWORK_FAULTS = ("partition", "latency", "loss", "bandwidth", "fragment", "reset")
-"""The classes of faults that hit clients too. Clients are killed only at SQL commits: see `Aim.can_kill`."""
+"""The fault classes that also hit clients. For killing a client, see `FaultInjector.can_kill`."""
 
 
 def scenario(trial: Trial) -> Scenario:
     """Return the scenario for an app; raise `InvalidConfiguration` if it has no workload."""
     app = _import_program(trial)
-    declared, plugins = app.state(SimulationDeclarations), plugins_for(trial, app)
+    declared = app.state(SimulationDeclarations)
+    plugins = plugins_for(trial, app)
     parts = [*parts_of(app), *(part for plugin in plugins for part in plugin.parts(app))]
     template = make_template(trial, app)
     if declared.stand_ins:
         import_module("aiohttp.web")  # Once, and not in each universe.
 
-    async def universe(world: World) -> dict[str, Any]:
+    async def universe(world: World) -> dict[str, object]:
         stage = Stage(world, with_length(trial, app, world.tape), app, plugins)
-        jumps = Jumps(stage)
+        jumps = TimeJumps(stage)
         try:
             with (
                 stage.exceptions.listening(),
@@ -78,13 +78,13 @@ def scenario(trial: Trial) -> Scenario:
         finally:
             if world.trace.recording:
                 more = (noted for plugin in stage.plugins for noted in plugin.operations())
-                write_down(world, stage.notebook, more)
+                add_to_trace(world, stage.history, more)
 
     return universe
 
 
 def _import_program(trial: Trial) -> App:
-    """Import what all universes inherit, and return the app."""
+    """Import the app and its libraries once, before the simulations are forked, and return the app."""
     with installed():  # A function that a shared module keeps, as in `default=time.time`, must be simulated.
         app = find_app(trial.app)
         app.presence.load()
@@ -96,19 +96,18 @@ def _import_program(trial: Trial) -> App:
     return app
 
 
-async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
-    world, trial = stage.world, stage.trial
+async def _run(stage: Stage, jumps: TimeJumps) -> dict[str, object]:
+    world = stage.world
+    trial = stage.trial
     members = world.members = Members(world, trial.nodes, _node, stage)
-    clients = [
-        WorkloadClient(stage, index, number)
-        for index, declared in enumerate(stage.declared.workloads)
-        for number in range(declared.clients)
-    ]
-    stage.aim.clients.update(client.name for client in clients)
+    clients = _make_clients(stage)
+    stage.injector.clients.update(client.name for client in clients)
     observer = PromiseChecker(stage)
     begin_with_old(stage, [client.name for client in clients])
     await stage.engine.start()
-    outside = [*await start_outside(stage), *({HOST} & world.hosts.keys())]
+    outside = await start_outside(stage)
+    if HOST in world.hosts:
+        outside.append(HOST)
     await members.start()
     for client in clients:
         await world.start(client.name, client.main)
@@ -117,19 +116,7 @@ async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
     for plugin in stage.plugins:
         hosts += await plugin.start(members.first)
     async with _faults(stage, hosts, [*(client.name for client in clients), *outside]):
-        upgrading = asyncio.create_task(upgrade(stage)) if trial.old else None
-        for second in range(math.ceil(trial.duration_s)):
-            if (
-                _has_failed(stage, clients, observer)
-                or world.tape.stream(f"second/{second}").fraction() is None
-            ):
-                break
-            await asyncio.sleep(min(1.0, trial.duration_s - second))
-        if upgrading is not None:
-            if _has_failed(stage, clients, observer):
-                upgrading.cancel()
-            else:
-                await upgrading
+        await _run_fault_phase(stage, clients, observer)
     for name in members.first:
         world.revive(name)
     await _pass_time(stage, jumps, clients, observer)
@@ -138,9 +125,34 @@ async def _run(stage: Stage, jumps: Jumps) -> dict[str, Any]:
     if not _has_failed(stage, clients, observer):
         for plugin in stage.plugins:
             await plugin.settle()
-        await _final_look(stage, observer)
-    await _judge(stage, clients, observer)
+        await _final_check(stage, observer)
+    await _raise_first_failure(stage, clients, observer)
     return _statistics(stage, clients, observer)
+
+
+def _make_clients(stage: Stage) -> list[WorkloadClient]:
+    clients: list[WorkloadClient] = []
+    for index, declared in enumerate(stage.declared.workloads):
+        clients += [WorkloadClient(stage, index, number) for number in range(declared.clients)]
+    return clients
+
+
+async def _run_fault_phase(stage: Stage, clients: list[WorkloadClient], observer: PromiseChecker) -> None:
+    """Wait for the trial's duration or the first failure, while performing any rolling upgrade."""
+    world = stage.world
+    trial = stage.trial
+    upgrading = asyncio.create_task(upgrade(stage)) if trial.old else None
+    for second in range(math.ceil(trial.duration_s)):
+        if _has_failed(stage, clients, observer):
+            break
+        if world.tape.stream(f"second/{second}").fraction() is None:
+            break  # Shrinking has ended the fault phase here.
+        await asyncio.sleep(min(1.0, trial.duration_s - second))
+    if upgrading is not None:
+        if _has_failed(stage, clients, observer):
+            upgrading.cancel()
+        else:
+            await upgrading
 
 
 async def _node(stage: Stage) -> None:
@@ -151,23 +163,26 @@ async def _node(stage: Stage) -> None:
 
 @asynccontextmanager
 async def _faults(stage: Stage, hosts: list[str], clients: list[str]) -> AsyncGenerator[None, None]:
-    """Inject faults into the cluster, and those of the network into the clients as well."""
-    world, trial = stage.world, stage.trial
+    """Within the block, inject faults into `hosts`, and network faults into `clients` as well."""
+    world = stage.world
+    trial = stage.trial
     faults, intensity = faults_of(trial, world.tape)
-    on = tuple(name for name in faults if name in CLASSES)
-    near = tuple(name for name in on if name in NETWORK_FAULTS)
+    classes = tuple(name for name in faults if name in CLASSES)
+    network_classes = tuple(name for name in classes if name in NETWORK_FAULTS)
     async with AsyncExitStack() as stack:
-        if on:
+        if classes:
             most = max(1, round(intensity * trial.duration_s / 5))
-            storm = world.storm(trial.duration_s, classes=on, hosts=hosts, most=most, use_swarm=False)
+            storm = world.storm(trial.duration_s, classes=classes, hosts=hosts, most=most, use_swarm=False)
             await stack.enter_async_context(storm)
-        if near:
+        if network_classes:
             most = max(1, round(intensity * trial.duration_s / 20))
             everybody = [*hosts, *clients]
-            storm = world.storm(trial.duration_s, classes=near, hosts=everybody, most=most, use_swarm=False)
+            storm = world.storm(
+                trial.duration_s, classes=network_classes, hosts=everybody, most=most, use_swarm=False
+            )
             await stack.enter_async_context(storm)
         if AIMED in faults:
-            await stack.enter_async_context(stage.aim.active())
+            await stack.enter_async_context(stage.injector.active())
         yield
 
 
@@ -176,11 +191,11 @@ def _has_failed(stage: Stage, clients: list[WorkloadClient], observer: PromiseCh
 
 
 async def _pass_time(
-    stage: Stage, jumps: Jumps, clients: list[WorkloadClient], observer: PromiseChecker
+    stage: Stage, jumps: TimeJumps, clients: list[WorkloadClient], observer: PromiseChecker
 ) -> None:
     if jumps.most():
         if any(plugin.judges_before_jumps for plugin in stage.plugins):
-            await _judge_blocks(stage)
+            await _check_guarantees(stage)
         await jumps.run(
             lambda: any(each.running for each in clients), lambda: _has_failed(stage, clients, observer)
         )
@@ -201,9 +216,9 @@ async def _settle(stage: Stage, clients: list[WorkloadClient]) -> None:
     _check_locks(world)
     halfway_ns = round((began_s + stage.trial.settle_s / 2) * 1e9)
     for client in clients:
-        # One that still gets answers has much to do, or never ends. One that gets none is stuck.
-        if not client.ended and not stage.notebook.got_answer(client.name, halfway_ns):
-            await _judge_blocks(stage)
+        # A client that still gets responses has a long or endless workload, and is not stuck.
+        if not client.ended and not stage.history.has_succeeded_since(client.name, halfway_ns):
+            await _check_guarantees(stage)
             raise Violation(
                 f"the client {client.name} is stuck: it has got no answer "
                 f"in the last {stage.trial.settle_s / 2:g} s, although all faults are over",
@@ -216,7 +231,8 @@ async def _settle(stage: Stage, clients: list[WorkloadClient]) -> None:
 def _check_locks(world: World) -> None:
     for host in world.hosts.values():
         for process in host.running:
-            if places := blocked_for_good(process):
+            places = find_deadlock(process)
+            if places:
                 raise Violation(
                     f"the program on {host.name} waits for a lock that nobody will release, "
                     f"at {' and at '.join(places)}",
@@ -224,7 +240,7 @@ def _check_locks(world: World) -> None:
                 )
 
 
-async def _final_look(stage: Stage, observer: PromiseChecker) -> None:
+async def _final_check(stage: Stage, observer: PromiseChecker) -> None:
     observer.finish()
     limit_s = 60.0 + max((goal.within_s for goal in stage.declared.goals), default=0.0)
     if stage.app.declared(Workflow):
@@ -240,24 +256,25 @@ async def _final_look(stage: Stage, observer: PromiseChecker) -> None:
         ) from None
 
 
-async def _judge_blocks(stage: Stage) -> Broken | None:
-    """Raise the first broken promise of a block; return one that could not be judged."""
-    unsure = None
+async def _check_guarantees(stage: Stage) -> BrokenPromise | None:
+    """Run the plugins' checks. Raise the first violation, or else return the first inconclusive result."""
+    inconclusive = None
     for plugin in stage.plugins:
         broken = await plugin.judge()
         if broken is not None and not broken.inconclusive:
-            stage.notebook.witness = broken.witness
+            stage.history.witness = broken.witness
             raise Violation(broken.sentence, promise=broken.promise, witness=broken.text())
-        unsure = unsure or broken
-    return unsure
+        if inconclusive is None:
+            inconclusive = broken
+    return inconclusive
 
 
-async def _judge(stage: Stage, clients: list[WorkloadClient], observer: PromiseChecker) -> None:
-    """Raise the first broken promise. Those of the blocks come first: the app's depend on them."""
-    broken = await _judge_blocks(stage)
+async def _raise_first_failure(stage: Stage, clients: list[WorkloadClient], observer: PromiseChecker) -> None:
+    """Raise the first failure. Coterie's guarantees come first, since the app's invariants rely on them."""
+    broken = await _check_guarantees(stage)
     stage.exceptions.sweep()
     raise_failure(stage.exceptions.failed)
-    stage.world.check_processes()  # What was refused explains the promises that are broken after it.
+    stage.world.check_processes()  # An operation that the simulator refused explains later failures.
     _check_locks(stage.world)
     for client in clients:
         raise_failure(client.failed)
@@ -266,11 +283,11 @@ async def _judge(stage: Stage, clients: list[WorkloadClient], observer: PromiseC
         raise Inconclusive(f"{broken.promise}: {broken.sentence}")
 
 
-def _statistics(stage: Stage, clients: list[WorkloadClient], observer: PromiseChecker) -> dict[str, Any]:
-    book = stage.notebook
+def _statistics(stage: Stage, clients: list[WorkloadClient], observer: PromiseChecker) -> dict[str, object]:
+    history = stage.history
     return {
-        "operations": dict(Counter(noted.outcome for noted in (*book.operations, *book.merged))),
-        "calls": dict(Counter(call.outcome for call in book.calls)),
+        "operations": dict(Counter(noted.outcome for noted in (*history.operations, *history.merged))),
+        "calls": dict(Counter(call.outcome for call in history.calls)),
         "runs": {client.name: client.runs for client in clients},
         "worked": [each.workload for each in clients if each.has_worked],
         "refused": {each.workload: each.refusal for each in clients if each.refusal},

@@ -1,4 +1,4 @@
-"""The engine of one universe of an app, and all that collects evidence in it."""
+"""The state that the parts of one simulation share (`Stage`), and the hooks for extending it (`Plugin`)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from importlib import import_module
 from coterie._core.engines.memory.watches import MemoryWatch
 from coterie._core.kernel.operations import Observer
 from coterie._core.kernel.runtime import Block
-from coterie._core.node import App
+from coterie._core.node import App, Ports
 from coterie._core.ports.store import ChangeBatch
 from coterie.errors import InvalidConfiguration, Unsupported
 
@@ -19,25 +19,25 @@ from ..database.host import SimulatedDatabase
 from ..nodes import HostWatcher
 from ..standin import StandIn
 from ..world import World
-from .aim import Aim
-from .aimed_ports import aimed
-from .broken import Broken
-from .coverage import Coverage
-from .evidence import Noted
-from .exceptions import Exceptions
-from .notebook import Notebook
-from .recording import Gate, recorded
-from .swarm import ClientRhythm
+from .checks.broken import BrokenPromise
+from .checks.exceptions import ExceptionChecker
+from .faults.aimed import FaultInjector
+from .faults.ports import with_faults
+from .faults.swarm import ClientRhythm
+from .faults.workers import workers_block
+from .recording.coverage import Coverage
+from .recording.entries import RecordedOperation
+from .recording.history import SimulationHistory
+from .recording.observers import LockHolders, RunningHandlers, recorders
+from .recording.ports import Gate, recorded
+from .recording.writes import RecentWrites
 from .trial import Trial
-from .watching import Holders, UnderWay, recorders
-from .workers import workers_block
-from .writes import Writes
 
 __all__ = ["Plugin", "Stage", "plugins_for"]
 
 
 class Stage:
-    """What the nodes, clients and checks of one universe share."""
+    """The engine, history, fault injector and checkers that all hosts of one simulation share."""
 
     def __init__(self, world: World, trial: Trial, app: App, plugins: Iterable[type[Plugin]] = ()) -> None:
         self.world = world
@@ -46,60 +46,66 @@ class Stage:
         """The app with its declarations. Hosts run copies of their own, except in a Django project."""
         self.declared: SimulationDeclarations = app.state(SimulationDeclarations)
         self.engine: StandIn = StandIn(world, weak=trial.weak)
-        self.notebook: Notebook = Notebook(app.name, lambda: round(world.time * 1e9))
+        self.history: SimulationHistory = SimulationHistory(app.name, lambda: round(world.time * 1e9))
         self.workload_seed: int = world.tape.stream("workload").seed()
         self.gate: Gate = Gate()
-        self.rest: Gate = Gate()
-        """While it is closed, no run of a workload begins, and no look at promises."""
-        self.under_way: UnderWay = UnderWay(world.loop)
-        self.aim: Aim = Aim(world)
-        self.beat: ClientRhythm = ClientRhythm(world.tape)
-        self.writes: Writes = Writes(world, self.notebook)
-        self.exceptions: Exceptions = Exceptions(world, app, self.writes, is_upgrade=bool(trial.old))
+        """Closed during an invariant check, to hold back the clients' next requests."""
+        self.jump_gate: Gate = Gate()
+        """Closed during a time jump, so that no workload run and no invariant check starts."""
+        self.running_handlers: RunningHandlers = RunningHandlers(world.loop)
+        self.injector: FaultInjector = FaultInjector(world)
+        self.rhythm: ClientRhythm = ClientRhythm(world.tape)
+        self.writes: RecentWrites = RecentWrites(world, self.history)
+        self.exceptions: ExceptionChecker = ExceptionChecker(
+            world, app, self.writes, is_upgrade=bool(trial.old)
+        )
         self.coverage: Coverage = Coverage()
         self.parts: HostWatcher = HostWatcher(
             observers=(self.exceptions, self.coverage, *self.writes.observers),
             forgives=partial(self.exceptions.judge, part="a lifespan"),
         )
-        """Notes which parts of the program run on a host, and judges their exceptions."""
+        """The observers that record a host's code coverage and check its exceptions."""
         self.database: SimulatedDatabase | None = None
-        self._holders = Holders(self.engine.memory.store.snapshot)
-        self._changes = _Changes(self.engine, self.notebook.prefix)
+        self._holders = LockHolders(self.engine.memory.store.snapshot)
+        self._changes = _CommitCounter(self.engine, self.history.prefix)
         self.engine.memory.store.follow(self._changes)
         self.plugins: list[Plugin] = [kind(self) for kind in plugins]
 
     @property
     def changes(self) -> int:
         """A number that rises with each commit to the maps, or to the program's own database."""
-        return (
-            self._changes.count + self.world.sqlite.changes + (self.database.changes if self.database else 0)
-        )
+        count = self._changes.count + self.world.sqlite.changes
+        if self.database:
+            count += self.database.changes
+        return count
 
     def watch(self, host: str, *, client: bool = False, quiet: bool = False) -> HostWatcher:
-        """Return what reports the operations of `host` to the notebook."""
+        """Return the port wrappers, observers and components that instrument `host`.
+
+        A `client` is paused during invariant checks. A `quiet` host makes them, and gets no aimed faults.
+        """
         gate = self.gate if client else None
-        return HostWatcher(
-            lambda ports: recorded(
-                ports if quiet else aimed(ports, self.aim, host), self.notebook, host, gate=gate, quiet=quiet
-            ),
-            [
-                *recorders(host, self.notebook, self._holders),
-                *(each for plugin in self.plugins for each in plugin.observers(host)),
-                self.under_way,
-                *self.parts.observers,
-            ],
-            [
-                *(each for plugin in self.plugins for each in plugin.blocks()),
-                workers_block(self.world, self.aim, self.exceptions),
-            ],
-            self.parts.forgives,
-            # During an upgrade, one version may have to wait until the other has gone.
-            (Unsupported,) if self.trial.old else (Unsupported, InvalidConfiguration),
-        )
+
+        def wrap(ports: Ports) -> Ports:
+            if not quiet:
+                ports = with_faults(ports, self.injector, host)
+            return recorded(ports, self.history, host, gate=gate, quiet=quiet)
+
+        observers = recorders(host, self.history, self._holders)
+        for plugin in self.plugins:
+            observers.extend(plugin.observers(host))
+        observers += [self.running_handlers, *self.parts.observers]
+        blocks: list[type[Block]] = []
+        for plugin in self.plugins:
+            blocks.extend(plugin.blocks())
+        blocks.append(workers_block(self.world, self.injector, self.exceptions))
+        # During an upgrade, one version may have to wait until the other has gone.
+        fatal = (Unsupported,) if self.trial.old else (Unsupported, InvalidConfiguration)
+        return HostWatcher(wrap, observers, blocks, self.parts.forgives, fatal)
 
 
 class Plugin:
-    """Adds something to one universe: what an extension needs there, or further checks.
+    """The hooks by which an extension or a `--judges` module adds hosts and checks to a simulation.
 
     A module offers its subclass as `PLUGIN`. The methods are listed in the order in which they are called.
     """
@@ -116,11 +122,11 @@ class Plugin:
 
     @classmethod
     def prepare(cls, trial: Trial, app: App) -> None:
-        """Raise if the app cannot be simulated, and import what all universes will need."""
+        """Raise if the app cannot be simulated, and import modules before the simulations are forked."""
 
     @classmethod
     def parts(cls, app: App) -> Iterable[str]:
-        """Return more parts of the program, named as `coverage.parts_of` names them."""
+        """Return more names for the coverage report, such as `handler mail`. See `coverage.parts_of`."""
         return ()
 
     def observers(self, host: str) -> Iterable[Observer]:
@@ -128,7 +134,7 @@ class Plugin:
         return ()
 
     def blocks(self) -> Iterable[type[Block]]:
-        """Return further blocks for a node or a client."""
+        """Return additional components to open on each node and client."""
         return ()
 
     def edge_maps(self) -> str:
@@ -140,28 +146,28 @@ class Plugin:
         return ()
 
     def timers(self) -> Iterable[tuple[float, float | None]]:
-        """Return what must happen on time: when, in seconds since 1970, and its period if it repeats."""
+        """Return the timers that a time jump must not skip, as (Unix time, period or None)."""
         return ()
 
     async def before_jump(self) -> None:
-        """Wait for whatever must be finished before hours or months pass."""
+        """Wait for work that must finish before the simulated time skips hours or months."""
 
     async def settle(self) -> None:
-        """Wait for the hosts to agree, after the faults and before the last check of the promises."""
+        """Wait for the hosts to converge, after the faults and before the final invariant check."""
 
     async def finish(self, app: App) -> None:
-        """Wait for the remaining work, after the last check. This runs on the observer, with its `app`."""
+        """Wait for remaining work after the final invariant check. `app` is the checking host's copy."""
 
-    async def judge(self) -> Broken | None:
-        """Return the first guarantee that was broken, or else one that could not be judged."""
+    async def judge(self) -> BrokenPromise | None:
+        """Return the first violated guarantee, or else an inconclusive check, or else None."""
         return None
 
     def statistics(self) -> Mapping[str, object]:
-        """Return entries for the result of the universe. See `Progress.add`."""
+        """Return counters to add to the simulation's result. See `CampaignProgress.add`."""
         return {}
 
-    def operations(self) -> Iterable[Noted]:
-        """Return the operations for the diagram that are not in the notebook."""
+    def operations(self) -> Iterable[RecordedOperation]:
+        """Return operations that the plugin has recorded itself, to be shown in the diagram."""
         return ()
 
 
@@ -183,7 +189,7 @@ def plugins_for(trial: Trial, app: App) -> list[type[Plugin]]:
     return plugins
 
 
-class _Changes(MemoryWatch):
+class _CommitCounter(MemoryWatch):
     """Counts the commits to the maps."""
 
     __slots__ = ("count",)

@@ -1,4 +1,4 @@
-"""Finds the app to run, and says what it lacks."""
+"""Imports the app to simulate, and checks that it declares a workload."""
 
 from __future__ import annotations
 

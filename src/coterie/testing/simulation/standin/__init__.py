@@ -1,4 +1,4 @@
-"""Stand-in engines: a Store and a Log on a simulated host, with the anomalies that a test selects.
+"""A fake ("stand-in") engine: a Store and a Log on a simulated host, with optional anomalies.
 
     engine = StandIn(world)                                   # linearizable, loses nothing
     engine = StandIn(world, weak={Weakness.STALE_READS})      # an engine with that anomaly

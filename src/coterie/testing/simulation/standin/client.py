@@ -1,4 +1,4 @@
-"""A stand-in engine as the hosts use it: a client with its Store and its Log."""
+"""The client side of the simulated engine: its Store, Log and Rows ports."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from .server import StandInServer
 __all__ = ["StandIn", "StandInClient", "StandInLog", "StandInRows", "StandInStore"]
 
 _PROBE_S = 2.0
-"""After how much silence a watch asks whether the engine still feeds it."""
+"""After this long without a change, a watch checks that its subscription at the engine is still alive."""
 _WAIT_S = 1.0
-"""How long the engine waits for a record before it answers that there is none yet."""
+"""The duration of one long poll for new Log records."""
 
 
 class StandIn(StandInServer):
@@ -47,7 +47,7 @@ class StandIn(StandInServer):
 
 
 class StandInClient:
-    """`Engine` as one host sees it."""
+    """One host's client of the simulated engine, which implements `Engine`."""
 
     name = "simulated"
 
@@ -66,7 +66,7 @@ class StandInClient:
 
 
 class StandInStore:
-    """The stand-in's `Store`, over a connection."""
+    """A `Store` that calls the simulated engine over the simulated network."""
 
     def __init__(self, connection: EngineConnection) -> None:
         self._connection = connection
@@ -124,7 +124,7 @@ class StandInStore:
 
 
 class StandInWatch(Watch):
-    """The stand-in's `Watch`, over a connection: the engine sends batches in order while both are alive."""
+    """A `Watch` of the simulated engine. Batches of changes arrive in order over the simulated network."""
 
     def __init__(
         self, connection: EngineConnection, store: MemoryStore, prefix: str, known: dict[StandInWatch, None]
@@ -134,11 +134,11 @@ class StandInWatch(Watch):
         self._prefix = prefix
         self._known = known
         self._batches: deque[ChangeBatch] = deque()
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._error: BaseException | None = None
         self._closed = False
         self._task: asyncio.Task[None] | None = None
-        """The engine's side; it belongs to the engine's process."""
+        """The task in the engine's process that sends changes to this watch."""
 
     async def __anext__(self) -> ChangeBatch:
         if self._task is None and not self._closed and self._error is None:
@@ -148,10 +148,10 @@ class StandInWatch(Watch):
                 return self._batches.popleft()
             if self._error is not None:
                 raise self._error
-            self._news.clear()
+            self._changed.clear()
             try:
                 async with asyncio.timeout(_PROBE_S):
-                    await self._news.wait()
+                    await self._changed.wait()
             except TimeoutError:
                 await self._probe()
         raise StopAsyncIteration
@@ -174,10 +174,10 @@ class StandInWatch(Watch):
 
     def _arrive(self, batch: ChangeBatch) -> None:
         self._batches.append(batch)
-        self._news.set()
+        self._changed.set()
 
     async def _probe(self) -> None:
-        """Raise `Unavailable` unless the engine answers, and still feeds this watch."""
+        """Fail with `Unavailable` unless the engine responds and still sends changes to this watch."""
         process = self._connection.server.process
         alive = await self._connection.call(self._is_fed)
         if not alive or process is not self._connection.server.process:
@@ -188,22 +188,22 @@ class StandInWatch(Watch):
         return self._task is not None and not self._task.done() and scope is self._connection.server.scope
 
     def fail(self, error: BaseException) -> None:
-        """End the watch with `error`, after what has come."""
+        """Make the watch raise `error` once the batches already received have been consumed."""
         if self._error is None:
             self._error = error
-            self._news.set()
+            self._changed.set()
 
     async def aclose(self) -> None:
         self._closed = True
         self._known.pop(self, None)
-        self._news.set()
+        self._changed.set()
         task = self._task
         if task is not None and not task.done():
             self._connection.requests.send(task.cancel, lambda: True)
 
 
 class StandInLog:
-    """The stand-in's `Log`, over a connection."""
+    """A `Log` that calls the simulated engine over the simulated network."""
 
     def __init__(self, connection: EngineConnection) -> None:
         self._connection = connection
@@ -225,7 +225,7 @@ class StandInLog:
         return await self._connection.call(lambda: self._inner.read(topic, partition, offset, limit=limit))
 
     async def wait(self, topic: str, partition: int, offset: int) -> None:
-        async def up_to() -> bool:
+        async def poll() -> bool:
             try:
                 async with asyncio.timeout(_WAIT_S):
                     await self._inner.wait(topic, partition, offset)
@@ -233,7 +233,7 @@ class StandInLog:
                 return False
             return True
 
-        while not await self._connection.call(up_to):
+        while not await self._connection.call(poll):
             pass
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
@@ -250,12 +250,13 @@ class StandInLog:
 
 
 class StandInRows:
-    """The stand-in's `Rows`, over a connection."""
+    """A `Rows` port that calls the simulated engine over the simulated network."""
 
     place = "simulated rows"
 
     def __init__(self, connection: EngineConnection) -> None:
-        self._connection, self._inner = connection, connection.server.rows
+        self._connection = connection
+        self._inner = connection.server.rows
 
     async def read(self, key: str, *, quorum: bool) -> list[Row]:
         return await self._connection.call(lambda: self._inner.read(key, quorum=quorum))

@@ -1,4 +1,4 @@
-"""The connection of a host to a stand-in engine: calls over simulated links, with real outcomes."""
+"""A host's connection to the simulated engine, whose calls can be delayed, be lost or time out."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 _REQUEST_BYTES = 200
 _MAX_RETRY_S = 1.0
 _MAX_DELAY_S = 20.0
-"""TCP's back-off can hold up a connection for minutes after a short loss. A real client would reconnect."""
+"""Caps a message's delay. TCP's backoff can last minutes, but a real client would reconnect sooner."""
 
 
 class OneWayChannel:
@@ -40,7 +40,7 @@ class OneWayChannel:
         self._held = deque[tuple[Callable[[], object], Callable[[], bool]]]()
 
     def send(self, deliver: Callable[[], object], wanted: Callable[[], bool]) -> None:
-        """Call `deliver` in the world's scope when the message arrives."""
+        """Send a message. `deliver` is called on arrival, outside any host, if `wanted()` is still true."""
         now = self._loop.time()
         arrival = min(self._link.segment(now, _REQUEST_BYTES), now + _MAX_DELAY_S)
         arrival = self._last_arrival_s = max(arrival, self._last_arrival_s)
@@ -64,7 +64,7 @@ class OneWayChannel:
 
 
 class EngineConnection:
-    """Calls of one client. Each ends with a result, an error of the engine, or a timeout as `Unavailable`."""
+    """Sends one client's calls to the simulated engine. A call that times out raises `Unavailable`."""
 
     def __init__(self, server: StandInServer, source: Stack) -> None:
         self.server = server
@@ -101,7 +101,7 @@ class EngineConnection:
 
 
 class _Attempt:
-    """One call. The client of a weak engine sends it again by itself when its answer is lost."""
+    """One call to the engine. With `Weakness.REPEATED_WRITES`, a write is resent if its response is lost."""
 
     __slots__ = ("_connection", "_future", "_work", "_writes")
 
@@ -130,7 +130,7 @@ class _Attempt:
             self._future.set_exception(Unavailable(f"the engine {name!r} gave no answer", outcome=outcome))
 
     def _arrive(self) -> None:
-        """The request is at the engine."""
+        """Start serving a request that has reached the engine, or wait while it is down or leaderless."""
         server = self._connection.server
         process = server.process
         loop = server.world.loop
@@ -151,7 +151,7 @@ class _Attempt:
         """Run the work in the engine's process, and send the answer."""
         server = self._connection.server
         terms = server.terms
-        result: Any = None
+        result: object = None
         failure: Exception | None = None
         try:
             result = await self._work()

@@ -1,4 +1,4 @@
-"""The stand-in's `Rows`: three replicas that lag behind each other."""
+"""The simulated engine's `Rows` storage: three eventually consistent replicas."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from ..world import World
 __all__ = ["LaggingRows"]
 
 _Cell: TypeAlias = tuple[int, bool, bytes]
-"""A number, whether it is a removal, and the content. The greater one wins."""
+"""A row's state as (version number, is a tombstone, content). When replicas merge, the greater tuple wins."""
 _Cells: TypeAlias = dict[tuple[bytes, int], _Cell]
 
 
 class LaggingRows:
-    """A request reaches one or two replicas at once. A write reaches the others up to `lag_s` later."""
+    """Three replicas of rows. A write reaches one or two at once, and the others up to `lag_s` later."""
 
     def __init__(self, world: World, name: str, lag_s: float) -> None:
-        self._world, self._label, self._lag_s = world, f"rows/{name}", lag_s
+        self._world = world
+        self._label = f"rows/{name}"
+        self._lag_s = lag_s
         self._replicas = [defaultdict[str, _Cells](dict) for _ in range(3)]
 
     def _choose(self, key: str) -> list[_Cells]:
@@ -40,7 +42,8 @@ class LaggingRows:
         """Add and remove rows."""
         cells = [(row[:2], (row[2], False, row[3])) for row in added]
         cells += [(row[:2], (row[2], True, b"")) for row in removed]
-        loop, stream = self._world.loop, self._world.tape.stream(self._label)
+        loop = self._world.loop
+        stream = self._world.tape.stream(self._label)
         for rank, replica in enumerate(self._choose(key)):
             if rank < (2 if quorum else 1):
                 _merge(replica, cells)

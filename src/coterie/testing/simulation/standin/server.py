@@ -1,4 +1,4 @@
-"""The stand-in engine: the memory engine on a host, with the anomalies of real engines on demand."""
+"""The server side of the simulated engine: the memory engine, with optional anomalies of real engines."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SHORT_LEASE_S = 10.0
 _TICK_S = 0.1
 """How often expired leases are looked for, as in real engines."""
 _LAG_S = 0.5
-"""How far the replica of a weak engine lags behind, and at most those of `rows`."""
+"""The replication lag behind stale reads and lost writes, and the maximum lag of `LaggingRows`."""
 
 
 class Weakness(enum.StrEnum):
@@ -41,7 +41,7 @@ class Weakness(enum.StrEnum):
 
 
 class StandInServer:
-    """The side of a stand-in engine that runs on its own host.
+    """The server of the simulated engine, which runs on its own host.
 
     Unless it is weak, it loses no acknowledged write, even if its process or host dies. Its faults of the
     class `engine` are the loss of the leader, and lost answers to writes that were applied.
@@ -64,7 +64,7 @@ class StandInServer:
         self.memory: MemoryEngine = MemoryEngine(clock=self.host.clock.without_jumps())
         self.rows: LaggingRows = LaggingRows(world, name, _LAG_S)
         self.long_leases: dict[int, float] = {}
-        """When the leases that are not short end, by true time."""
+        """The simulated time at which each lease longer than `SHORT_LEASE_S` expires, by lease id."""
         self.terms: int = 0
         """Counts the leaders. A write that began under an earlier leader gets no answer."""
         self.process: Process | None = None
@@ -90,12 +90,12 @@ class StandInServer:
 
     @property
     def scope(self) -> ProcessScope | None:
-        """The scope of the process that runs now."""
+        """The event loop scope of the engine's latest process, or None before the engine starts."""
         return None if self.process is None else self.process.scope
 
     @property
     def leaderless_s(self) -> float:
-        """How long it will be before a leader answers."""
+        """The seconds until the engine has a leader again, or 0 if it has one."""
         return max(0.0, self._leaderless_until_s - self.world.time)
 
     @property
@@ -104,11 +104,14 @@ class StandInServer:
         return Weakness.REPEATED_WRITES in self.weak
 
     def loses_answer(self) -> bool:
-        """Draw whether the answer to a write gets lost."""
-        return self._losing is not None and self._losing[0].chance(self._losing[1])
+        """Randomly decide whether the response to a write is lost."""
+        if self._losing is None:
+            return False
+        stream, probability = self._losing
+        return stream.chance(probability)
 
     async def get(self, key: str) -> Entry | None:
-        """Read a key: as it is, or as the replica of a weak engine knows it."""
+        """Read a key. With `Weakness.STALE_READS`, the value comes from a lagging replica."""
         entry = await self.memory.store.get(key)
         if Weakness.STALE_READS in self.weak:
             return self._history.before(self.world.time - _LAG_S).get(key)
@@ -122,7 +125,7 @@ class StandInServer:
         return lease
 
     async def end_long_leases(self) -> None:
-        """End the leases whose time has run out in a jump."""
+        """Revoke the long leases that have expired during a time jump."""
         for lease in [lease for lease, end_s in self.long_leases.items() if end_s <= self.world.time]:
             del self.long_leases[lease]
             await self.memory.store.revoke(lease)
@@ -143,7 +146,7 @@ class StandInServer:
         return Injected(f"{share:.0%} of the answers of {self.name} to writes get lost", undo)
 
     def lose_leader(self, outage_s: float) -> None:
-        """Answer nothing for `outage_s`, not even pending calls. A weak engine also loses new writes."""
+        """Simulate a failover of `outage_s`. With `Weakness.LOST_WRITES`, the latest writes are undone."""
         self._leaderless_until_s = self.world.time + outage_s
         self.terms += 1
         if Weakness.LOST_WRITES in self.weak:
@@ -154,7 +157,8 @@ class StandInServer:
         store = self.memory.store
         before = self._history.before(since_s)
         for key in self._history.changed_after(since_s):
-            now, then = await store.get(key), before.get(key)
+            now = await store.get(key)
+            then = before.get(key)
             if now is not None and now.lease:
                 continue
             puts = () if then is None else (Put(key, then.value),)

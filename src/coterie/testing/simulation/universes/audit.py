@@ -1,4 +1,4 @@
-"""The audit of determinism: two runs of each universe, in different interpreters, must be the same.
+"""Checks determinism: two runs of each seed, in different interpreters, must be identical.
 
     for divergence in audit(Target("scenarios.py:main"), range(100), jobs=2):
         print(divergence)
@@ -24,7 +24,7 @@ _RECORD = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """Two runs of one seed that differ, and the first event that does, if the record shows it."""
+    """Two runs of one seed that differ, with their first differing events if the traces show them."""
 
     seed: int
     first: Result
@@ -50,10 +50,10 @@ def audit(
 ) -> Iterator[Divergence]:
     """Run every seed twice, and yield those whose runs differ."""
     requests = [UniverseRequest(seed=seed) for seed in seeds]
-    runs = [
-        {result.seed: result for result in explore_pinned(target, requests, settings, jobs=jobs)}
-        for _ in "12"
-    ]
+    runs = []
+    for _ in range(2):
+        results = explore_pinned(target, requests, settings, jobs=jobs)
+        runs.append({result.seed: result for result in results})
     for request in requests:
         first, second = (run[request.seed] for run in runs)
         if first.digest != second.digest or first.verdict is not second.verdict:
@@ -61,9 +61,10 @@ def audit(
 
 
 def _explain(target: Target, seed: int, settings: UniverseSettings | None) -> Divergence:
-    """Run a seed twice more, with a record, and find the first difference."""
+    """Run a seed twice more with its events recorded, and find the first difference."""
     request = UniverseRequest(seed=seed, record=_RECORD)
-    first, second = (run_pinned(target, request, settings) for _ in "12")
+    first = run_pinned(target, request, settings)
+    second = run_pinned(target, request, settings)
     for pair in zip((*first.record, None), (*second.record, None), strict=False):
         if pair[0] != pair[1]:
             return Divergence(seed, first, second, pair)

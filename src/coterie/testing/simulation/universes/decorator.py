@@ -25,7 +25,7 @@ import inspect
 import os
 import pickle
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
@@ -87,7 +87,7 @@ class _Spec:
     app: App | str | None
     settings: UniverseSettings
     bound: int
-    """How many arguments come before the world: 1 for a method."""
+    """How many parameters of the test precede `world`: 1 for a method's `self`, otherwise 0."""
 
 
 def universe(
@@ -134,7 +134,8 @@ def universe(
 
 def scenario_of(spec: _Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Scenario:
     """Return the scenario that runs a test with its remaining arguments, such as fixtures."""
-    before, after = args[: spec.bound], args[spec.bound :]
+    before = args[: spec.bound]
+    after = args[spec.bound :]
 
     async def scenario(world: World) -> Any:
         if spec.app is None:
@@ -175,7 +176,8 @@ def _spec_at(module: str, path: str) -> _Spec:
 
 def _target(run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Target | None:
     """Return the `Target` by which a fresh interpreter can import the test, or None if it cannot."""
-    module, path = run.__module__, run.__qualname__
+    module = run.__module__
+    path = run.__qualname__
     try:
         pickle.dumps((args, kwargs))
         if not _importable(module) or _spec_at(module, path) is not run.__universe__:
@@ -216,21 +218,22 @@ def _run(spec: _Spec, run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -
         return _explain(investigate(run_one, failing, budget=budget), spec, options)
 
 
-def _first_failure(spec: _Spec, options: PytestOptions, explore_some: Any) -> Result | None:
+def _first_failure(
+    spec: _Spec, options: PytestOptions, explore_some: Callable[..., Generator[Result, None, None]]
+) -> Result | None:
     """Run universes until one fails, starting with the seeds that failed last time."""
     first = options.seed or 0
     known = options.failed if options.seed is None else ()
     seeds = dict.fromkeys([*known, *range(first, first + (options.universes or spec.universes))])
     jobs = options.jobs or os.cpu_count() or 1
-    with contextlib.closing(
-        explore_some([UniverseRequest(seed=seed) for seed in seeds], jobs=jobs)
-    ) as results:
+    requests = [UniverseRequest(seed=seed) for seed in seeds]
+    with contextlib.closing(explore_some(requests, jobs=jobs)) as results:
         for result in results:
             failed = result.verdict is not Verdict.OK
             if failed or result.seed in known:
                 options.remember(result.seed, failed)
             if failed:
-                return result  # type: ignore[no-any-return]
+                return result
     return None
 
 

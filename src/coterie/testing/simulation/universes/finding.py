@@ -1,4 +1,4 @@
-"""Investigates a universe that failed: does it repeat, which smaller one fails alike, what happened in it?"""
+"""Investigates a failed simulation: checks that it is reproducible, shrinks it, and records its events."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ _EVENTS = 200_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShrunkFailure:
-    """A universe that failed, made small."""
+    """A failed simulation, before and after shrinking."""
 
     first: Result
-    """As it was found."""
+    """The failure as it was first found, before shrinking."""
     result: Result
-    """The smallest that breaks the same promise, with its record."""
+    """The smallest simulation found that fails in the same way, with its recorded events."""
     runs: int
-    """How many universes it took to make it small."""
+    """How many simulations were run during shrinking."""
     repeatable: bool
-    """Whether a second run of it had the same hash."""
+    """Whether running the simulation again gave the same trace hash."""
 
 
 def record(run: Runner, result: Result) -> Result:
@@ -34,14 +34,15 @@ def record(run: Runner, result: Result) -> Result:
 
 
 def investigate(run: Runner, failing: Result, *, budget: int, on_run: OnRun | None = None) -> ShrunkFailure:
-    """Run a universe that failed again, make it small in at most `budget` runs, and record it.
+    """Reproduce a failed simulation, shrink it in at most `budget` runs, and record its events.
 
     `on_run` is called as by `shrink`. Ctrl-C ends only the search for a smaller universe.
     """
-    if failing.promise == "hung":  # It has said where, and each further run would take all of its time.
+    if failing.promise == "hung":  # The stack is already known, and each rerun would last until the timeout.
         return ShrunkFailure(first=failing, result=failing, runs=0, repeatable=True)
-    shrunk, repeatable = Shrunk(failing, 0), True
-    # Without a budget, the run for the record is the one that shows whether it repeats.
+    shrunk = Shrunk(failing, 0)
+    repeatable = True
+    # Without a budget, the recording run alone shows whether the failure is reproducible.
     with suppress(KeyboardInterrupt):
         again = run(UniverseRequest(seed=failing.seed, edits=failing.edits)) if budget else failing
         repeatable = again.digest == failing.digest and again.promise == failing.promise

@@ -27,7 +27,7 @@ from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from operator import attrgetter
 from pathlib import Path
-from types import TracebackType
+from types import ModuleType, TracebackType
 from typing import Any, BinaryIO, Self
 
 from coterie.errors import InvalidArgument
@@ -73,7 +73,7 @@ class Target:
         return scenario
 
 
-def _module_of_file(path: Path) -> Any:
+def _module_of_file(path: Path) -> ModuleType:
     """Import a file under its own name, with its folder on `sys.path` as for `python file.py`."""
     name = path.stem
     loaded = sys.modules.get(name)
@@ -166,7 +166,8 @@ class ForkServer:
             raise SimulationError(f"the process that runs the universes {ending}") from None
 
     def _kill(self) -> None:
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return
         with contextlib.suppress(ProcessLookupError):
@@ -196,7 +197,7 @@ That includes the imports of `.pth` files, so the interpreter starts without `si
 """
 
 
-def _start(path: Iterable[str]) -> Any:
+def _start(path: Iterable[str]) -> subprocess.Popen[bytes]:
     """Start a fork server in its own process group, so that only its parent receives Ctrl-C."""
     environment = {**os.environ, "PYTHONHASHSEED": "0", "TZ": "UTC", "PYTHONUNBUFFERED": "1"}
     environment["PYTHONPATH"] = os.pathsep.join(folder for folder in path if folder)
@@ -232,7 +233,8 @@ def main() -> None:
     os.dup2(2, 1)  # Output that the application prints during import must not be mistaken for a result.
     target, settings = pickle.load(sys.stdin.buffer)  # noqa: S301 - from our own parent
     _fix_entropy()
-    patched_locks.patch(patches := Patches())  # The application creates some locks at import time.
+    patches = Patches()
+    patched_locks.patch(patches)  # The application creates some locks at import time.
     patches.replace_imported()
     # Turn randomization back on for subprocesses, because the seal recognises them by their addresses.
     if sys.platform == "linux":

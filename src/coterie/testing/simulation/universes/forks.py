@@ -1,4 +1,4 @@
-"""Universes in forked processes: isolated from each other, several at once, killed when they hang."""
+"""Runs each simulation in a forked process, for isolation and parallelism, and kills those that hang."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import FrameType
-from typing import Any, TypeVar
+from typing import IO, TypeVar
 
 from ...postgres.linux import die_with_parent
 from ..errors import SimulationError
@@ -39,9 +39,9 @@ __all__ = ["explore", "how_it_ended", "run_forked", "run_sealed"]
 T = TypeVar("T")
 
 _OUTPUT_BYTES = 64 * 1024
-_LAST_WORDS_S = 3.0
-"""How long a universe that hangs may take to say where."""
-_PATIENCE = 5
+_HANG_REPORT_S = 3.0
+"""How long a hung simulation gets to report its stack before it is killed."""
+_REAL_TIME_FACTOR = 5
 """A universe's real-time limit, as a multiple of `UniverseSettings.timeout_s`: the machine may be busy."""
 
 
@@ -50,20 +50,20 @@ class _Child:
     pid: int
     request: UniverseRequest
     pipe: int
-    output: Any
+    output: IO[bytes]
     timeout_s: float
     began_s: float
     received: bytearray
-    asked: bool = False
-    """Whether it was asked where it hangs. It has a few seconds more to say so."""
+    has_timed_out: bool = False
+    """Whether the child has timed out and was sent SIGXCPU, which makes it report its stack."""
 
     def left_s(self) -> float:
-        """Return how long it may still take: see `UniverseSettings.timeout_s`."""
+        """Return the seconds until the child exceeds its CPU or real time limit."""
         # Only Linux tells the processor time of another process: clock_getcpuclockid(3).
         used_s = time.clock_gettime(~self.pid << 3 | 2) if sys.platform == "linux" else 0.0
         real_s = time.monotonic() - self.began_s
-        more_s = _LAST_WORDS_S if self.asked else 0.0
-        return min(self.timeout_s + more_s - used_s, _PATIENCE * self.timeout_s + more_s - real_s)
+        more_s = _HANG_REPORT_S if self.has_timed_out else 0.0
+        return min(self.timeout_s + more_s - used_s, _REAL_TIME_FACTOR * self.timeout_s + more_s - real_s)
 
 
 def run_forked(
@@ -75,9 +75,10 @@ def run_forked(
 
 
 def run_sealed(function: Callable[[], T]) -> T:
-    """Return or raise what `function` does, which imports a program. It runs in a sealed fork."""
+    """Call `function` in a fork that cannot reach real servers, and return its result or raise its error."""
     answer = tempfile.TemporaryFile()  # noqa: SIM115 - the parent reads it when the child has ended
-    if (pid := _split()) == 0:
+    pid = _fork_process()
+    if pid == 0:
         try:
             try:
                 with importing():
@@ -89,7 +90,8 @@ def run_sealed(function: Callable[[], T]) -> T:
         finally:
             os._exit(1)
     with answer:
-        if status := os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]):
+        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        if status:
             raise SimulationError(f"the process that imports the program {how_it_ended(status)}")
         answer.seek(0)
         found: T = pickle.load(answer)  # noqa: S301 - from our own child
@@ -99,7 +101,7 @@ def run_sealed(function: Callable[[], T]) -> T:
 
 
 def how_it_ended(status: int) -> str:
-    """Return the rest of a sentence about a process that has died. A negative `status` is a signal."""
+    """Describe a process's exit, as in "died with status 1". A negative `status` is a signal."""
     if status == -signal.SIGSYS:  # The thread takes no signals, so the seal could not say more.
         return "was stopped: a thread of a C library has tried to reach a real server"
     return f"died with status {status}"
@@ -115,8 +117,8 @@ def explore(
 ) -> Generator[Result, None, None]:
     """Run universes in forked processes, `jobs` at a time; yield their results as they come.
 
-    Closing the iterator ends what is under way. So does the end of the pipe `lifeline`, to which nobody may
-    write meanwhile; that raises `EOFError`.
+    Closing the iterator kills the running universes. `lifeline` is the descriptor of an idle pipe: when its
+    other end is closed, the universes are killed too, and `EOFError` is raised.
     """
     settings = settings or UniverseSettings()
     waiting = iter(requests)
@@ -146,7 +148,8 @@ def _collect(children: dict[int, _Child], selector: selectors.BaseSelector) -> I
     wait_s = max(0.0, min(child.left_s() for child in children.values()))
     finished: list[_Child] = []
     for key, _ in selector.select(wait_s):
-        if (child := children.get(key.fd)) is None:
+        child = children.get(key.fd)
+        if child is None:
             raise EOFError("nobody waits for these universes any more")
         data = os.read(key.fd, 1 << 20)
         if data:
@@ -154,17 +157,17 @@ def _collect(children: dict[int, _Child], selector: selectors.BaseSelector) -> I
         else:
             finished.append(child)
     late = [each for each in children.values() if each not in finished and each.left_s() <= 0]
-    hung = [each for each in late if each.asked]
+    hung = [each for each in late if each.has_timed_out]
     for child in late:
-        os.kill(child.pid, signal.SIGKILL if child.asked else signal.SIGXCPU)
-        child.asked = True
+        os.kill(child.pid, signal.SIGKILL if child.has_timed_out else signal.SIGXCPU)
+        child.has_timed_out = True
     for child in finished + hung:
         selector.unregister(child.pipe)
         del children[child.pipe]
         yield _result(child, hung=child in hung)
 
 
-def _split() -> int:
+def _fork_process() -> int:
     sys.stdout.flush()
     sys.stderr.flush()
     parent = os.getpid()
@@ -180,7 +183,8 @@ def _split() -> int:
 def _fork(scenario: Scenario, request: UniverseRequest, settings: UniverseSettings) -> _Child:
     reading, writing = os.pipe()
     output = tempfile.TemporaryFile()  # noqa: SIM115 - the parent reads it when the child has ended
-    if (pid := _split()) == 0:
+    pid = _fork_process()
+    if pid == 0:
         status = 1
         try:
             os.close(reading)
@@ -208,15 +212,15 @@ def _child(scenario: Scenario, request: UniverseRequest, settings: UniverseSetti
     def follow(world: World) -> None:
         def hung(_number: int, frame: FrameType | None) -> None:
             with outside():
-                _tell(result_of_hang(world, request, frame), pipe)
+                _send_result(result_of_hang(world, request, frame), pipe)
                 os._exit(0)
 
         signal.signal(signal.SIGXCPU, hung)
 
-    _tell(run_universe(scenario, request, settings, on_world=follow), pipe)
+    _send_result(run_universe(scenario, request, settings, on_world=follow), pipe)
 
 
-def _tell(result: Result, pipe: int) -> None:
+def _send_result(result: Result, pipe: int) -> None:
     try:
         data = pickle.dumps(result)
     except Exception:  # noqa: BLE001 - whatever the scenario has returned
@@ -225,7 +229,7 @@ def _tell(result: Result, pipe: int) -> None:
 
 
 def _write(data: bytes, pipe: int) -> None:
-    """Write the last words of a fork, and what it has printed."""
+    """Flush the standard streams of a forked child, and write all of `data` to the descriptor `pipe`."""
     with contextlib.suppress(OSError, ValueError):
         sys.stdout.flush()
         sys.stderr.flush()

@@ -32,13 +32,13 @@ Runner = Callable[[UniverseRequest], Result]
 OnRun = Callable[[int, Result], object]
 
 _DRAWS_OF_A_FAULT = 8
-"""How many draws of each fault the search tries to calm. No class of fault has more that matter."""
+"""How many of each fault's random draws shrinking tries to simplify. No fault has more that matter."""
 
 _RUNS_FOR_ANOTHER_WORKLOAD = 25
 """One in this many runs of the budget is spent on trying a different workload without any faults."""
 
 _NOISE = ("link/*", "dns/*", "disk/*", "schedule", "collide/*")
-"""The streams that are neither faults nor entropy."""
+"""The random streams that only vary timing and ordering, such as link latency and task scheduling."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,19 +126,23 @@ def _remove_all_faults(search: _Search) -> None:
         calm = search.best.edits.calm([*_labels_of_faults(search.best), "fault*", "aim/*"])
         count = search.budget // _RUNS_FOR_ANOTHER_WORKLOAD
         others = (calm.with_edit("workload", Edit(None, {0: number / count})) for number in range(count))
-        any(map(search.attempt, (calm, *others)))
+        for edits in (calm, *others):
+            if search.attempt(edits):
+                return
 
 
 def _shorten(search: _Search, *, halving: bool = True) -> None:
     """End the workload at the time of the failure or, with `halving`, as early as bisection allows."""
-    low, high = 0, sum(label.startswith("second/") for label in search.best.labels)
+    low = 0
+    high = sum(label.startswith("second/") for label in search.best.labels)
     if high and not halving:
         search.attempt(search.best.edits.calm([f"second/{high}"]))
     while halving and low + 1 < high:
         middle = (low + high) // 2
-        low, high = (
-            (low, middle) if search.attempt(search.best.edits.calm([f"second/{middle}"])) else (middle, high)
-        )
+        if search.attempt(search.best.edits.calm([f"second/{middle}"])):
+            high = middle
+        else:
+            low = middle
 
 
 def _remove_first_runs(search: _Search) -> None:
@@ -147,10 +151,15 @@ def _remove_first_runs(search: _Search) -> None:
     An aimed fault has the label `aim/<site>/<n>`, and hits the n-th visit to its site. Removing runs removes
     visits, so the fault must be renumbered.
     """
-    best, runs = search.best, runs_of(search.best)
+    best = search.best
+    runs = runs_of(search.best)
     aimed = [label for label in _labels_of_faults(best) if label.startswith("aim/")]
-    before = [label for label in best.labels[: best.labels.index(aimed[0])] if label in runs] if aimed else []
-    for kept in (count for count in (1, 2, 3, 4, 6, 9, 14) if count < len(before)):
+    if not aimed:
+        return
+    before = [label for label in best.labels[: best.labels.index(aimed[0])] if label in runs]
+    for kept in (1, 2, 3, 4, 6, 9, 14):
+        if kept >= len(before):
+            return
         gone = best.labels[: best.labels.index(before[-kept])]
         visits = Counter(label.rpartition("/")[0] for label in gone)
         edits = best.edits.calm([*before[:-kept], *aimed])
@@ -165,13 +174,18 @@ def _remove_first_runs(search: _Search) -> None:
 
 def _remove_runs(search: _Search) -> None:
     """Remove whole clients, then ever smaller groups of runs, using at most half of the remaining budget."""
-    edits, last_run = search.best.edits.calm(["run/*"]), (search.runs + search.budget) // 2
+    edits = search.best.edits.calm(["run/*"])
+    last_run = (search.runs + search.budget) // 2
 
     def remove(group: list[str]) -> bool:
-        runs, kept = runs_of(search.best), edits
+        runs = runs_of(search.best)
+        kept = edits
         for label in runs:
-            kept = kept if label in group else kept.with_edit(label, Edit(None))
-        return search.runs < last_run and not set(group).isdisjoint(runs) and search.attempt(kept)
+            if label not in group:
+                kept = kept.with_edit(label, Edit(None))
+        if search.runs >= last_run or set(group).isdisjoint(runs):
+            return False
+        return search.attempt(kept)
 
     for client in dict.fromkeys(label.split("/")[1] for label in runs_of(search.best)):
         remove([label for label in runs_of(search.best) if label.split("/")[1] == client])
@@ -179,12 +193,14 @@ def _remove_runs(search: _Search) -> None:
     while size >= 1:
         runs = runs_of(search.best)
         removed = [remove(runs[start : start + size]) for start in range(0, len(runs), size)]
-        size = size // 2 or any(removed)  # Keep trying single runs as long as that removes any.
+        if size > 1 or not any(removed):  # Keep trying single runs as long as that removes any.
+            size //= 2
 
 
 def _begin_earlier(search: _Search) -> None:
     """Remove the pauses before skipped runs: all of them, or else those before the first remaining run."""
-    labels, runs = search.best.labels, runs_of(search.best)
+    labels = search.best.labels
+    runs = runs_of(search.best)
     for end in (*runs[-1:], *runs[:1]):
         idle = [
             label for label in labels[: labels.index(end)] if label.startswith("run/") and label not in runs
@@ -211,11 +227,11 @@ def _remove_faults(search: _Search) -> None:
         groups = [labels[start : start + size] for start in range(0, len(labels), size)]
         removed = [search.attempt(search.best.edits.calm(group)) for group in groups]
         if not any(removed) or size > len(search.best.fired):
-            size = min(size, max(1, len(search.best.fired))) // 2 if size > 1 else 0
+            size = min(size, len(search.best.fired)) // 2
 
 
 def _calm_noise(search: _Search) -> None:
-    """Calm the noise streams: all together, or else kind by kind, or else one by one."""
+    """Remove random timing variation: all of it, or else kind by kind, or else stream by stream."""
     if search.attempt(search.best.edits.calm(_NOISE)):
         return
     for kind in _NOISE:
@@ -226,7 +242,7 @@ def _calm_noise(search: _Search) -> None:
 
 
 def _remove_faults_with_noise(search: _Search) -> None:
-    """Remove single faults, alone or together with link noise or all noise, until none can be removed."""
+    """Remove single faults, alone or together with random timing variation, until none can be removed."""
     removed = True
     while removed:
         removed = any(
@@ -237,7 +253,7 @@ def _remove_faults_with_noise(search: _Search) -> None:
 
 
 def _calm_draws(search: _Search) -> None:
-    """Calm single draws of each fault, giving the first choice or the shortest duration.
+    """Replace single random draws of each fault with the first choice or the shortest duration.
 
     Draw 0 is skipped, because it decides whether the fault happens at all.
     """

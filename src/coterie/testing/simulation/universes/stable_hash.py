@@ -1,4 +1,4 @@
-"""Hashes that are the same on every machine, so that sets are walked through in the same order.
+"""Makes object hashes the same on every machine, so that sets are iterated in the same order.
 
 Python hashes most objects by their address, which depends on all that the interpreter has done before, down
 to the length of the working directory's name. `install` lets it count them instead. That must happen before
@@ -15,9 +15,9 @@ from collections.abc import Callable
 __all__ = ["install", "restart"]
 
 _FIRST = 1 << 40
-"""A multiple of the size of any set: so the order in a universe does not depend on what was hashed before."""
+"""Where hash numbers restart in a simulation: a multiple of any set's table size, above all earlier ones."""
 _TP_HASH = 15 * ctypes.sizeof(ctypes.c_void_p)
-"""Where a type has the function for its hash: `tp_hash` in CPython's object.h."""
+"""The byte offset of `tp_hash` in CPython's `PyTypeObject`."""
 
 
 class _Reference(weakref.ref):  # type: ignore[type-arg]
@@ -26,7 +26,7 @@ class _Reference(weakref.ref):  # type: ignore[type-arg]
 
 
 _numbers: dict[int, tuple[int, object]] = {}
-"""By the address of an object: its number, and a reference to it."""
+"""Maps an object's `id()` to its assigned hash and a reference to the object."""
 _count = [0]
 _kept: list[object] = []
 
@@ -56,7 +56,7 @@ def _hash_method(method: types.MethodType) -> int:
 
 
 def install() -> None:
-    """Hash objects by their number: those of new classes, and functions, methods and futures."""
+    """Replace address-based hashes with a counter, for functions, methods, futures and new classes."""
     attributes = gc.get_referents(object.__dict__)[0]
     attributes["__hash__"] = _hash
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(object))
@@ -73,6 +73,6 @@ def _set_hash(kind: type, function: Callable[..., int]) -> None:
 
 
 def restart() -> None:
-    """Begin a universe: what is hashed from here on has the same numbers in every run."""
+    """Reset the hash counter at the start of a simulation, so that every run assigns the same hashes."""
     if _count[0]:
         _count[0] = _FIRST

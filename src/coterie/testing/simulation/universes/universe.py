@@ -17,7 +17,7 @@ import gc
 import sys
 import time
 import traceback
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
@@ -126,7 +126,7 @@ class Result:
     events: int = 0
     cpu_s: float = 0.0
     labels: tuple[str, ...] = ()
-    """The streams of the tape that were drawn from."""
+    """The names of the random streams that the simulation drew from."""
     output: str = ""
     """The application's printed output, possibly only its last part."""
     record: tuple[TraceEvent, ...] = ()
@@ -197,7 +197,8 @@ def result_of(world: World, request: UniverseRequest, verdict: Verdict, **more: 
 
 def result_of_hang(world: World, request: UniverseRequest, frame: FrameType | None) -> Result:
     """Return the result of a hung universe, with its current stack and the places where its tasks wait."""
-    if (thread := world.loop.has_turn) is not None:
+    thread = world.loop.has_turn
+    if thread is not None:
         frame = sys._current_frames().get(thread.ident, frame)  # noqa: SLF001 - the way to a thread's line
     stack = "".join(traceback.format_stack(frame))
     own = without_simulator(stack).rstrip()
@@ -213,7 +214,7 @@ def result_of_hang(world: World, request: UniverseRequest, frame: FrameType | No
 
 
 @contextlib.contextmanager
-def _deterministic_collection() -> Any:
+def _deterministic_collection() -> Iterator[None]:
     """Disable garbage collection during a universe, since the tape does not control when finalizers run."""
     enabled = gc.isenabled()
     gc.disable()
@@ -229,7 +230,8 @@ def _judge(error: BaseException) -> tuple[Verdict, dict[str, str]]:
     if isinstance(error, ProcessFailed) and isinstance(error.__cause__, (AssertionError, SimulationError)):
         error = error.__cause__  # An assertion that fails on a host counts as a failure of the scenario.
     if isinstance(error, Violation):
-        promise, detail = error.promise or "promise", error.witness or trace
+        promise = error.promise or "promise"
+        detail = error.witness or trace
         return Verdict.VIOLATED, {"message": str(error), "promise": promise, "detail": detail}
     if isinstance(error, AssertionError):
         where = traceback.extract_tb(error.__traceback__)[-1]

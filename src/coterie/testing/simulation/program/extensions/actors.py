@@ -12,7 +12,7 @@ from ..stage import Plugin, Stage
 __all__ = ["PLUGIN"]
 
 
-class _Answers(Observer):
+class _MessageCounter(Observer):
     kinds: frozenset[str] = frozenset({"message"})
     count = 0
 
@@ -24,10 +24,10 @@ class _Answers(Observer):
 class _Actors(Plugin):
     def __init__(self, stage: Stage) -> None:
         super().__init__(stage)
-        self._answers = _Answers()
+        self._messages = _MessageCounter()
 
     def observers(self, host: str) -> Iterable[Observer]:
-        return [self._answers]
+        return [self._messages]
 
     def timers(self) -> Iterable[tuple[float, float | None]]:
         stored = self.stage.engine.memory.store.snapshot(f"{self.stage.app.name}/actor/reminder/")
@@ -35,7 +35,7 @@ class _Actors(Plugin):
         return [(each.next_attempt, each.every_s) for each in reminders if not each.parked]
 
     def statistics(self) -> Mapping[str, object]:
-        return {"messages": self._answers.count}
+        return {"messages": self._messages.count}
 
 
 PLUGIN = _Actors

@@ -21,13 +21,13 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import ChangeBatch
 from coterie.errors import CoterieError
 from coterie.events import Subscription
+from coterie.events.consuming.handling import Delivery
 from coterie.events.events import ID, header, read_outgoing
-from coterie.events.handling import Delivery
-from coterie.events.keys import TopicKeys
+from coterie.events.storage.keys import TopicKeys
 
-from ..evidence import Noted
-from ..notebook import Notebook
-from ..runs import SETTLE_S
+from ..checks.stuck_runs import SETTLE_S
+from ..recording.entries import RecordedOperation
+from ..recording.history import SimulationHistory
 from ..stage import Plugin, Stage
 
 __all__ = ["PLUGIN", "EventLedger", "Events", "Handled", "Published"]
@@ -38,16 +38,16 @@ _HANDLING: ContextVar[Operation | None] = ContextVar("coterie_handling", default
 class Published(NamedTuple):
     """Events that were published together."""
 
-    noted: Noted
+    noted: RecordedOperation
     records: Sequence[Record]
     route: str
-    """`direct`, `outbox` or `delayed`. Order is promised within each of the first two."""
+    """How the events were sent: `direct`, `outbox` or `delayed`. The first two each preserve order."""
 
 
 class Handled(NamedTuple):
     """A call of a handler (`handle`), the commit of its transaction (`commit`), or a `dead-letter`."""
 
-    noted: Noted
+    noted: RecordedOperation
     partition: int
     offsets: Sequence[int]
 
@@ -58,32 +58,32 @@ class Handled(NamedTuple):
 
 
 class EventLedger(MemoryWatch):
-    """The evidence about topics in one universe. It follows the engine, and observers report to it."""
+    """The published and handled events of one simulation, collected from Store commits and observers."""
 
-    def __init__(self, store: MemoryStore, app: str, notebook: Notebook) -> None:
+    def __init__(self, store: MemoryStore, app: str, history: SimulationHistory) -> None:
         self.keys: TopicKeys = TopicKeys(app)
         super().__init__(store, self.keys.all)
-        self.notebook: Notebook = notebook
+        self.history: SimulationHistory = history
         self.published: dict[str, list[Published]] = defaultdict(list)
-        """By topic."""
+        """The published events, by topic."""
         self.attempts: dict[str, list[Handled]] = defaultdict(list)
         self.effects: dict[str, list[Handled]] = defaultdict(list)
-        """By `group/topic`, in the order in which they happened."""
+        """The completed deliveries and dead letters of each `group/topic`, in order."""
         self.zombies: list[Handled] = []
         """Commits by nodes that did not own the partition."""
-        self.drains: dict[str, Noted] = {}
-        """By `group/topic`: all that was acknowledged before this began must be handled."""
+        self.drains: dict[str, RecordedOperation] = {}
+        """By `group/topic`, the final catch-up check. Events acknowledged before it must be handled."""
         self.waiting: dict[str, Published] = {}
-        """What is in an outbox now, by its key in the Store."""
+        """The events that are in an outbox or are delayed now, by their key in the Store."""
         self.ids: set[tuple[str, str]] = set()
         """The topics and ids of all events that have been in an outbox."""
         self.diverted: dict[int, Record] = {}
-        """By `id`, the direct events that went to an outbox after all. They count as published there."""
+        """Directly published events that fell back to an outbox, by the `id()` of their record."""
         self._owners: dict[str, str] = {}
         self._markers: dict[str, tuple[str, Delivery]] = {}
 
     def mark(self, txn: Any, host: str, delivery: Delivery) -> None:
-        """Add a marker to the transaction of a handler."""
+        """Add a marker key to a handler's transaction, so that its commit is visible in the Store."""
         key = f"{self.prefix}marker/{len(self._markers)}"
         self._markers[key] = host, delivery
         txn.draft.put(key, b"")
@@ -96,7 +96,7 @@ class EventLedger(MemoryWatch):
             elif change.value is None:
                 relayed = self.waiting.pop(change.key, None)
                 if relayed is not None and relayed.route == "delayed":  # Only now must consumers get it.
-                    self.notebook.ok(relayed.noted)
+                    self.history.ok(relayed.noted)
             elif kind == "marker":
                 self._committed(*self._markers[change.key])
             elif kind in {"out", "later"}:
@@ -105,9 +105,9 @@ class EventLedger(MemoryWatch):
                 )
 
     def _staged(self, topic: str, record: Record, *, delayed: bool) -> Published:
-        noted = self.notebook.begin("engine", "publish", topic)
+        noted = self.history.begin("engine", "publish", topic)
         if not delayed:
-            self.notebook.ok(noted)
+            self.history.ok(noted)
         published = Published(noted, (record,), "delayed" if delayed else "outbox")
         self.published[topic].append(published)
         self.ids.add((topic, header(record, ID)))
@@ -118,7 +118,8 @@ class EventLedger(MemoryWatch):
         return published
 
     def _committed(self, host: str, delivery: Delivery) -> None:
-        subscription, partition = delivery.subscription, delivery.partition
+        subscription = delivery.subscription
+        partition = delivery.partition
         effect = self._effect(host, "commit", subscription.name, partition, _offsets(delivery))
         owner = self._owners.get(self.keys.owner(subscription.name, partition))
         # Without an order, other nodes may work for the owner.
@@ -126,8 +127,8 @@ class EventLedger(MemoryWatch):
             self.zombies.append(effect)
 
     def _effect(self, host: str, f: str, name: str, partition: int, offsets: list[int]) -> Handled:
-        effect = Handled(self.notebook.begin(host, f, f"{name}/{partition}", offsets), partition, offsets)
-        self.notebook.ok(effect.noted)
+        effect = Handled(self.history.begin(host, f, f"{name}/{partition}", offsets), partition, offsets)
+        self.history.ok(effect.noted)
         self.effects[name].append(effect)
         return effect
 
@@ -138,23 +139,25 @@ class _EventObserver(Observer):
     def __init__(self, host: str, ledger: EventLedger) -> None:
         self._host = host
         self._ledger = ledger
-        self._under_way: dict[Operation, Published | Handled] = {}
+        self._in_flight: dict[Operation, Published | Handled] = {}
 
     def began(self, operation: Operation) -> None:
-        ledger, name, subject = self._ledger, operation.name, operation.subject
+        ledger = self._ledger
+        name = operation.name
+        subject = operation.subject
         if operation.kind == "handle":
             _HANDLING.set(operation)
-            noted = ledger.notebook.begin(
+            noted = ledger.history.begin(
                 self._host, "handle", f"{name}/{subject.partition}", _offsets(subject)
             )
-            self._under_way[operation] = attempt = Handled(noted, subject.partition, noted.argument)
+            self._in_flight[operation] = attempt = Handled(noted, subject.partition, noted.argument)
             ledger.attempts[name].append(attempt)
         elif operation.kind == "divert":
             ledger.diverted.update({id(record): record for record in subject})
         elif operation.kind == "publish":
-            noted = ledger.notebook.begin(self._host, "publish", name)
-            self._under_way[operation] = published = Published(noted, subject.records, "direct")
-            # The others go through an outbox, where the ledger sees them.
+            noted = ledger.history.begin(self._host, "publish", name)
+            self._in_flight[operation] = published = Published(noted, subject.records, "direct")
+            # Events with an id, a delay or an execution are recorded when they reach an outbox.
             if not (subject.id or subject.after_s or (operation.call and operation.call.execution)):
                 ledger.published[name].append(published)
 
@@ -166,14 +169,16 @@ class _EventObserver(Observer):
             self._ledger.mark(detail, self._host, handling.subject)
 
     def ended(self, operation: Operation) -> None:
-        ledger, name, subject = self._ledger, operation.name, operation.subject
-        evidence = self._under_way.pop(operation, None)
+        ledger = self._ledger
+        name = operation.name
+        subject = operation.subject
+        evidence = self._in_flight.pop(operation, None)
         if evidence is None:
             return
         if operation.error is not None:
-            ledger.notebook.error(evidence.noted, operation.error)
+            ledger.history.error(evidence.noted, operation.error)
             return
-        ledger.notebook.ok(evidence.noted)
+        ledger.history.ok(evidence.noted)
         if isinstance(evidence, Published):
             if subject.id and (name, subject.id) not in ledger.ids:  # Acknowledged, and not stored.
                 ledger.published[name].append(evidence)
@@ -186,15 +191,18 @@ def _offsets(delivery: Delivery) -> list[int]:
 
 
 async def _drain_groups(app: App, ledger: EventLedger) -> None:
-    """Wait until the groups say that they have caught up, and note that in `ledger.drains`.
+    """Wait until the consumer groups report no lag, and record that in `ledger.drains`.
 
-    A group that is still at work after `SETTLE_S` gets no entry. One that has stopped does.
+    A group that is still busy after `SETTLE_S` gets no entry, and so is not checked for lost events. A group
+    that has stalled does get one.
     """
-    book, loop = ledger.notebook, asyncio.get_running_loop()
+    history = ledger.history
+    loop = asyncio.get_running_loop()
     groups = {name: each for name, each in app.declared(Subscription).items() if each.start == "earliest"}
-    first, end_s = book.begin("observer", "drain", None), loop.time() + SETTLE_S
+    first = history.begin("observer", "drain", None)
+    end_s = loop.time() + SETTLE_S
     while loop.time() < end_s:
-        drain = book.begin("observer", "drain", None)
+        drain = history.begin("observer", "drain", None)
         relaying = {each.noted.key for each in ledger.waiting.values() if each.route == "outbox"}
         for name, group in groups.items():
             with suppress(CoterieError):
@@ -222,7 +230,7 @@ class Events(Plugin):
     def __init__(self, stage: Stage) -> None:
         super().__init__(stage)
         store = stage.engine.memory.store
-        self.ledger: EventLedger = EventLedger(store, stage.app.name, stage.notebook)
+        self.ledger: EventLedger = EventLedger(store, stage.app.name, stage.history)
         store.follow(self.ledger)
         self.work: Sequence[str] = (self.ledger.keys.outboxes,)
         self.finish_s: float = 2 * SETTLE_S if stage.app.declared(Subscription) else 0.0
@@ -241,7 +249,7 @@ class Events(Plugin):
     def statistics(self) -> Mapping[str, object]:
         return {"events": sum(len(each.offsets) for group in self.ledger.effects.values() for each in group)}
 
-    def operations(self) -> Iterator[Noted]:
+    def operations(self) -> Iterator[RecordedOperation]:
         yield from (each.noted for topic in self.ledger.published.values() for each in topic)
         yield from (each.noted for group in self.ledger.effects.values() for each in group)
 

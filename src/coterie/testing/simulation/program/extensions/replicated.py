@@ -8,11 +8,11 @@ from importlib import import_module
 from coterie._core.kernel.runtime import Block
 from coterie._core.node import App
 from coterie.replicated import ReplicationBlock
-from coterie.replicated.edge.disk import subscriptions
+from coterie.replicated.edge.shared.subscriptions import subscriptions
 
-from ..broken import Broken
-from ..edges import Edges
-from ..replicas import ReplicaLedger
+from ..checks.broken import BrokenPromise
+from ..checks.edges import Edges
+from ..checks.replicas import ReplicaLedger
 from ..stage import Plugin, Stage
 from ..trial import Trial
 
@@ -25,7 +25,7 @@ class _Replicated(Plugin):
         self._replicas: ReplicaLedger | None = None
         self._edges: Edges | None = None
         if ReplicationBlock in stage.app.extensions:  # An app with only large maps has no replicas.
-            self._replicas = ReplicaLedger(stage.world, stage.notebook, stage.trial.settle_s)
+            self._replicas = ReplicaLedger(stage.world, stage.history, stage.trial.settle_s)
             if stage.trial.edges:
                 self._edges = Edges(stage.engine, stage.trial, stage.app, self._replicas, stage.parts)
 
@@ -57,7 +57,7 @@ class _Replicated(Plugin):
         if self._replicas:
             await self._replicas.settle()
 
-    async def judge(self) -> Broken | None:
+    async def judge(self) -> BrokenPromise | None:
         return self._replicas.broken if self._replicas else None
 
     def statistics(self) -> Mapping[str, object]:

@@ -1,4 +1,4 @@
-"""The methods of services are parts of a program."""
+"""Lists the methods of an app's services for the simulator's coverage report."""
 
 from __future__ import annotations
 

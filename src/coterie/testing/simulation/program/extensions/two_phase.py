@@ -15,7 +15,8 @@ __all__ = ["PLUGIN"]
 class _TwoPhase(Plugin):
     @classmethod
     def prepare(cls, trial: Trial, app: App) -> None:
-        if databases := app.declared(Database):
+        databases = app.declared(Database)
+        if databases:
             raise InvalidConfiguration(
                 f"the database {min(databases)!r} of coterie.two_phase cannot be simulated",
                 hint="two-phase commit is not; the tables of app.sqlalchemy and coterie.django are",

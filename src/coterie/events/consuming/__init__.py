@@ -1,0 +1,14 @@
+"""The read path: delivers the events of a partition to the handler of a consumer group.
+
+Start with `consumer`, which puts these parts together:
+
+    fetching         reads events from the Log
+    progress         queues them by key, and tracks which are done
+    handling         decodes them, calls the handler, and publishes dead letters
+    shared_commits   combines the transactions of many handler calls into one commit
+    delegation       runs handlers on nodes that own no partition
+    checkpoints      saves the group's progress in the Store
+    parked           keeps the journal of a dead letter for its replay
+
+`reading` is separate: it follows a topic without a group. See docs/decisions 15 (progress) and 54 (order).
+"""

@@ -1,0 +1,393 @@
+"""`ProgressCheckpoint`: loads and saves a consumer group's progress in one partition.
+
+The cursor is written about once a second. In between, each commit of a handler adds a record to a journal:
+`<offset>` says that events are done, and below `<offset>/` are the pages of its handler's execution. A batch
+is stored under its last offset. The records are deleted once the cursor covers their event, unless that has
+become a dead letter: see `parked`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.journal import Journal, Owner, StepRecord
+from coterie._core.effects.outages import OUTAGES, outage_backoff_s, retry_during_outage
+from coterie._core.effects.steps import FinalStep, Step
+from coterie._core.effects.supervisor import SUSPECT
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Stored
+from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.storage.commits import in_parts
+from coterie.errors import Conflict, Outcome, outcome_of
+
+from ..events import encode, journal_of
+from ..partitions.groups import Ownership
+from ..publishing.publisher import Publisher
+from ..storage.keys import TopicKeys
+from ..storage.positions import mark_before, replaced_from, start_of
+from ..topic import Subscription
+from .parked import PARKED, REPLAY, ParkedJournal
+from .progress import MAX_EVENTS, Cursor, GroupProgress, read_cursor
+
+__all__ = [
+    "PARENT_POLL_S",
+    "EventExecution",
+    "ProgressCheckpoint",
+    "done_step",
+    "keys_pending_in_parent",
+    "open_journal",
+    "store_start_offsets",
+]
+
+_log = logging.getLogger("coterie.topics")
+
+PARENT_POLL_S = 1.0
+_PAGE = 200
+
+
+def open_journal(
+    runtime: Runtime,
+    subscription: Subscription[Any],
+    partition: int,
+    owner: Owner,
+    on_doubt: Callable[[], None],
+) -> Journal:
+    """Return the journal of a partition. Its records need no lease, since their consumer deletes them."""
+    prefix = TopicKeys(runtime.app.name).done(subscription.name, partition)
+    return Journal(
+        runtime.ports.store, prefix, owner=owner, payload_hook=runtime.app.payload_hook, on_doubt=on_doubt
+    )
+
+
+def _key(journal: Journal, events: Sequence[Stored]) -> str:
+    """Return the journal key that marks sorted `events` as done. It is named after their last offset."""
+    return f"{journal.prefix}{events[-1].offset:016}"
+
+
+def done_step(journal: Journal, events: Sequence[Stored]) -> FinalStep:
+    """Return the journal operation that marks `events` as done when it is committed."""
+    offsets = encode([each.offset for each in events]) if len(events) > 1 else b""
+    return FinalStep(journal, _key(journal, events), StepRecord("event", b"", offsets))
+
+
+async def keys_pending_in_parent(publisher: Publisher, unit: str, partition: int) -> set[str]:
+    """Return the keys that moved to a new partition and still have unhandled events in its parent.
+
+    Waits until the group has read the parent partition up to the offset of the split.
+    """
+    split = await publisher.parent_of(partition)
+    if split is None:
+        return set()
+    parent, end = split
+    while True:  # Poll the Store, because another node may own the parent.
+        cursor = (await publisher.backlog(unit, parent)).cursor
+        if cursor.position >= end:
+            break
+        await asyncio.sleep(PARENT_POLL_S)
+    keys = {key for key, rest in cursor.parked.items() if rest.offset < end}
+    if not cursor.has_run:  # The parent may itself be waiting for its own parent.
+        keys |= await keys_pending_in_parent(publisher, unit, parent)
+    still_open = {offset for offset in cursor.open if offset < end}
+    while still_open:
+        first = min(still_open)
+        segment = await publisher.log.read(publisher.name, parent, first, limit=_PAGE)
+        keys.update(each.record.key for each in segment.records if each.offset in still_open)
+        still_open = {offset for offset in still_open if offset >= max(first + 1, segment.next_offset)}
+    moved = replace(publisher.routing.layout, partitions=partition + 1)
+    return {key for key in keys if key and moved.partition_of(key) == partition}
+
+
+async def store_start_offsets(
+    runtime: Runtime, subscription: Subscription[Any], publisher: Publisher
+) -> None:
+    """Store a new group's start offsets. Partitions that are added later are read from their beginning."""
+    store = runtime.ports.store
+    keys = TopicKeys(runtime.app.name)
+    start = subscription.start
+    if start == "earliest" or await store.get(keys.cursor(subscription.name, 0)) is not None:
+        return
+
+    async def store_offset(partition: int) -> None:
+        cursor = Cursor(await start_of(publisher.log, publisher.name, partition, start))
+        put = Put(keys.cursor(subscription.name, partition), encode(cursor))
+        with suppress(Conflict):  # Another node was first.
+            await store.commit(Commit((put,), (), (Check(put.key, ABSENT),)))
+
+    await asyncio.gather(*map(store_offset, range(1, subscription.topic.partitions)))
+    await store_offset(0)  # Last, because its cursor says that all partitions have one.
+
+
+class EventExecution(msgspec.Struct):
+    """Creates the `Execution` that journals a handler call's effects, lazily since many calls have none."""
+
+    journal: Journal
+    events: Sequence[Stored]
+    commits: bool = False
+    """Whether the handler takes a transaction, whose commit also marks the events as done."""
+    repeatable: bool = False
+    before_effect: Callable[[], Awaitable[None]] | None = None
+    batch: Sequence[Stored] = ()
+    """The original events of a dead-lettered batch. On a replay, the handler gets these, not `events`."""
+    built: Execution | None = None
+
+    def scope(self) -> Execution | Step | None:
+        """Return the object that records the handler's next effect in the journal."""
+        return done_step(self.journal, self.events) if self.commits else self.open().scope()
+
+    def forked(self, task: asyncio.Future[Any]) -> None:
+        """Record that the handler has created an asyncio task."""
+        self.open().forked(task)
+
+    def open(self, *, new: bool = True) -> Execution:
+        """Return the `Execution`, creating it if needed.
+
+        If an earlier attempt may have left a journal, call this with `new=False` before the handler runs.
+        """
+        if self.built is None:
+            prefix = f"{self.journal.prefix}{journal_of(self.events[-1]):016}/"
+            self.built = Execution(
+                self.journal, prefix, new=new, repeatable=self.repeatable, before_effect=self.before_effect
+            )
+        return self.built
+
+
+class ProgressCheckpoint:
+    """Loads and saves the progress in the partition of `owner`."""
+
+    def __init__(self, runtime: Runtime, owner: Ownership, subscription: Subscription[object]) -> None:
+        keys = TopicKeys(runtime.app.name)
+        self._store = runtime.ports.store
+        self.journal: Journal = open_journal(runtime, subscription, owner.partition, owner, owner.doubt)
+        self._owner = owner
+        self._subscription = subscription
+        self._key = keys.cursor(subscription.name, owner.partition)
+        self._saved: Cursor | None = None
+        self._saving = asyncio.Lock()
+        self._random = runtime.ports.entropy.random
+        self._deaths = (0, 0)
+        self._replayed_by: dict[int, int] = {}
+        """Maps the journal offset of a dead letter to the offset of the event that replays it."""
+        self.suspects_below: int = 0
+        """Events below this offset are suspected of having crashed the partition's previous owners."""
+
+    async def load(self, publisher: Publisher, *, first: bool) -> tuple[GroupProgress, list[int]]:
+        """Return the group's saved progress, and the offsets of the unfinished events to read again.
+
+        `first` is true for this owner's first load.
+        """
+        subscription = self._subscription
+        where = (publisher.name, self._owner.partition)
+        entry = await self._store.get(self._key)
+        cursor = None if entry is None else read_cursor(entry.value)
+        self._saved = cursor
+        held: set[str] = set()
+        if cursor is None or not cursor.has_run:
+            held = await self._keys_pending_in_parent(publisher)
+        if cursor is None:
+            cursor = Cursor(await start_of(publisher.log, *where, "earliest"))
+        if cursor.rewound is not None:
+            cursor = await _truncate_journal(self.journal, self._owner, cursor, cursor.rewound)
+        handled = await self._handled()
+        end = (await publisher.log.bounds(*where)).next
+        new = await replaced_from(publisher.log, *where, cursor.marks)
+        if new is not None or max(cursor.position, max(handled, default=-1) + 1) > end:
+            new = end if new is None else new
+            _log.error(
+                "%s: partition %d no longer has the events that the group has handled. It was created again, "
+                "or an older copy was restored. The group continues with the first new event, at offset %d",
+                subscription.name, where[1], new,
+            )  # fmt: skip
+            cursor = await _truncate_journal(self.journal, self._owner, cursor, new)
+            handled = await self._handled()
+        if entry is not None and (cursor.has_run or cursor.open) and cursor.committed < end:
+            deaths, at = cursor.deaths
+            if at != cursor.committed:
+                deaths = 0
+            if first:
+                deaths += 1
+            self._deaths = (deaths, cursor.committed)
+            self.suspects_below = min(end, cursor.position + MAX_EVENTS) if deaths >= SUSPECT else 0
+        marks = cursor.marks or await mark_before(publisher.log, *where, cursor.position)
+        cursor = replace(cursor, has_run=not held, marks=marks)
+        await self._write(cursor)
+        progress = GroupProgress(cursor, subscription.group, handled, order=subscription.order, held=held)
+        progress.begun = self._classify_journals()
+        progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
+        return progress, [offset for offset in cursor.open if offset not in handled]
+
+    async def _keys_pending_in_parent(self, publisher: Publisher) -> set[str]:
+        """Return the keys that must wait for earlier events in the parent partition.
+
+        A view handles a whole partition in order, so for a view this waits until there are no such keys.
+        """
+        subscription = self._subscription
+        while subscription.order != "none":
+            pending = await keys_pending_in_parent(publisher, subscription.name, self._owner.partition)
+            if not pending or subscription.order == "key":
+                return pending
+            await asyncio.sleep(PARENT_POLL_S)
+        return set()
+
+    async def _handled(self) -> set[int]:
+        """Return the offsets that the journal says are done."""
+        handled: set[int] = set()
+        for key, (record, _) in (await self.journal.read()).items():
+            handled.update(_done_offsets(key, record))
+        return handled
+
+    def _offset(self, key: str) -> int:
+        return int(key[len(self.journal.prefix) :].partition("/")[0])
+
+    def _classify_journals(self) -> set[int]:
+        """Exempt the journals of dead letters from cleanup, and return the offsets of all other journals."""
+        keys = self.journal.keys
+        begin = len(self.journal.prefix)
+        pages: dict[str, tuple[int, str]] = {}
+        for key in keys:
+            name = key[begin:].partition("/")[2]
+            if name:
+                pages[key] = self._offset(key), name
+        parked = {offset for offset, name in pages.values() if name == PARKED}
+        for key, (offset, name) in pages.items():
+            if offset in parked:
+                keys.remove(key)
+            elif name.startswith(REPLAY):
+                latest = self._replayed_by.get(offset, 0)
+                self._replayed_by[offset] = max(latest, int(name.removeprefix(REPLAY)))
+        return {offset for offset, _ in pages.values()} - parked
+
+    def parked(self, offset: int) -> ParkedJournal:
+        """Return the journal that is kept for the dead-lettered event at `offset`."""
+        return ParkedJournal(self.journal, self._owner, offset)
+
+    async def resume(self, event: Stored) -> Sequence[Stored]:
+        """If `event` replays a dead letter, take over the letter's journal and return its batch, if any."""
+        offset = journal_of(event)
+        if offset == event.offset:
+            return ()
+        self._replayed_by[offset] = event.offset
+        return await self.parked(offset).resume(event)
+
+    async def write(self, progress: GroupProgress) -> None:
+        """Save the cursor without cleaning up the journal."""
+        async with self._saving:
+            await self._write(progress.cursor())
+
+    async def save(self, progress: GroupProgress, *, last: bool = False) -> None:
+        """Save the cursor, and delete the journal records that it makes redundant.
+
+        `last` marks an orderly handover of the partition, which resets the crash count.
+        """
+        async with self._saving:
+            if last:
+                self._deaths = (0, 0)
+            cursor = progress.cursor()
+            covered = self._covered(cursor, progress.begun_below)
+            await self._write(cursor)
+            parts = in_parts(self._store, Commit((), tuple(covered)), reserve=len(self._owner.checks))
+            await asyncio.gather(*map(self._owner.commit, parts))
+            self.journal.keys.difference_update(covered)
+            if self._replayed_by:
+                for offset in {self._offset(key) for key in covered if f"/{REPLAY}" in key}:
+                    self._replayed_by.pop(offset, None)
+
+    def _covered(self, cursor: Cursor, begun_below: int) -> list[str]:
+        still_open = set(cursor.open)
+        # A record does not name the key of its event, so any in this range may belong to a parked one.
+        first_parked = min((each.offset for each in cursor.parked.values()), default=begun_below)
+        parked = range(first_parked, begun_below)
+        covered = []
+        for key in self.journal.keys:
+            offset = self._offset(key)
+            offset = self._replayed_by.get(offset, offset)
+            if offset < cursor.position and offset not in still_open and offset not in parked:
+                covered.append(key)
+        return sorted(covered)
+
+    async def _write(self, cursor: Cursor) -> None:
+        cursor = replace(cursor, deaths=self._deaths)
+        if cursor != self._saved:
+            self._saved = None  # The commit may take effect although it fails.
+            await self._owner.commit(Commit((Put(self._key, encode(cursor)),)))
+            self._saved = cursor
+
+    async def commit_done(self, event: Stored, journal: int | None, put: Put) -> None:
+        """Atomically commit `put` and mark `event` as done, exactly once, retrying through outages.
+
+        The same commit preserves the journal at the offset `journal`, for a replay of the dead letter.
+        """
+        puts: tuple[Put, ...] = (put,)
+        if journal is not None:
+            puts = (put, await self.parked(journal).mark())
+        outages = 0
+        while True:
+            try:
+                await self._owner.commit(await done_step(self.journal, (event,)).add_to(Commit(puts)))
+                return
+            except OUTAGES as error:
+                if await self.resolve((event,), error):
+                    return
+            outages += 1
+            await asyncio.sleep(outage_backoff_s(outages))
+
+    def expect(self, events: Sequence[Stored]) -> None:
+        """Record that a remote worker may have marked `events` as done, so that `resolve` checks for it."""
+        self.journal.keys.add(_key(self.journal, events))
+
+    async def resolve(self, events: Sequence[Stored], error: BaseException) -> bool:
+        """Return whether an attempt at `events` has committed in spite of its `error`.
+
+        If it has not, it never will. This waits while the Store is unavailable, and may raise `Lost`.
+        """
+        key = _key(self.journal, events)
+
+        async def has_committed() -> bool:
+            if outcome_of(error) is Outcome.NOT_APPLIED:  # Perhaps this node has lost the partition.
+                await self._owner.verify()
+            elif await self._store.get(key) is None:
+                await self._owner.renew()
+            else:  # Otherwise the next transaction would have to settle the claim, and then run again.
+                await self._owner.settle()
+            return await self._store.get(key) is not None
+
+        if key in self.journal.keys and not await retry_during_outage(has_committed, self._random):
+            self.journal.keys.discard(key)
+        return key in self.journal.keys
+
+
+def _done_offsets(key: str, record: StepRecord) -> Collection[int]:
+    """Return the offsets that a journal record marks as done: those it lists, or else the one in its key."""
+    if record.detail:
+        together: list[int] = msgspec.msgpack.decode(record.detail)
+        return together
+    return (int(key.split("/")[6]),)
+
+
+async def _truncate_journal(journal: Journal, owner: Ownership, cursor: Cursor, end: int) -> Cursor:
+    """Delete the journal records from the offset `end` on, and return the cursor moved back to there.
+
+    After a rewind, or a restore of the Log that reuses offsets, nothing may mark those offsets as done.
+    """
+    for key, (record, _) in (await journal.read()).items():
+        offsets = _done_offsets(key, record)
+        kept = [offset for offset in offsets if offset < end]
+        if len(kept) < len(offsets):
+            rest = Put(
+                f"{journal.prefix}{max(kept, default=0):016}", encode(StepRecord("event", b"", encode(kept)))
+            )
+            await owner.commit(Commit((rest,) if kept else (), (key,)))
+    pages = (key for key in journal.keys if "/" in key[len(journal.prefix) :])
+    lost = Commit((), tuple(sorted(key for key in pages if int(key.split("/")[6]) >= end)))
+    for part in in_parts(journal.store, lost, reserve=len(owner.checks)):
+        await owner.commit(part)  # Fenced, or a delayed commit could delete new pages.
+    journal.keys.clear()
+    journal.forget()
+    return cursor.below(end)

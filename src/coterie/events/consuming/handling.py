@@ -1,0 +1,193 @@
+"""`EventHandler`: decodes events, calls a subscription's handler, and publishes dead letters.
+
+Reading events and tracking which ones are done is the job of the `Consumer`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.codec.values import UNREADABLE
+from coterie._core.effects.supervisor import Again
+from coterie._core.kernel.operations import Operation
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.log import Stored
+from coterie._core.ports.store import Put
+from coterie._core.telemetry.logs import unexpected
+from coterie._core.telemetry.metrics import Counter
+from coterie._core.telemetry.red import Meter
+from coterie._core.telemetry.tracing import Span, is_tracing
+from coterie.errors import InvalidArgument, Outcome, Unavailable
+
+from ..events import JOURNAL, event_of, time_of
+from ..storage.dead_letter_format import Origin, build_dead_letter
+from ..topic import Subscription
+from ..tracing import processing
+from .checkpoints import EventExecution
+
+__all__ = ["Delivery", "EventHandler", "EventRange", "SplitBatch", "Undecodable"]
+
+_log = logging.getLogger("coterie.topics")
+
+
+class Undecodable(Exception):
+    """The event is not of the topic's type, so another attempt cannot succeed."""
+
+
+class EventRange(msgspec.Struct, frozen=True):
+    """Consecutive events of one partition, and their decoded values."""
+
+    partition: int
+    events: Sequence[Stored]
+    values: Sequence[Any]
+
+
+class SplitBatch(Exception):
+    """The handler of an `EventRange` asks for a batch of at most `events` events.
+
+    This does not count as a failed attempt.
+    """
+
+    def __init__(self, events: int, *, is_usual: bool = False) -> None:
+        super().__init__(f"the handler takes the first {events} events, and then the others")
+        self.events: int = events
+        self.is_usual: bool = is_usual
+        """Whether later batches are likely to need the same reduced size."""
+
+
+class Delivery(msgspec.Struct, frozen=True):
+    """The events of one handler call, as reported to observers of `handle` and `dead_letter` operations."""
+
+    subscription: Subscription[Any]
+    partition: int
+    events: Sequence[Stored]
+    attempt: int
+    node: str
+    """The id of the node that runs the handler."""
+
+
+class EventHandler:
+    """Runs the handler of `subscription` on this node. `counter` counts events by outcome."""
+
+    def __init__(self, runtime: Runtime, subscription: Subscription[Any], counter: Counter) -> None:
+        self.subscription: Subscription[Any] = subscription
+        self.observed: bool = runtime.operations.observed("handle")
+        self.meter: Meter = runtime.bindings[Meter, subscription]
+        self._runtime = runtime
+        self._counter = counter
+        self._function: Callable[[object], Awaitable[None]] = subscription.transaction or subscription.handler
+
+    def count(self, what: str, events: int = 1) -> None:
+        """Count events as `handled`, `failed`, `dead` or `lost`."""
+        self._counter.add((self.subscription.name, what), events)
+        if what in {"handled", "failed"}:
+            self.meter.count += events
+        if what == "failed":
+            self.meter.errors += events
+
+    def call(self, partition: int, execution: EventExecution, attempt: int) -> Awaitable[None]:
+        """Call the handler once, and commit its transaction if it takes one. Raises what the handler does."""
+        span = self.start_span(partition, execution.events, attempt)
+        if self.observed or is_tracing():
+            return self._call_observed(partition, execution, attempt, span)
+        return self._function(self.enter(partition, execution, attempt, span))
+
+    async def _call_observed(
+        self, partition: int, execution: EventExecution, attempt: int, span: Span
+    ) -> None:
+        with self.operation(partition, execution.events, attempt), span:
+            await self._function(self.enter(partition, execution, attempt, span))
+
+    def start_span(
+        self, partition: int, events: Sequence[Stored], attempt: int, *expected: type[Exception]
+    ) -> Span:
+        """Start the span for one call of the handler. The `expected` exceptions are not failures."""
+        group = self.subscription.group
+        topic = self.subscription.topic
+        return processing(group, topic.name, partition, events, attempt=attempt, expected=expected)
+
+    def operation(self, partition: int, events: Sequence[Stored], attempt: int) -> Operation:
+        """Return the operation that observers see for one call of the handler."""
+        delivery = Delivery(self.subscription, partition, events, attempt, self._runtime.id)
+        return self._runtime.operations.begin("handle", self.subscription.name, delivery)
+
+    def enter(self, partition: int, execution: EventExecution, attempt: int, span: Span) -> object:
+        """Set the current task's call context for the handler, and return the handler's decoded argument."""
+        runtime = self._runtime
+        topic = self.subscription.topic
+        gives = self.subscription.gives
+        CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution))
+        events = execution.events
+        if span.carrier:
+            CURRENT.get().metadata = Metadata(span.carrier)
+        try:
+            if gives == "batch":
+                return [topic.decode(each.record) for each in execution.batch or events]
+            if gives == "range":
+                decoded = events if self.subscription.decodes else ()
+                return EventRange(partition, events, [topic.decode(each.record) for each in decoded])
+            value = topic.decode(events[0].record)
+        except (InvalidArgument, *UNREADABLE) as error:
+            raise self._undecodable(error) from error
+        if gives == "value":
+            return value
+        return event_of(value, topic.name, partition, events[0], attempt)
+
+    def _undecodable(self, error: Exception) -> Exception:
+        """Return the error for an event that this node cannot decode. During an upgrade, the event waits."""
+        topic = self.subscription.topic
+        part = f"the topic {topic.name}"
+        ours = self._runtime.versions[part]
+        reason = f"the event does not fit the type of {topic!r}: {error}"
+        for member in self._runtime.block(MembershipBlock).members:
+            if dict(member.versions).get(part, ours) != ours:
+                waits = f"{member.name} declares another type, so it waits until the upgrade is complete"
+                return Unavailable(f"{reason}; {waits}", outcome=Outcome.NOT_APPLIED)
+        return Undecodable(reason)
+
+    def failed(self, partition: int, event: Stored, verdict: Again) -> None:
+        """Count and log a failed attempt that will be retried."""
+        self.count("failed")
+        _log.warning(
+            "%s: attempt %d at offset %d of partition %d failed; retrying in %.2f s: %r",
+            self.subscription.name, verdict.tries.failures, event.offset, partition, verdict.pause_s,
+            verdict.error, exc_info=verdict.error and unexpected(verdict.error),
+        )  # fmt: skip
+
+    async def give_up(
+        self,
+        partition: int,
+        event: Stored,
+        attempt: int,
+        error: BaseException,
+        commit: Callable[[Put], Awaitable[object]],
+        *,
+        journal: int | None,
+    ) -> None:
+        """Publish an event as a dead letter. `commit` must write it together with the consumer's progress."""
+        subscription = self.subscription
+        assert subscription.dead_letter is not None  # noqa: S101 - the consumer has checked this
+        origin = Origin(subscription.topic.name, subscription.group, partition, event.offset)
+        further = {} if journal is None else {JOURNAL: str(journal)}
+        publisher = subscription.dead_letter.binding()
+        store = self._runtime.ports.store
+        letter = build_dead_letter(
+            event.record, time_of(event), origin, attempt, error, store=store, **further
+        )
+        put, target = await publisher.stage(letter)
+        delivery = Delivery(subscription, partition, (event,), attempt, self._runtime.id)
+        with self._runtime.operations.begin("dead_letter", subscription.name, delivery):
+            await commit(put)
+        publisher.wake(target)
+        self.count("dead")
+        _log.error(
+            "%s: the event at offset %d of partition %d went to %r after attempt %d: %r",
+            subscription.name, event.offset, partition, subscription.dead_letter, attempt, error,
+            exc_info=unexpected(error),
+        )  # fmt: skip

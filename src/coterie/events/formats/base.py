@@ -1,0 +1,213 @@
+"""The `Format` base class, and the event formats that need no schema registry."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import string
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, Self, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from coterie._core.codec.values import UNREADABLE, Codec, type_name
+from coterie._core.ports.engine import EngineDescriptor
+from coterie._core.ports.log import Record
+from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
+
+__all__ = ["CloudEvents", "Format", "Headers", "Json", "MessagePack", "Raw", "SchemaPending", "when_ready"]
+
+E = TypeVar("E")
+
+Headers = Mapping[str, str]
+
+_CONTENT_TYPE = "content-type"
+
+
+class SchemaPending(Unavailable):
+    """A format cannot encode or decode an event until `lookup` has finished."""
+
+    def __init__(self, message: str, lookup: Future[Any]) -> None:
+        super().__init__(message, outcome=Outcome.NOT_APPLIED)
+        self.lookup: Future[Any] = lookup
+
+
+async def when_ready(convert: Callable[..., E], *arguments: object) -> E:
+    """Return `convert(*arguments)`, waiting for any schema lookups. Raises the error of a failed lookup."""
+    while True:
+        try:
+            return convert(*arguments)
+        except SchemaPending as pending:
+            lookup = pending.lookup
+        # Shielded, because other callers wait for the same lookup.
+        await asyncio.shield(asyncio.wrap_future(lookup))
+
+
+class Format(ABC):
+    """Converts the events of a topic to and from bytes and headers. Subclass it for a custom format."""
+
+    id_header: str = ""
+    """The header in which every event must carry a unique id, if the format requires one."""
+
+    @abstractmethod
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return the value and the headers of `event`."""
+
+    @abstractmethod
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Decode an event from its value and headers.
+
+        Raises:
+            InvalidArgument: the event is invalid. It becomes a dead letter.
+            Unavailable: the event cannot be decoded right now. It is retried later.
+        """
+
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Return the format to use for one topic, whose name on its broker is `name`.
+
+        Raises `InvalidConfiguration` if the format does not support the type of `codec`.
+        """
+        return self
+
+    def adapt(self, engine: EngineDescriptor) -> None:  # noqa: B027 - most formats need nothing
+        """Follow the conventions of the topic's broker. A node calls this on the result of `bind`."""
+
+    async def prepare(self) -> None:  # noqa: B027 - most formats need nothing
+        """Fetch anything that `encode` needs, such as a schema.
+
+        Raises `Unavailable` if that fails for now.
+        """
+
+    def id_of(self, record: Record) -> str:
+        """Return the id that the publisher gave an event, or an empty string."""
+        return ""
+
+
+class MessagePack(Format):
+    """The default format of an app's own topics."""
+
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return `event` as MessagePack."""
+        return codec.encode(event), {}
+
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Decode an event from MessagePack."""
+        return codec.decode(value)
+
+
+class Json(Format):
+    """Encodes events as JSON. Decoding ignores fields that the topic's type does not have."""
+
+    content_type = "application/json"
+
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return `event` as JSON."""
+        encoded = codec.encode_json(event)
+        codec.screen.json(encoded)  # Reject now any JSON that the topic's readers would reject.
+        return encoded, {_CONTENT_TYPE: self.content_type}
+
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Decode an event from JSON."""
+        return codec.decode_json(value, strict=False)
+
+
+class Raw(Format):
+    """Passes bytes through unchanged, for topics of type `bytes` or `bytes | None`."""
+
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Raise `InvalidConfiguration` unless the topic's type is `bytes` or `bytes | None`."""
+        if codec.type not in (bytes, bytes | None):
+            raise InvalidConfiguration(f"Raw() needs a topic of bytes, not of {type_name(codec.type)}")
+        return self
+
+    def encode(self, codec: Codec[Any], event: Any) -> tuple[bytes, Headers]:
+        """Return `event` unchanged."""
+        return bytes(event), {}
+
+    def decode(self, codec: Codec[Any], value: bytes, headers: Headers) -> Any:
+        """Return `value` unchanged."""
+        return value
+
+
+class _Structured(msgspec.Struct):
+    """A CloudEvent in the structured content mode."""
+
+    specversion: str
+    id: str = ""
+    data: msgspec.Raw = msgspec.Raw(b"null")
+    data_base64: bytes | None = None
+
+
+_read_structured = msgspec.json.Decoder(_Structured).decode
+_HTTP_PREFIX = "ce-"
+_PREFIXES = (_HTTP_PREFIX, "ce_", "cloudevents_", "cloudevents:")
+_UNQUOTED = string.punctuation.replace('"', "").replace("%", "")
+
+
+class CloudEvents(Json):
+    """CloudEvents 1.0 with JSON data. Writes the binary content mode, and also reads the structured mode.
+
+    `source` and `type` are the CloudEvents attributes of published events, such as `/shop` and
+    `order.placed`. Each event gets an `id`. Source: the Kafka, AMQP and HTTP bindings at
+    https://github.com/cloudevents/spec.
+    """
+
+    def __init__(self, source: str, type: str) -> None:  # noqa: A002
+        if not source or not type:
+            raise InvalidConfiguration(
+                "CloudEvents need a source and a type", hint='write CloudEvents("/shop", "order.placed")'
+            )
+        self._attributes = {"specversion": "1.0", "source": source, "type": type}
+        self._name_headers(_HTTP_PREFIX)
+
+    def bind(self, codec: Codec[Any], name: str) -> Self:
+        """Return a copy, since topics on different brokers may share a format."""
+        return copy.copy(self)
+
+    def adapt(self, engine: EngineDescriptor) -> None:
+        """Name the headers as the broker's protocol binding does."""
+        self._name_headers(engine.cloudevents_prefix)
+
+    def _name_headers(self, prefix: str) -> None:
+        attributes = self._attributes
+        if prefix == _HTTP_PREFIX:  # Bindings that use HTTP's header names also use its percent-encoding.
+            attributes = {name: quote(text, _UNQUOTED) for name, text in attributes.items()}
+            attributes["datacontenttype"] = self.content_type
+        self.id_header: str = f"{prefix}id"
+        self._headers = {prefix + name: text for name, text in attributes.items()}
+
+    def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
+        """Return `event` as JSON, and the attributes as headers."""
+        value, headers = super().encode(codec, event)
+        return value, {**headers, **self._headers}
+
+    def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
+        """Decode the data of a CloudEvent in either content mode."""
+        if _attribute(headers, "specversion") is None:
+            try:
+                whole = _read_structured(value)
+            except UNREADABLE as error:
+                raise InvalidArgument(f"not a CloudEvent: {error}") from error
+            value = bytes(whole.data) if whole.data_base64 is None else whole.data_base64
+        return super().decode(codec, value, headers)
+
+    def id_of(self, record: Record) -> str:
+        """Return the CloudEvent's `id` attribute, or an empty string."""
+        with suppress(*UNREADABLE):
+            return _attribute(dict(record.headers), "id") or _read_structured(record.value).id
+        return ""
+
+
+def _attribute(headers: Headers, name: str) -> str | None:
+    """Return an attribute of a CloudEvent in the binary mode. Return None in the structured mode."""
+    lower = {each.lower(): text for each, text in headers.items()}
+    if lower.get(_CONTENT_TYPE, "").lower().startswith("application/cloudevents"):
+        return None
+    for prefix in _PREFIXES:
+        if prefix + name in lower:
+            return lower[prefix + name]
+    return None

@@ -1,0 +1,264 @@
+"""Admin queries and actions for topics: consumer group lag and dead letters."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from base64 import b64encode
+from collections.abc import AsyncIterator, Collection
+from contextlib import aclosing
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import msgspec
+
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.registry import Cli, action, find_declared, query
+from coterie._ops.admin.values import CliLimit, json_of, shown
+from coterie.errors import InvalidArgument, NotFound, Unavailable
+
+from .. import Topic
+from ..external.log import ExternalLog
+from ..storage.dead_letter_format import CALL
+from ..storage.dead_letters import DeadLetter, DeadLetters
+from .facts import TopicFacts, facts_of, with_rates
+
+__all__ = [
+    "MAX_COUNTED",
+    "DeadLetterPage",
+    "DeadLetterSummary",
+    "TopicName",
+    "TopicSummary",
+    "dead_letters",
+    "replay_dead_letters",
+    "topics",
+]
+
+
+MAX_COUNTED = 10_000
+"""Counting dead letters requires reading them, so the count stops at this limit."""
+
+TopicName = Annotated[str, Cli(metavar="TOPIC")]
+_Ids = Annotated[tuple[str, ...], Cli(metavar="ID")]
+_Group = Annotated[str, Cli(help="Only the dead letters of this group.")]
+_All = Annotated[bool, Cli(help="All open dead letters, or all those of --group.")]
+
+
+class TopicSummary(TopicFacts, frozen=True, kw_only=True):
+    """The statistics of a topic, plus the number of its open dead letters."""
+
+    dead_letters: int
+
+
+class DeadLetterSummary(msgspec.Struct, frozen=True):
+    """A dead letter: an event that a consumer group gave up on.
+
+    `time` is when the group gave up, in seconds since 1970. `trace` is the traceback of the last attempt.
+    """
+
+    id: str
+    group: str
+    time: float
+    attempts: int
+    error: str
+    trace: str
+    key: str
+    value: str | None
+    """The event as JSON, or None if it is withheld (see `values.shown`) or cannot be decoded."""
+    value_base64: str | None
+    """The raw bytes of an event that cannot be decoded, in Base64."""
+
+
+class DeadLetterPage(msgspec.Struct, frozen=True):
+    """A page of open dead letters, oldest first within each partition."""
+
+    dead_letters: list[DeadLetterSummary]
+    more: bool
+
+
+def _find(runtime: Runtime, name: str) -> Topic[Any]:
+    return find_declared("topic", name, runtime.app.declared(Topic))
+
+
+@query("topics list", json="topics")
+async def topics(
+    runtime: Runtime,
+    name: TopicName = "",
+    *,
+    interval: Annotated[float, msgspec.Meta(ge=0, le=5), Cli(default=2, most=3600)] = 0,
+) -> list[TopicSummary]:
+    """Show each group's lag, its rate, and the age of its oldest unhandled event.
+
+    Options:
+        --interval SECONDS: Measure rates for this long.
+
+    Examples:
+        coterie topics shop:app
+        coterie topics shop:app orders                 # each partition, too
+        coterie topics shop:app --interval 0 --json    # at once, without rates
+    """
+    chosen = [_find(runtime, name)] if name else runtime.app.declared(Topic).values()
+    return await asyncio.gather(*(_measure(runtime, topic, interval) for topic in chosen))
+
+
+async def _measure(runtime: Runtime, topic: Topic[Any], interval_s: float) -> TopicSummary:
+    dead = 0
+    clock = runtime.ports.clock
+    async with aclosing(DeadLetters(runtime, topic).open()) as letters:
+        while dead < MAX_COUNTED and await anext(letters, None) is not None:
+            dead += 1
+    facts = await facts_of(runtime, topic)
+    began = clock.monotonic()
+    if interval_s:
+        await asyncio.sleep(interval_s)
+        later = await facts_of(runtime, topic)
+        facts = with_rates(facts, later, clock.monotonic() - began)
+    return TopicSummary(**msgspec.structs.asdict(facts), dead_letters=dead)
+
+
+async def _selected(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
+    """Yield the open dead letters that a command selects.
+
+    An unknown id raises `NotFound` before anything is yielded.
+    """
+    named = []
+    async for letter in letters.open():
+        if group in {"", letter.group}:
+            if not ids:
+                yield letter
+            elif letter.id in ids:
+                named.append(letter)
+    missing = set(ids) - {letter.id for letter in named}
+    if missing:
+        hint = "`coterie topics dead-letters show` lists the open ones"
+        raise NotFound(f"there is no open dead letter {min(missing)!r}", hint=hint)
+    for letter in named:
+        yield letter
+
+
+async def _with_batches(letters: DeadLetters, ids: Collection[str], group: str) -> AsyncIterator[DeadLetter]:
+    """Yield the selected dead letters, plus the rest of each selected batch that has had an effect."""
+    named = None
+    if ids:
+        named = {letter.execution async for letter in _selected(letters, ids, group)}
+    async for letter in _selected(letters, (), group):
+        if named is None or letter.execution in named:
+            yield letter
+
+
+def _decoded(found: DeadLetterPage) -> dict[str, object]:
+    """Return dead letters for `--json`: times in ISO format, and events as values instead of strings."""
+    letters = []
+    for each in found.dead_letters:
+        facts = msgspec.structs.asdict(each) | {"time": datetime.fromtimestamp(each.time, UTC).isoformat()}
+        value = facts.pop("value")
+        raw = facts.pop("value_base64")
+        if value is None:
+            facts["value_base64"] = raw
+        else:
+            facts["value"] = json.loads(value)
+        letters.append(facts)
+    return {"dead_letters": letters, "more": found.more}
+
+
+@query("topics dead-letters show", data=True, json=lambda given: _decoded(given.result))
+async def dead_letters(
+    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", limit: CliLimit = 100
+) -> DeadLetterPage:
+    """List the open dead letters of TOPIC, or show the ones with the given IDs in full.
+
+    Examples:
+        coterie topics dead-letters show shop:app orders
+        coterie topics dead-letters show shop:app orders 3:17     # the whole event, and the traceback
+    """
+    topic = _find(runtime, name)
+    found = list[DeadLetterSummary]()
+    async for letter in _selected(DeadLetters(runtime, topic), ids, group):
+        if len(found) == limit:
+            return DeadLetterPage(found, more=True)
+        record = letter.stored.record
+        headers = dict(record.headers)
+        value = None
+        raw = None
+        try:
+            if CALL not in headers:
+                value = shown(runtime, json_of(topic.codec, await topic.decoded(record)))
+            else:
+                value = shown(runtime, json.dumps(f"a call of the view {headers[CALL]}"))
+        except (InvalidArgument, Unavailable):
+            raw = shown(runtime, b64encode(record.value).decode())
+        failure = int(headers["attempts"]), headers["error"], headers["trace"]
+        found.append(
+            DeadLetterSummary(letter.id, letter.group, letter.stored.time, *failure, record.key, value, raw)
+        )
+    return DeadLetterPage(found, more=False)
+
+
+@action(
+    "topics dead-letters replay",
+    title="Replay dead letters of {name}: {ids}?",
+    consequence="Only the group that gave an event up gets it again, after the events that are waiting. "
+    "Unless the cause is fixed, it becomes a dead letter again.",
+    done="Dead letters replayed: {result}.",
+    json="replayed",
+)
+async def replay_dead_letters(
+    runtime: Runtime,
+    name: TopicName,
+    ids: _Ids = (),
+    *,
+    group: _Group = "",
+    all_: _All = False,
+    external: bool = False,
+    restart: bool = False,
+) -> int:
+    """Redeliver dead letters of TOPIC, each only to the group that gave up on it.
+
+    The event keeps its id and goes to the end of its partition. Repeating the command is safe. The handler
+    does not repeat effects that it has already had. If a batch has had any effect, the whole batch is
+    replayed.
+
+    Options:
+        --restart: Discard the record of the handler's effects, so that it repeats all of them.
+        --external: Allow this on a topic that other programs also read.
+
+    Examples:
+        coterie topics dead-letters replay shop:app orders 3:17 0:4
+        coterie topics dead-letters replay shop:app orders --all --group mail
+    """
+    if isinstance(_find(runtime, name).binding().log, ExternalLog) and not external:
+        raise InvalidArgument(
+            f"a replay writes to the external topic {name!r}, so other programs get the events again",
+            hint="add --external if that is fine, or subscribe a handler to its dead_letters",
+        )
+    letters = await _to_resolve(runtime, name, ids, all_=all_)
+    return sum(
+        [await letters.replay(each, restart=restart) async for each in _with_batches(letters, ids, group)]
+    )
+
+
+@action(
+    "topics dead-letters drop",
+    title="Drop dead letters of {name}: {ids}?",
+    consequence="The group will never handle these events. Their data is kept until its retention ends.",
+    done="Dead letters dropped: {result}.",
+    json="dropped",
+)
+async def drop_dead_letters(
+    runtime: Runtime, name: TopicName, ids: _Ids = (), *, group: _Group = "", all_: _All = False
+) -> int:
+    """Close dead letters of TOPIC without handling them. Their data is kept until its retention ends.
+
+    Examples:
+        coterie topics dead-letters drop shop:app orders 3:17
+    """
+    letters = await _to_resolve(runtime, name, ids, all_=all_)
+    return sum([await letters.drop(each) async for each in _with_batches(letters, ids, group)])
+
+
+async def _to_resolve(runtime: Runtime, name: str, ids: tuple[str, ...], *, all_: bool) -> DeadLetters:
+    if bool(ids) == all_:
+        raise InvalidArgument("say which dead letters you mean", hint="give either their ids or --all")
+    letters = DeadLetters(runtime, _find(runtime, name))
+    await letters.prune()
+    return letters

@@ -1,0 +1,115 @@
+"""The `coterie doctor` checks for topics: failing publishes, dead letters, blocked handlers and lag."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any
+
+from coterie._core.cluster.node_requests import TIMEOUT_S
+from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.text import counted, span
+from coterie._ops.doctor.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
+from coterie._ops.doctor.diagnosis import LAG_S, MAX_COUNTED, Facts, at_least
+from coterie.errors import CoterieError
+
+from ..storage.dead_letters import DeadLetters
+from ..topic import BaseTopic, Subscription
+from .facts import facts_of
+
+__all__ = ["CHECKS", "examine"]
+
+_ENGINE_S = 4.0
+"""The time allowed for the engine's reads about one topic. The doctor's overall timeout is a bit longer."""
+
+CHECKS = DoctorChecks({
+    "publishes_failing": DoctorCheck(
+        "warning", "topics", "coterie topics TARGET {0}",
+        "The code that publishes gets the error. Events of transactions and steps wait, and are not lost.",
+        causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
+        failures=("topic", "attempts to publish to"),
+    ),
+    "dead_letters": DoctorCheck(
+        "warning", "topics", "coterie topics dead-letters show TARGET {0}",
+        "These events stay unhandled until you replay them. Other events are not held up.",
+        logger="coterie.topics",
+    ),
+    "handler_waiting": DoctorCheck(
+        "warning", "topics", "coterie topics TARGET {0}",
+        "Later events of the same key wait too. What the code has read before its last effect is final: if "
+        "it raises to wait until that changes, it waits for ever. Let it check before it acts.",
+        causes=ENGINE_DOWN,
+    ),
+    "lag": DoctorCheck(
+        "warning", "topics", "coterie topics TARGET {0}",
+        "Its events take effect late, and are lost if retention deletes them first. Look for a failing or "
+        "slow handler.",
+        causes=(*ENGINE_DOWN, "no_nodes"),
+    ),
+})  # fmt: skip
+
+
+async def examine(runtime: Runtime, facts: Facts) -> list[Finding]:
+    """Return the doctor's findings for all subscribed topics. An unreadable topic does not hide the rest."""
+
+    async def read(topic: BaseTopic[Any]) -> list[Finding]:
+        found: list[Finding] = []
+        try:
+            async with asyncio.timeout(_ENGINE_S + TIMEOUT_S.get()):
+                found += await _dead_letters(runtime, topic)
+                found += [each async for each in _groups(runtime, facts, topic)]
+        except (CoterieError, TimeoutError) as error:
+            reason = getattr(error, "message", "the engine did not answer in time")
+            facts.unread[f"the topic {topic.name}"] = reason
+        return found
+
+    topics = {each.topic.name: each.topic for each in runtime.app.declared(Subscription).values()}
+    by_topic = await asyncio.gather(*(read(topics[name]) for name in sorted(topics)))
+    return [each for found in by_topic for each in found]
+
+
+async def _dead_letters(runtime: Runtime, topic: BaseTopic[Any]) -> list[Finding]:
+    count = 0
+    last = None
+    async with aclosing(DeadLetters(runtime, topic).open()) as letters:
+        while count < MAX_COUNTED and (letter := await anext(letters, None)) is not None:
+            count = count + 1
+            last = letter
+    if last is None:
+        return []
+    summary = f"The topic {topic.name} has {at_least(count, 'dead letter')}"
+    failure = f"The group {last.group} failed with {dict(last.stored.record.headers)['error']}"
+    return [CHECKS.finding("dead_letters", f"{summary}. {failure}", topic.name, last.group)]
+
+
+async def _groups(runtime: Runtime, facts: Facts, topic: BaseTopic[Any]) -> AsyncIterator[Finding]:
+    # A group that was removed from the program leaves its offsets behind, and falls behind for ever.
+    wanted = set(runtime.app.declared(Subscription))
+    for member in facts.members:
+        wanted.update(member.units)
+    groups = (await facts_of(runtime, topic)).groups
+    before = after = {each.group: each for each in groups if f"{each.group}/{topic.name}" in wanted}
+    if any((each.oldest_s or 0) >= LAG_S for each in before.values()):
+        await asyncio.sleep(TIMEOUT_S.get() / 3)  # A second sample shows whether the lag is growing.
+        after = before | {each.group: each for each in (await facts_of(runtime, topic)).groups}
+    for name, earlier in before.items():
+        group = after[name]
+        growth = after[name].lag - earlier.lag
+        age_s = group.oldest_s or 0
+        if age_s >= LAG_S:
+            trend = ""
+            if growth > 0:
+                trend = ", and its lag is growing"
+            elif growth < 0:
+                trend = ", and its lag is shrinking"
+            behind = f"{counted(group.lag, 'event')} and {span(age_s)} behind"
+            yield CHECKS.finding(
+                "lag", f"The group {name} is {behind} on {topic.name}{trend}", topic.name, name
+            )
+        waiting = sum(partition.waiting for partition in group.partitions)
+        if waiting:
+            summary = f"The group {name} has {counted(waiting, 'event')} of {topic.name} half handled"
+            yield CHECKS.finding(
+                "handler_waiting", f"{summary}, and waits for an outage to end", topic.name, name
+            )

@@ -1,0 +1,82 @@
+"""Moves a consumer group back, so that it handles events again. Its nodes may keep running.
+
+One commit for each partition writes the cursor and deletes the owner's entry, which fences the consumer. The
+next owner sees `Cursor.rewound`, and deletes the records that say that later events are done.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.store import Check, Commit, Put
+from coterie.errors import Conflict, Unsupported
+
+from ..consuming.checkpoints import store_start_offsets
+from ..consuming.progress import read_cursor
+from ..events import encode, number_of
+from ..publishing.publisher import Publisher
+from ..storage.keys import TopicKeys
+from ..storage.positions import Start, count_events, start_of
+from ..topic import Subscription
+
+__all__ = ["Rewind", "plan_rewind", "rewind"]
+
+_ATTEMPTS = 50
+_LOOK_BACK = 200
+"""How many records before the new offset are searched for the last outbox sequence number."""
+
+
+class Rewind(msgspec.Struct, frozen=True):
+    """The `offset` from which a group will handle a partition, and about how many `events` follow it."""
+
+    partition: int
+    offset: int
+    events: int
+
+
+async def plan_rewind(subscription: Subscription[Any], partition: int, start: Start) -> Rewind:
+    """Return the offset to which `start` would rewind a partition, without changing anything."""
+    if subscription.native:
+        raise Unsupported(
+            f"{subscription!r} shares its offsets with other programs, so it cannot be rewound",
+            hint="declare a new group with start=",
+        )
+    publisher = subscription.topic.binding()
+    bounds = await publisher.log.bounds(publisher.name, partition)
+    offset = max(bounds.first, await start_of(publisher.log, publisher.name, partition, start))
+    return Rewind(partition, offset, count_events(offset, bounds.next))
+
+
+async def rewind(runtime: Runtime, subscription: Subscription[Any], to: Rewind) -> None:
+    """Have a group handle all events from an offset on. Unhandled events before it are not skipped."""
+    store = runtime.ports.store
+    keys = TopicKeys(runtime.app.name)
+    key = keys.cursor(subscription.name, to.partition)
+    owner = keys.owner(subscription.name, to.partition)
+    publisher = runtime.bindings[Publisher, subscription.topic]
+    before = await publisher.log.read(
+        publisher.name, to.partition, max(0, to.offset - _LOOK_BACK), limit=_LOOK_BACK
+    )
+    number = max((number_of(each.record) for each in before.records if each.offset < to.offset), default=0)
+    await store_start_offsets(runtime, subscription, publisher)
+    for _ in range(_ATTEMPTS):
+        entry = await store.get(key)
+        if entry is None:
+            return  # The group will begin at the oldest event.
+        old = read_cursor(entry.value)
+        new = msgspec.structs.replace(
+            old.below(to.offset),
+            number=number if to.offset < old.position else old.number,
+            rewound=to.offset if old.rewound is None else min(to.offset, old.rewound),
+        )
+        with suppress(Conflict):
+            await store.commit(Commit((Put(key, encode(new)),), (owner,), (Check(key, entry.version),)))
+            return
+    raise Conflict(
+        f"the cursor of {subscription.name} in partition {to.partition} changes too fast",
+        hint="try again, or stop the group first",
+    )

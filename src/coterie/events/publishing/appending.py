@@ -1,0 +1,144 @@
+"""`Appender`: batches concurrently published events into one append to the Log."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import TypeVar
+
+import msgspec
+
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.ports.log import Record
+from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
+
+__all__ = ["MAX_APPEND_BYTES", "Appender", "chunks", "size_of"]
+
+T = TypeVar("T")
+
+MAX_APPEND_BYTES = 800_000
+"""The maximum size of one append to the Log. Only a single large record may exceed it."""
+_MAX_WAITING_BYTES = 32 * 1024 * 1024
+_RECORD_BYTES = 200
+"""The approximate overhead of one record, in memory and in a request."""
+
+
+def size_of(record: Record) -> int:
+    """Return about how many bytes a record takes."""
+    size = _RECORD_BYTES + len(record.value) + len(record.key)
+    for name, text in record.headers:
+        size += len(name) + len(text)
+    return size
+
+
+def chunks(
+    items: Iterable[T], size: Callable[[T], int], max_bytes: int, most: float = math.inf
+) -> Iterator[list[T]]:
+    """Yield lists of up to `most` items and `max_bytes`. A larger item gets a list of its own."""
+    chunk: list[T] = []
+    total = 0
+    for item in items:
+        total += size(item)
+        if chunk and (total > max_bytes or len(chunk) >= most):
+            yield chunk
+            chunk = []
+            total = size(item)
+        chunk.append(item)
+    if chunk:
+        yield chunk
+
+
+class _Batch(msgspec.Struct):
+    records: list[Record] = []
+    futures: list[asyncio.Future[None]] = []
+    size: int = 0
+
+
+class Appender:
+    """Appends to one partition, one batch at a time, so that events keep their order.
+
+    There is no linger timer: a batch holds the records that were added while the previous one was in flight.
+    """
+
+    def __init__(self, name: str, append: Callable[[Sequence[Record]], Awaitable[object]], most: int) -> None:
+        self._name = name
+        self._append = append
+        self._most = most
+        self._loop = asyncio.get_running_loop()
+        self._batches: deque[_Batch] = deque()
+        self._size = 0
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def load(self) -> float:
+        """How full the queue of unsent records is, as a fraction of its limit."""
+        return self._size / _MAX_WAITING_BYTES
+
+    def add(self, record: Record) -> None:
+        """Queue a record. Raises `Overloaded` if too many wait."""
+        batches = self._batches
+        size = size_of(record)
+        if self._size > _MAX_WAITING_BYTES:
+            raise Overloaded(
+                f"{self._size} bytes of events wait to be written to {self._name}",
+                hint="publish fewer events at once, or use publish_many, which waits for the engine",
+            )
+        if (
+            not batches
+            or len(batches[-1].records) >= self._most
+            or batches[-1].size + size > MAX_APPEND_BYTES
+        ):
+            batches.append(_Batch())
+            if self._task is None:
+                self._task = self._loop.create_task(self._run(), name=f"appending to {self._name}")
+        batch = batches[-1]
+        batch.records.append(record)
+        batch.size += size
+        self._size += size
+
+    def stored(self) -> asyncio.Future[None]:
+        """Return a future that succeeds when all queued records are stored. Call it right after `add`."""
+        future = self._loop.create_future()
+        self._batches[-1].futures.append(future)
+        return future
+
+    async def close(self) -> None:
+        """Stop appending, and fail all pending publishes with `Unavailable`."""
+        if self._task is not None:
+            await cancel_and_wait([self._task])
+        self._fail_queued(Unavailable("the node has stopped"))
+
+    async def _run(self) -> None:
+        batch = _Batch()
+        try:
+            while self._batches:
+                batch = self._batches.popleft()
+                self._size -= batch.size
+                await self._append(batch.records)
+                for future in batch.futures:
+                    if not future.done():
+                        future.set_result(None)
+        except BaseException as error:
+            failure = error if isinstance(error, Exception) else Unavailable("the node has stopped")
+            _fail(batch, failure)
+            # Later batches would overtake the failed events, or each wait for its own timeout.
+            self._fail_queued(failure)
+            if failure is not error:
+                raise
+        finally:
+            self._task = None
+
+    def _fail_queued(self, cause: Exception) -> None:
+        error = Unavailable(f"an earlier write to {self._name} failed: {cause}", outcome=Outcome.NOT_APPLIED)
+        self._size = 0
+        while self._batches:
+            _fail(self._batches.popleft(), error)
+
+
+def _fail(batch: _Batch, error: Exception) -> None:
+    for future in batch.futures:
+        if not future.done():  # Each caller gets its own error, since callers change the outcome.
+            future.set_exception(copy.copy(error) if isinstance(error, CoterieError) else error)

@@ -1,0 +1,251 @@
+"""Journals the service calls of a durable execution, so that a replay gets the same replies.
+
+The intent to call is recorded before the request is sent, and the reply afterwards. Streams and quorum calls
+have no single reply that the callee could store, so within an execution they may only read.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from coterie._core.cluster.clock import ClusterClock
+from coterie._core.effects.execution import Execution
+from coterie._core.effects.outages import is_outage
+from coterie._core.effects.records import OperationId, digest_of
+from coterie._core.effects.replay import diverged
+from coterie._core.effects.steps import Intent, NoEffects, RecordedStep, current_scope, recorded, recording
+from coterie._core.ports.context import Call, Caller, Metadata, current
+from coterie._core.ports.wire import Failure
+from coterie.errors import CoterieError, Diverged, Outcome, Parked
+
+from ..settings import ServiceSettings
+from ..spec import MethodSpec
+from .binding import ServiceBinding
+
+__all__ = ["UseFallback", "call_in_scope", "stream_in_scope"]
+
+
+class UseFallback(msgspec.Struct, frozen=True):
+    """Returned in place of a result when a call has failed and its fallback should be used."""
+
+    last_good: bytes | None
+    """The cached result to use, encoded. If None, the fallback function supplies the result."""
+    error: Exception | None = None
+    """The outage that caused the fallback, or None if the fallback is replayed from the journal."""
+
+
+class _Reply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    value: bytes | None
+    """The encoded result, or the encoded detail of an error. None marks the end of a stream."""
+    error: tuple[str, str, str, Outcome] | None = None
+    """The code, message, hint and outcome of the error, if the call failed."""
+    is_fallback: bool = False
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(_Reply).decode
+
+_END = object()
+
+
+async def call_in_scope(
+    binding: ServiceBinding,
+    method: MethodSpec,
+    arguments: object,
+    here: Call,
+    send: Callable[[Call], Awaitable[Any]],
+    *,
+    by_quorum: bool = False,
+) -> Any:
+    """Make a call with `send`, and journal it if the calling code is a durable execution.
+
+    If the calling code may have no side effects, the callee may have none either. `send` may return a
+    `UseFallback`.
+    """
+    scope = current_scope()
+    if isinstance(scope, NoEffects):  # Only the callee knows whether it has side effects.
+        if binding.is_foreign and not method.is_naturally_idempotent:
+            raise scope.refusal()
+        return await send(_with_caller(binding, here, Caller()))
+    if not isinstance(scope, Execution):
+        return await send(here)
+    if scope.repeatable:
+        result = await send(here)
+        if not isinstance(result, UseFallback) and not method.is_reentrant:
+            scope.has_written = True
+        if isinstance(result, UseFallback) and result.error is not None and not method.is_harmless:
+            raise result.error  # Nothing says whether an earlier attempt has made the call.
+        return result
+    return await _call_recorded(scope, binding, method, arguments, here, send=send, by_quorum=by_quorum)
+
+
+async def _call_recorded(
+    scope: Execution,
+    binding: ServiceBinding,
+    method: MethodSpec,
+    arguments: object,
+    here: Call,
+    *,
+    send: Callable[[Call], Awaitable[Any]],
+    by_quorum: bool,
+) -> Any:
+    key = here.key if method.keeps_replies or binding.deduplicates else None
+    ask = OperationId(f"call {method.target}", digest_of((arguments, key)))
+    # Another app's writes are invisible here, and a method that stores replies may have external effects.
+    is_effect = binding.is_foreign or key is not None or (method.keeps_replies and not binding.deduplicates)
+    only_reads = method.is_reentrant or (by_quorum and not is_effect)
+    # In these cases the callee deduplicates only by the idempotency key, which expires.
+    key_may_expire = (key is not None or binding.is_foreign) and not method.is_harmless
+    began = None
+    if key_may_expire:
+        began = await recorded(f"the time of a call of {method.target}", _now, float)
+    operation = RecordedStep(scope, ask) if only_reads else Intent(scope, ask, is_effect=is_effect)
+    async with operation as step:
+        if step.record is not None:
+            result = _replayed(binding, method, _decode(step.answer))
+            if isinstance(result, UseFallback) and isinstance(step, Intent):
+                step.withdraw()
+            return result
+        if isinstance(step, Intent) and step.resent and began is not None:
+            await _check_key_not_expired(method, began)
+        if isinstance(step, Intent) and key is None:
+            here = replace(_with_caller(binding, here, step.caller), key=step.key)
+        elif by_quorum:
+            here = _with_caller(binding, here, Caller())
+        try:
+            result = await send(here)
+        except Exception as error:
+            await _record_error(binding, step, error)
+            raise
+        if isinstance(result, UseFallback):
+            await _record_fallback(step, result, by_nature=method.is_naturally_idempotent)
+        else:
+            await step.replied(_encode(_Reply(method.result.encode(result))))
+        return result
+
+
+async def _now() -> float:
+    return await current().bindings[ClusterClock].now()
+
+
+async def _check_key_not_expired(method: MethodSpec, began: float) -> None:
+    """Raise `Diverged` if the idempotency key of a call that is being resent may have expired."""
+    elapsed_s = await _now() - began
+    kept_s = current().bindings[ServiceSettings].replies_s
+    if elapsed_s > kept_s:
+        raise Diverged(
+            f"an earlier attempt has called {method.target} more than {kept_s:g} s ago, and got no final "
+            "reply. Its idempotency key has expired since, so the call could take effect twice",
+            hint="look at what it has done, and restart or end the work; or raise the setting replies_s",
+        )
+
+
+async def stream_in_scope(
+    binding: ServiceBinding,
+    method: MethodSpec,
+    arguments: object,
+    here: Call,
+    stream: Callable[[Call], AsyncGenerator[Any, None]],
+) -> AsyncGenerator[Any, None]:
+    """Yield the items of `stream`. Within a durable execution, record each item in the journal.
+
+    If the journal ends partway through the stream, the stream is reopened, and must begin with the same
+    items.
+    """
+    execution = recording()
+    if execution is not None or isinstance(current_scope(), NoEffects):
+        here = _with_caller(binding, here, Caller())
+    ask = OperationId(f"an item of {method.target}", digest_of(arguments))
+    replayed = deque[bytes]()
+    async with aclosing(stream(here)) as items:
+        while execution is not None and recording() is execution:
+            async with RecordedStep(execution, ask) as step:
+                if step.record is None:
+                    item = await _next_item(binding, method, step, items, replayed)
+                else:
+                    item = _replayed(binding, method, _decode(step.answer))
+                    replayed.append(digest_of(item))
+            if item is _END:
+                return
+            yield item
+        await _skip(items, replayed, method)
+        async for item in items:
+            yield item
+
+
+async def _skip(items: AsyncGenerator[Any, None], replayed: deque[bytes], method: MethodSpec) -> None:
+    """Skip the items of a reopened stream that were already replayed. Raises `Diverged` if they differ."""
+    while replayed:
+        item = await anext(items, _END)
+        if item is _END or digest_of(item) != replayed.popleft():
+            raise diverged(f"{method.target} no longer begins with the items that an earlier attempt has had")
+
+
+async def _next_item(
+    binding: ServiceBinding,
+    method: MethodSpec,
+    step: RecordedStep,
+    items: AsyncGenerator[Any, None],
+    replayed: deque[bytes],
+) -> Any:
+    try:
+        await _skip(items, replayed, method)
+        item = await anext(items, _END)
+    except Exception as error:
+        await _record_error(binding, step, error)
+        raise
+    await step.record_read(_encode(_Reply(None if item is _END else method.result.encode(item))))
+    return item
+
+
+def _with_caller(binding: ServiceBinding, here: Call, caller: Caller) -> Call:
+    """Return the call context with `caller` in its metadata, unless the call leaves this cluster."""
+    if binding.is_foreign:
+        return here
+    return replace(here, metadata=replace(here.metadata or Metadata(), caller=caller))
+
+
+async def _record_fallback(step: RecordedStep, fallback: UseFallback, *, by_nature: bool) -> None:
+    """Journal that a call falls back. If any attempt may have taken effect, raise the outage instead."""
+    if isinstance(step, Intent):
+        if fallback.error is not None and not step.had_no_effect(fallback.error):
+            pages = step.execution.pages
+            await pages.survey()
+            if not by_nature or step.is_effect or step.key in pages.changed:
+                raise fallback.error
+        step.withdraw()
+    await step.record_read(_encode(_Reply(fallback.last_good, is_fallback=True)))
+
+
+async def _record_error(binding: ServiceBinding, step: RecordedStep, error: Exception) -> None:
+    """Journal a call's error as its reply. Outages are not journaled, so that the call is sent again."""
+    is_declared = binding.errors.find(error) is not None
+    if not is_declared and isinstance(error, Diverged | Parked):
+        step.execution.stop(error)
+    elif is_declared or not is_outage(error):
+        sent = binding.errors.to_failure(error)
+        reply = _encode(_Reply(sent.detail, (sent.code, sent.message, sent.hint, sent.outcome)))
+        # After an error that is not final, a retry may call the method again, which resumes from its journal.
+        is_final = is_declared and not (
+            isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
+        )
+        if is_final:
+            await step.replied(reply)
+        else:
+            await step.record_read(reply)
+
+
+def _replayed(binding: ServiceBinding, method: MethodSpec, reply: _Reply) -> Any:
+    if reply.is_fallback:
+        return UseFallback(reply.value)
+    if reply.error is None:
+        return _END if reply.value is None else method.decode_result(reply.value)
+    code, message, hint, outcome = reply.error
+    failure = Failure(code, message, hint=hint, outcome=outcome, detail=reply.value or b"")
+    raise binding.errors.from_failure(failure)
