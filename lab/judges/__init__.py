@@ -6,7 +6,7 @@
 They read the history that the simulator records in every universe, so a program needs no test code for them.
 
 Start reading at `plugin.py`. During a simulation, `watches.py` and `actors.py` follow the commits of the
-simulated engine. At the end, `notebook.py` and `topics.py` check the history, and return the first violation.
+simulated engine. At the end, `history.py` and `topics.py` check the history, and return the first violation.
 """
 
 from .plugin import Judges

@@ -11,7 +11,7 @@ from coterie.testing.simulation.program.extensions.events import Events
 from coterie.testing.simulation.program.stage import Plugin, Stage
 
 from .actors import ActorJudge
-from .notebook import judge
+from .history import judge
 from .rates import not_judged
 from .topics import judge_topics
 from .watches import Journal, RunRecords, Schedules

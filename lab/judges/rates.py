@@ -74,7 +74,10 @@ class _Period:
         return self._at_once() + self._per_s() * span_s
 
     def first_excess(self) -> Sequence[RateGrant] | None:
-        """Return the operations of the first, shortest span with too many units, or None."""
+        """Find the first violation of the rate limit, or return None if there is none.
+
+        Returns the admitted requests in the shortest time window that shows the violation.
+        """
         at_once = self._at_once()
         per_s = self._per_s()
         # Units that passed before, less those earned until then. The lowest value is the worst beginning.

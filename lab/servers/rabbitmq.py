@@ -170,7 +170,7 @@ class RabbitMQ(Driver):
             raise NotYet(f"{member.name} has not finished starting")
 
     async def find_leader(self, candidates: Sequence[Member]) -> Member:
-        """Return the first of the candidates: any member serves all queues, whichever leads them."""
+        """Return the first candidate. RabbitMQ has no single leader: every server can serve every queue."""
         if not candidates:
             raise NotYet("no member reaches a majority")
         return candidates[0]

@@ -220,7 +220,10 @@ class ActorKeys:
         return f"{self.steps}{id_}/"
 
     def cleanup(self, key: str, id_: str) -> str:
-        """Return the key of the reminder to delete the journal of a message."""
+        """Return the Store key of the cleanup job for the finished message `id_` of the actor `key`.
+
+        The job is stored as a reminder, and deletes the steps that were recorded for the message.
+        """
         return self.reminders_in(partition_of(key)) + id_
 
     def reminder(self, key: str, name: str = "") -> str:

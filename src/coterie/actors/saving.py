@@ -27,7 +27,10 @@ _MAX_BATCH_BYTES = 128 * 1024
 _REPLY_KEYS = 2
 """Keys reserved for each turn in a commit: the reply's write, and the check that no reply exists yet."""
 _RESERVED_KEYS = 4
-"""Keys reserved in each commit: the state's write, and checks of the state, partition and reminder."""
+"""How much of the Store's limit on keys per commit is set aside when an actor is saved.
+
+One key writes the actor's state. Three check that its state, partition and reminder are unchanged.
+"""
 
 
 class _Batch(msgspec.Struct):

@@ -1,4 +1,4 @@
-"""In the worker's main process, starts and stops the node, and passes its messages to Celery."""
+"""The Celery bootstep that starts and stops a worker's Coterie node, and receives tasks from it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ Callback = Callable[[dict[str, Any]], object]
 
 
 class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
-    """A step of Celery's consumer. It is created before the pool starts, and shut down after it stops."""
+    """The bootstep that runs a Coterie node beside a Celery worker.
+
+    The node starts before the worker's pool does, and exits after the pool has stopped.
+    """
 
     requires: tuple[str, ...] = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -41,7 +44,7 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
 
     @classmethod
     def current(cls) -> CoterieNode | None:
-        """Return the step, if this is the main process of a worker."""
+        """Return the running bootstep, or None outside the main process of a Celery worker."""
         return cls._by_pid.get(os.getpid())
 
     # The lifecycle, in the order in which Celery calls it.
@@ -114,7 +117,10 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
         return int(pool.num_processes)
 
     def _send_demand(self) -> None:
-        """Ask for one task for each slot. Tasks that wait for their rate limit count only as prefetched."""
+        """Tell the node how many tasks this worker can hold, and from which queues, if that has changed.
+
+        The number is the pool's size, plus the tasks that wait for a rate limit, up to the prefetch limit.
+        """
         size = self._pool_size()
         prefetch = size * max(1, self._consumer.prefetch_multiplier)
         demand = Demand(size + min(self._requests.held, prefetch), sorted(map(queue_name, self._queues)))

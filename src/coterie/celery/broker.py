@@ -34,7 +34,7 @@ R = TypeVar("R")
 _log = logging.getLogger("coterie.celery")
 
 _PATIENCE_S = 60.0
-"""How long a task tries to send a message. By default, kombu then repeats that three times."""
+"""How long a running task retries sending a message during an outage, before kombu's own retries."""
 _PAUSE_S = 1
 
 BROKERS: dict[str, Broker] = {}
@@ -64,29 +64,32 @@ def _declare_for_django() -> None:
 
 @cache
 def _sender_threads(_pid: int) -> ThreadPoolExecutor:
-    """Return the pool that sends for event loops. A forked child inherits no threads, and needs others."""
+    """Return the threads that make blocking broker calls for async code.
+
+    The pool is cached by process id, because a forked child inherits no threads.
+    """
     return ThreadPoolExecutor(thread_name_prefix="coterie-celery-sender")
 
 
 class Broker:
-    """The sending half of `CeleryWorker`."""
+    """Sends Celery's task messages, by starting a Coterie run for each. The base of `CeleryWorker`."""
 
     def __init__(self, app: App, celery: Any) -> None:
         self.app: App = app
         self.celery: Any = celery
         self.revocations: Revocations = Revocations(app)
         self.attach_worker: Callable[[Runtime], None] | None = None
-        """In the process of a worker's node, connects a node that is opening with that worker."""
+        """The callback that connects a starting node to its Celery worker. None in other processes."""
         self._tasks: dict[str, CeleryTask] = {}
         app.state(ImplicitQueues).are_allowed = True
 
     # Hooks that a framework integration, such as Django's, may override.
 
     is_transactional: bool = False
-    """Whether `send` joins the open transaction."""
+    """Whether messages are sent within the caller's database transaction, so a rollback discards them."""
 
     def check_engine(self) -> None:
-        """Raise `InvalidConfiguration` if this process would open a local file that no worker reads."""
+        """Raise `InvalidConfiguration` if no engine is configured, since messages would reach no worker."""
         if self.app.presence.tested or self.app.presence.running:
             return
         config, _ = resolve({}, os.environ, extensions=self.app.extensions)
@@ -106,7 +109,7 @@ class Broker:
         self.starter(message).sync.start(message)
 
     def call_on_sender_thread(self, work: Callable[[], R]) -> R:
-        """Call `work` for an event loop. The thread is reused, so a subclass may have to clean up."""
+        """Call `work` on a pooled thread, on behalf of async code. Subclasses may add cleanup."""
         return work()
 
     def close_connections(self) -> None:
@@ -131,7 +134,7 @@ class Broker:
             self._blocking(partial(self.send, message, is_repeated=is_repeated))
 
     def send_patiently(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
-        """Send for a running task, waiting out a failover. Otherwise its chain would end here."""
+        """Send a message from a running task, retrying during an outage so that a chain does not break."""
 
         def attempt() -> None:
             self._blocking(partial(self.send, message, is_repeated=is_repeated))

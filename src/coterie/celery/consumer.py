@@ -1,4 +1,4 @@
-"""On a node, has the message of a run executed, and turns Celery's outcome into that of the run."""
+"""Passes each run's message to Celery for execution, and ends or retries the run by the outcome."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ __all__ = ["Consumer", "Executor"]
 
 
 class Executor(Protocol):
-    """Celery's worker, or the threads that stand in for it."""
+    """Executes Celery tasks for a node: in a Celery worker or, in tests, on threads."""
 
     async def execute(
         self, delivery: Deliver, writer: RunWriter, *, at_most_once: bool
@@ -38,7 +38,7 @@ class Executor(Protocol):
         ...
 
     async def last_receipt(self, ticket: Ticket) -> Began | Finished | None:
-        """Return how far a task had come when the last owner of its run stopped."""
+        """Return the record that an interrupted task had begun or finished, or None if there is none."""
         ...
 
 
@@ -46,7 +46,7 @@ class Consumer:
     """Handles the runs of all Celery tasks on one node."""
 
     executor: Executor
-    """Set on the nodes that have an `ExternalPool`. Any other node only ends cancelled runs."""
+    """Executes the tasks. Unset on a node that runs no Celery tasks and only reports cancelled ones."""
 
     def __init__(self, runtime: Runtime, celery: Any, revocations: Revocations) -> None:
         self._runtime = runtime

@@ -45,24 +45,24 @@ __all__ = [
 ]
 
 BUILT_IN_TASK = "celery.backend_cleanup"
-"""A task that every Celery app has. The nodes that run it are those of Celery's workers."""
+"""A task that every Celery app has. A node that offers this task belongs to a Celery worker."""
 
 _BATCH = 100
 _RETENTION_S = 400 * DAY_S
 """How long a revocation is stored. It must outlast the `eta` of the revoked task."""
 _LATER_MESSAGES_S = 3 * 3600
-"""For how long a revocation also applies to new messages. Celery's workers remember it for this long."""
+"""How long after a revocation newly sent messages are revoked too, as in Celery's own workers."""
 _MOVE_OUTBOX_S = 10.0
 
 
 class AddressedCommand(msgspec.Struct, frozen=True):
-    """A command, with the fields that a node needs to know whether its worker will reply."""
+    """A Celery remote control command, such as `ping`, and the workers that it is addressed to."""
 
     content: bytes
-    """The kombu message as JSON, encoded by the app's payload codec. So is the reply."""
+    """The command's kombu message as JSON, encoded by the app's payload codec."""
     timeout_s: float
     id: str | None
-    """None if the sender wants no reply."""
+    """The id that matches the workers' replies to this command, or None if no reply is wanted."""
     destination: list[str]
     pattern: str | None
     matcher: str | None
@@ -102,13 +102,13 @@ async def broadcast(command: AddressedCommand) -> list[bytes]:
 
 
 class Revocations:
-    """The times at which task ids and stamps were revoked."""
+    """Stores when Celery tasks were revoked, by task id or by stamped header."""
 
     def __init__(self, app: App) -> None:
         self._times = app.map("celery-revocations", float)
 
     async def add(self, command: Mapping[str, Any]) -> None:
-        """Store what a command revokes, if anything."""
+        """Store the task ids or stamped headers that a remote control command revokes, if any."""
         arguments = command["arguments"]
         if command["method"] in {"revoke", "terminate"}:
             keys = [digest(str(task_id)) for task_id in maybe_list(arguments["task_id"]) or ()]
@@ -158,7 +158,10 @@ async def purge(queue: str) -> int:
 
 
 async def _move_outboxes(runs: Runs) -> None:
-    """Turn the messages in the outboxes into runs. Otherwise an autoscaler would never leave zero nodes."""
+    """Start runs for the messages in the SQL outboxes, so that they count as queued.
+
+    Otherwise an autoscaler would see an empty queue while no node runs, and never start one.
+    """
     with suppress(TimeoutError):
         async with asyncio.timeout(_MOVE_OUTBOX_S):
             for connector in runs.runtime.app.state(Connectors).values():

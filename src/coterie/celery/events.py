@@ -124,7 +124,7 @@ class Subscription:
         self._arrived = asyncio.Event()
 
     def on_changes(self, batch: ChangeBatch) -> None:
-        """Take the new events. A watch that reconnects repeats all stored batches."""
+        """Buffer the events in `batch`, skipping the duplicates that a reconnected watch delivers."""
         if batch.snapshot:
             self._seen &= {change.key for change in batch.changes}
         for change in sorted(batch.changes, key=lambda each: each.version):
@@ -138,7 +138,7 @@ class Subscription:
         self.is_watching.set()
 
     async def read(self, timeout_s: float) -> list[bytes]:
-        """Return the unread events, after waiting for some."""
+        """Return the unread events. If there are none, wait up to `timeout_s` for the first."""
         await wait_at_most(self._arrived, timeout_s)
         self._arrived.clear()
         events = list(self._unread)

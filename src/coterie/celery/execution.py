@@ -1,4 +1,4 @@
-"""Calls Celery's own code for one message. These functions block.
+"""Blocking functions that run a Celery task, or report it to Celery as lost or revoked.
 
 A node uses them to report tasks that no worker has, and to run tasks in test clusters and in the simulator.
 """
@@ -55,7 +55,7 @@ __all__ = [
 _log = logging.getLogger("coterie.celery")
 
 TICKET = "coterie_ticket"
-"""The message property that holds a `Ticket`. Celery would copy a header into the task's retries."""
+"""The name of the message property for the `Ticket`. A header would be copied into the task's retries."""
 SUCCESS = TaskOutcome(states.SUCCESS)
 REVOKED = TaskOutcome(states.REVOKED, error="the task was revoked, or has expired")
 _MAX_TRACEBACK = 8000
@@ -95,7 +95,10 @@ def outcome_of(error: BaseException, trace: str = "", *, acks_late: bool = False
 
 
 def with_retry(outcome: TaskOutcome, origin: Origin) -> TaskOutcome:
-    """Move a task's retry from its successors into its outcome. A huge one has to start a new run instead."""
+    """Return `outcome` with the message that `task.retry()` sent, so that the same run executes the retry.
+
+    The message is removed from `origin.successors`. An oversized one stays there, and starts a new run.
+    """
     if outcome.state != states.RETRY or len(origin.successors) != 1:
         return outcome
     if len(msgspec.msgpack.encode(origin.successors)) > MAX_REPORT_BYTES // 2:
@@ -133,7 +136,10 @@ class _ResultCodec(NamedTuple):
 
 @contextmanager
 def as_origin(task: Any, ticket: Ticket, headers: Mapping[str, Any]) -> Generator[Origin, None, None]:
-    """Within this block, a task's transaction commits once, and the task is the origin of all messages."""
+    """Mark `task` as the sender of the messages that are published within this block.
+
+    If the task is a `@db.transaction`, it commits only once, even if it is delivered again.
+    """
     origin = Origin(ticket.key, headers)
     transaction = transaction_of(task)
     with ExitStack() as stack:
@@ -169,7 +175,7 @@ def _request_for(celery: Any, delivery: Deliver) -> Any:
 
 
 def execute(celery: Any, delivery: Deliver) -> tuple[TaskOutcome, list[CeleryMessage]]:
-    """Run a task on this thread. Return its outcome and its `Origin.successors`."""
+    """Run a task on this thread. Return its outcome, and its unsent retry or replacement messages."""
     try:
         request = _request_for(celery, delivery)
         if delivery.is_revoked:

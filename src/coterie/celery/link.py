@@ -52,15 +52,15 @@ class Ticket(NamedTuple):
 
     tag: int
     key: str
-    """The `CeleryMessage.key`."""
+    """The identifier that only the delivered message and its retries share."""
     path: str
-    """The path of the run."""
+    """The path that identifies the Coterie run for this message."""
     receipts: str
-    """The prefix of the keys of the run's receipts."""
+    """The key prefix of the stored records which say that the task has begun or finished."""
 
 
 class TaskOutcome(msgspec.Struct, frozen=True):
-    """How Celery has finished with a message."""
+    """The Celery state in which one attempt of a task has ended, with its error, if any."""
 
     state: str = states.FAILURE
     error_type: str = ""
@@ -68,7 +68,7 @@ class TaskOutcome(msgspec.Struct, frozen=True):
     traceback: str = ""
     requeue: bool = False
     retry: CeleryMessage | None = None
-    """The message with which the same run makes its next attempt."""
+    """The message that `task.retry()` has sent, which the run executes as its next attempt."""
 
 
 class _Message(msgspec.Struct, frozen=True, tag=True, array_like=True):
@@ -76,14 +76,14 @@ class _Message(msgspec.Struct, frozen=True, tag=True, array_like=True):
 
 
 class Started(_Message, frozen=True):
-    """The node's first message. It has joined the cluster, unless there is an `error`."""
+    """Tells the worker that its node has joined the cluster, or has failed to start with `error`."""
 
     drain_s: float = 0
     error: str = ""
 
 
 class Deliver(_Message, frozen=True):
-    """A task for the worker. `content` is the kombu message as JSON, here and below."""
+    """Passes a task from the node to the worker. `content` is the kombu message as JSON."""
 
     ticket: Ticket
     queue: str
@@ -105,13 +105,13 @@ class Withdraw(_Message, frozen=True):
 
 
 class Command(_Message, frozen=True):
-    """A remote control command."""
+    """Passes a Celery remote control command to the worker. `content` is the kombu message as JSON."""
 
     content: str
 
 
 class Reply(_Message, frozen=True):
-    """The worker's reply to the command with this id."""
+    """The worker's reply to the remote control command `id`. `content` is the kombu message as JSON."""
 
     id: str
     content: str
@@ -129,20 +129,20 @@ class Stop(_Message, frozen=True):
 
 
 class Began(_Message, frozen=True):
-    """The pool is about to call the task."""
+    """Tells the node that the worker's pool is about to call a task."""
 
     ticket: Ticket
 
 
 class Finished(_Message, frozen=True):
-    """Both the pool and the main process report this. The first report counts."""
+    """Tells the node a task's outcome. The worker's pool and main process both send it; the first counts."""
 
     ticket: Ticket
     outcome: TaskOutcome
 
 
 class Event(_Message, frozen=True):
-    """A message for monitors such as Flower."""
+    """A Celery event for monitors such as Flower. `content` is the kombu message as JSON."""
 
     content: str
 
@@ -155,19 +155,19 @@ _decode = msgspec.msgpack.Decoder(ToWorker).decode
 
 
 class Descriptors(NamedTuple):
-    """One side's ends of the two sockets."""
+    """One process's file descriptors for the two sockets between a Celery worker and its node."""
 
     stream: int
     reports: int
 
     def close(self) -> None:
-        """Close both."""
+        """Close both file descriptors."""
         os.close(self.stream)
         os.close(self.reports)
 
 
 def open_link() -> tuple[Descriptors, Descriptors]:
-    """Return the two sides of a new link. Their descriptors block, even under gevent."""
+    """Create the sockets between a worker and its node. Both sides' ends block, even under gevent."""
     stream = socket.socketpair()
     reports = socket.socketpair(type=socket.SOCK_DGRAM)
     for end in (*stream, *reports):
@@ -180,7 +180,7 @@ def open_link() -> tuple[Descriptors, Descriptors]:
 
 
 class Stream:
-    """The worker's end of the stream."""
+    """The socket on which a Celery worker's main process exchanges messages with its node."""
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor

@@ -54,7 +54,7 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     priority: int = 0
     eta: datetime | None = None
     arguments: dict[str, Any] = {}
-    """The arguments by name, as people see them. The task gets those in `content`."""
+    """A summary of the task's arguments by name, only for display and search."""
 
     @property
     def run_id(self) -> str:
@@ -62,7 +62,7 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"{self.key}.{self.retries}" if self.retries else self.key
 
     def as_arguments(self) -> bytes:
-        """Return the encoded arguments of a run: those that people see, and the message itself."""
+        """Encode this message as the arguments of a run, next to the argument summary for display."""
         return msgspec.msgpack.encode({**self.arguments, OPAQUE: replace(self, arguments={})})
 
     def without_eta(self) -> CeleryMessage:
@@ -73,18 +73,21 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_new_run_id(self) -> bool:
-        """Whether `message_of` has drawn the key at random, so that no other message has this `run_id`."""
+        """Whether `run_id` was generated at random for this message, so that no other message has it."""
         return not self.retries and self.key.startswith(f"{self.task_id[:40]}-")
 
 
 @dataclass
 class Origin:
-    """The running Celery task that sends messages. `key` is that of its own message."""
+    """The running Celery task, as the sender of further messages.
+
+    `key` and `headers` come from the message that started the task.
+    """
 
     key: str
     headers: Mapping[str, Any]
     transaction: Once | None = None
-    """Set if the task is a `@db.transaction`."""
+    """Tracks whether the task's SQL transaction has committed. None unless it is a `@db.transaction`."""
     successors: list[CeleryMessage] = field(default_factory=list)
     """The task's retry or replacement messages.
 

@@ -62,9 +62,9 @@ __all__ = ["serve"]
 _log = logging.getLogger("coterie.celery")
 
 _ACKNOWLEDGE_S = 0.02
-"""How long after a task has begun the node stores that. Shorter tasks save this commit."""
+"""The delay before the node records that a task has begun. A task that ends sooner needs no such write."""
 _MIN_DRAIN_S = 5.0
-"""The time to store the outcomes of the last tasks."""
+"""The minimum time that a stopping node gets to store task outcomes after its worker has exited."""
 _RETIRE_POLL_S = 0.01
 _START_ATTEMPTS = 100
 _START_PAUSE_S = 3.0
@@ -74,7 +74,7 @@ _decode_report = msgspec.msgpack.Decoder(Report).decode
 
 
 class _Delivered:
-    """What the node knows about a task that the worker has."""
+    """The progress of a task that the node has delivered to its Celery worker."""
 
     def __init__(self) -> None:
         self.has_begun = False
@@ -83,7 +83,7 @@ class _Delivered:
 
 
 class _Worker:
-    """The node's end of the link, which is the `Executor` of its Celery tasks."""
+    """The node's connection to its Celery worker. Sends tasks and commands, and receives their results."""
 
     def __init__(self, hostname: str, writer: asyncio.StreamWriter, reports: int) -> None:
         self.is_stopping = asyncio.Event()
@@ -110,7 +110,7 @@ class _Worker:
             self._writer.write(framed(message))
 
     async def read_messages(self, reader: asyncio.StreamReader) -> None:
-        """Handle the messages of the main process until it exits."""
+        """Handle the messages from the worker's main process until that process exits."""
         with suppress(EOFError, ConnectionError):
             while True:
                 (size,) = NUMBER.unpack(await reader.readexactly(NUMBER.size))
@@ -174,7 +174,10 @@ class _Worker:
         return delivered.outcome
 
     async def _give_back(self) -> NoReturn:
-        """Requeue a task that has not begun. The node's drain hands over only runs that are still active."""
+        """Requeue a task that the stopping worker has not begun.
+
+        This first waits for the node's drain to start, because the drain hands over only active runs.
+        """
         worker = self._runtime.bindings[Runs].worker
         while worker is not None and not worker.is_leaving:  # noqa: ASYNC110 - the drain is about to begin
             await asyncio.sleep(_RETIRE_POLL_S)
@@ -292,7 +295,7 @@ def _config_of(broker: Broker) -> NodeConfig:
 
 
 async def _drain_with(worker: _Worker, node: Node) -> None:
-    """Drain for as long as Celery waits for its tasks, and then for up to `drain_s`."""
+    """Drain the node once its Celery worker begins to stop, until `drain_s` after the worker has exited."""
     await worker.is_stopping.wait()
     worker.send(Stop())
     draining = asyncio.create_task(node.drain(DAY_S))

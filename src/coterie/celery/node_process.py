@@ -35,7 +35,7 @@ _MAIN = f"import sys, json; sys.path[:] = json.loads(sys.argv.pop()); import {__
 
 
 class _Program(msgspec.Struct):
-    """What a new interpreter needs to become the node."""
+    """The startup arguments of a node that runs in a new Python interpreter instead of a fork."""
 
     app: str
     hostname: str
@@ -98,7 +98,7 @@ class NodeProcess:
 
 
 def _modules_holding(*objects: object) -> list[str]:
-    """Return the project's first module that has each object as a global, which is the one to define it."""
+    """Return the modules that presumably define `objects`: for each, the first to have it as a global."""
     wanted = set(map(id, objects))
     names = []
     for name, module in sys.modules.copy().items():
@@ -111,7 +111,7 @@ def _modules_holding(*objects: object) -> list[str]:
 
 
 def main() -> NoReturn:
-    """Become the node, in a new interpreter."""
+    """Import the project and run the worker's node. This is the entry point of a spawned node process."""
     program = msgspec.json.decode(sys.argv.pop(), type=_Program)
     for name in program.declaring_modules:
         import_module(name)

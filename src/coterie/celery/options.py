@@ -26,7 +26,7 @@ def engine_in(url: object) -> str:
 
 
 def check_worker(worker: Any) -> None:
-    """Like `check_options`, but also for what a worker's command line can set."""
+    """Raise `InvalidConfiguration` if a worker's pool or its Celery app uses an unsupported option."""
     refused = []
     if "eventlet" in worker.pool_cls.__module__:
         refused.append("the eventlet pool: use gevent or threads")

@@ -1,4 +1,4 @@
-"""Receipts tell the next owner of a run what became of its task, after the last owner has died.
+"""Receipts record that a Celery task has begun or finished, for the node that takes over after a crash.
 
 A claim does not show that a task has begun, because Celery may still hold it. So the node stores `Began`, as
 a broker stores an acknowledgement. A task without a receipt is delivered again. If only the node has died,
@@ -27,7 +27,7 @@ _decode = msgspec.msgpack.Decoder(Began | Finished).decode
 
 
 def receipts_prefix(runs: Runs, run: RunRecord) -> str:
-    """Return the value for `Ticket.receipts`."""
+    """Return the key prefix of the records which say that a run's task has begun or finished."""
     return f"{runs.keys.journal(run.path, run.progress.generation)}receipts/{run.progress.retries}/"
 
 
@@ -39,14 +39,17 @@ def _put(receipt: Began | Finished, lease: int = 0) -> Put:
 
 
 async def store_as_owner(writer: RunWriter, receipt: Began) -> None:
-    """Store a receipt under the run's fence."""
+    """Record that a task has begun, provided that this node still owns the task's run."""
     put = _put(receipt)
     writer.journal.keys.add(put.key)
     await writer.commit((put,))
 
 
 async def store_without_node(receipts: Sequence[Began | Finished]) -> None:
-    """Store receipts from a client connection. They expire, because their runs may have ended already."""
+    """Record that tasks have begun or finished, from a worker whose node has died.
+
+    The records expire, because their runs may have ended already.
+    """
     runs = current().bindings[Runs]
     lease = await runs.retention.lease()
     puts = tuple(_put(receipt, lease) for receipt in receipts)
@@ -57,7 +60,7 @@ async def store_without_node(receipts: Sequence[Began | Finished]) -> None:
 
 
 async def read_receipt(runs: Runs, ticket: Ticket) -> Began | Finished | None:
-    """Return the most advanced receipt of a run."""
+    """Return a task's stored `Finished` record, or else its `Began` record, or else None."""
     entries = await read_all(runs.store, ticket.receipts)
     if not entries:
         return None

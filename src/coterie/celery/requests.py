@@ -88,7 +88,7 @@ class _OpenRequest:
 
 
 class OpenRequests:
-    """The tasks that a worker with this many `slots` has received, and not finished."""
+    """Tracks the tasks that a Celery worker has received and not finished. `slots` is its pool's size."""
 
     def __init__(self, reporter: Reporter, slots: int) -> None:
         self._reporter = reporter
@@ -101,7 +101,7 @@ class OpenRequests:
         signals.task_revoked.connect(self._on_revoked)
 
     def close(self) -> None:
-        """Stop following tasks."""
+        """Disconnect from Celery's task signals."""
         signals.task_received.disconnect(self._on_received)
         signals.task_rejected.disconnect(self._on_rejected)
         signals.task_unknown.disconnect(self._on_rejected)
@@ -170,7 +170,7 @@ class OpenRequests:
         self._open.pop(tag, None)
 
     def store_receipts(self) -> None:
-        """Store what a node that has died may not have stored."""
+        """Record in the engine which tasks have begun or recently finished. Called if the node has died."""
         began = [Began(each.ticket) for each in list(self._open.values()) if each.request.time_start]
         if began or self._finished:
             self._reporter.store([*self._finished, *began])

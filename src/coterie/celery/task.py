@@ -27,7 +27,7 @@ _REQUEUE_RETRY = Retry(attempts=100)
 
 
 class _Arguments(msgspec.Struct):
-    """What a node reads of a run's arguments. The other entries are `CeleryMessage.arguments`."""
+    """Decodes the Celery message from a run's arguments, ignoring the entries that are only for display."""
 
     message: CeleryMessage = msgspec.field(name=OPAQUE)
 
@@ -37,7 +37,7 @@ async def _consume(message: CeleryMessage) -> str:
 
 
 class CeleryTask(Task[[CeleryMessage], str]):
-    """Has the name of its Celery task. The result of a run is Celery's state, such as `SUCCESS`."""
+    """The Coterie task that stands for one Celery task. Its runs return a Celery state such as `SUCCESS`."""
 
     def __init__(self, app: App, name: str) -> None:
         super().__init__(

@@ -32,7 +32,7 @@ _log = logging.getLogger("coterie.celery")
 
 
 def ticket_in(properties: dict[str, Any] | None) -> Ticket | None:
-    """Return the ticket among a message's properties. A task that runs eagerly has none."""
+    """Return the `Ticket` that identifies a message's delivery, or None for a task that runs eagerly."""
     if not properties or TICKET not in properties:
         return None
     return Ticket(*properties[TICKET])
@@ -46,7 +46,7 @@ class _RunningTask:
 
 
 class Reporter:
-    """Sends reports from a worker's main process, and from the processes that it forks."""
+    """Tells the node when tasks begin and finish, from a Celery worker's main process or its pool."""
 
     current: ClassVar[Reporter | None] = None
 
@@ -59,20 +59,20 @@ class Reporter:
         signals.task_postrun.connect(self._on_postrun)
 
     def close(self) -> None:
-        """Stop following tasks."""
+        """Disconnect from Celery's task signals."""
         signals.task_prerun.disconnect(self._on_prerun)
         signals.task_failure.disconnect(self._on_failure)
         signals.task_postrun.disconnect(self._on_postrun)
 
     def report(self, receipt: Began | Finished) -> None:
-        """Send a report to the node, or store it if the node has died."""
+        """Tell the node that a task has begun or finished. If the node has died, record it in the engine."""
         try:
             os.write(self._descriptor, msgspec.msgpack.encode(receipt))
         except OSError:
             self.store([receipt])
 
     def store(self, receipts: Sequence[Began | Finished]) -> None:
-        """Store reports in the engine, for the node that takes over their runs."""
+        """Record in the engine that tasks have begun or finished, for the nodes that take them over."""
         try:
             self._broker.call(store_without_node, receipts)
         except CoterieError as error:

@@ -45,7 +45,10 @@ def _with_kombus_errors() -> Generator[None, None, None]:
 
 
 class _DeclaredQueue:
-    """The result of `queue_declare`. Every sender declares its queue, so this counts only when asked."""
+    """A queue's name and size, as `queue_declare` returns them.
+
+    The size is computed lazily, because every sender declares its queue and few need the size.
+    """
 
     consumer_count = 0
 
@@ -246,7 +249,7 @@ def _deliver_reply(replies: deque[bytes], deliver: Callback, _timeout_s: float |
 
 
 class _Monitor:
-    """A consumer of events."""
+    """Receives Celery's events for a monitor such as Flower, and passes them to a kombu callback."""
 
     def __init__(self, broker: Broker, deliver: Callback) -> None:
         self._broker = broker

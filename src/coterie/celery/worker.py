@@ -82,7 +82,7 @@ class CeleryWorker(Broker):
 
 
 class _Threads:
-    """The `Executor` of test clusters and the simulator. It has no time limits or rate limits."""
+    """Runs Celery tasks on threads, in test clusters and the simulator. Ignores time and rate limits."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker

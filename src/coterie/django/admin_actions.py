@@ -71,7 +71,7 @@ class _Progress(msgspec.Struct):
 
 
 def act(request: HttpRequest) -> Page | HttpResponse:
-    """Handle a form of the list of runs, or of one run."""
+    """Handle the POST of a Django admin action on a queue, on one run, or on the selected runs."""
     action = request.POST.get("action", "")
     if not may(request, action):
         raise PermissionDenied

@@ -183,7 +183,10 @@ def declare_queues() -> None:
 
 
 async def _look_up(run: Handle[str]) -> tuple[Any, ...]:
-    """Read a run from the engine, and return the arguments for `_result`."""
+    """Return a Django task's stored call, status and attempts.
+
+    For a finished task, the tuple also has the end time, and the return value or the error.
+    """
     runs = django_task.runs()
     record = await runs.read(run.path)
     call = _decode_call(await runs.payloads(run.path).read(record.request.arguments))

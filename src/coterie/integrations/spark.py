@@ -101,7 +101,7 @@ class _Reader(DataSourceReader):
 
     kind: str
     details: tuple[types.StructField, ...] = ()
-    """The columns that follow the key and the value."""
+    """The Spark table's metadata columns after `key` and `value`, such as an event's time and offset."""
 
     def __init__(self, options: Mapping[str, str]) -> None:
         self.options = options

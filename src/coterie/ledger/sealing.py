@@ -122,7 +122,10 @@ class Sealer:
         return known[-1]
 
     def _is_published(self, signed: Checkpoint, published: str) -> bool:
-        """Return whether `published` is `signed` with a quorum. The policy may have gained witnesses."""
+        """Return whether the text `published` holds the checkpoint `signed`, cosigned by enough witnesses.
+
+        The signatures are verified again, because the policy may now require more witnesses.
+        """
         with suppress(CorruptData):
             return published.startswith(signed.text) and self._policy.verify(published).size == signed.size
         return False

@@ -113,7 +113,10 @@ class ServiceBlock(Extension):
         BREAKERS.answer(runtime, lambda _: self._tripped_breakers())
 
     def send_with(self, service: ServiceSpec, send: Send) -> None:
-        """Let another block deliver a service's outgoing calls. Call this before the blocks are opened."""
+        """Route the calls to `service` through the function `send`, instead of the default transport.
+
+        Call this before the node's extensions are opened.
+        """
         self._senders[service] = send
 
     def receive_with(self, method: MethodSpec, receiver: Receiver) -> None:

@@ -14,7 +14,7 @@ __all__ = ["Branches"]
 
 
 class Branches:
-    """The `Resource` that a transaction enlists when it first uses another database."""
+    """The SQL transactions that a Coterie transaction has opened, one per database. They commit together."""
 
     def __init__(self) -> None:
         coordinator = current().bindings.get(Coordinator)

@@ -133,7 +133,9 @@ class Coordinator:
         step: Step,
         result: bytes | None,
     ) -> None:
-        """Commit `branches` together with `draft`, which commits to the Store as `step`, with its `result`.
+        """Atomically commit the SQL transactions in `branches` and the Store writes in `draft`.
+
+        The commit also records `result` as the result of `step`, for replays.
 
         Returns once all databases have committed. If an error says that nothing was applied, all of them
         have rolled back, or will do so by themselves.
@@ -177,7 +179,10 @@ class Coordinator:
         draft: Draft,
         commit: Callable[[str], Awaitable[object]],
     ) -> None:
-        """Let all databases prepare, and then `commit` the draft. If that fails, roll all of them back."""
+        """Run phase one of two-phase commit: prepare each SQL transaction, and store the decision to commit.
+
+        The decision is committed with the Store writes in `draft`. Without it, all databases roll back.
+        """
         try:
             # A transaction that has already lost a race fails here, and need not prepare.
             version = await self._store.commit(

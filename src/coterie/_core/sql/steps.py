@@ -93,7 +93,7 @@ class ResultFormat(Protocol):
 
 @dataclass
 class Once:
-    """The state of a blocking call that must commit only once. See `SqlStep.once`."""
+    """Tracks a synchronous `@db.transaction` call that must commit only once, even if it is repeated."""
 
     step: object
     record: _Record

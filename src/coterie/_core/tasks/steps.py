@@ -428,7 +428,10 @@ class _Description(NamedTuple):
 
 @functools.lru_cache(maxsize=4096)
 def _describe(function: Any, count: int, keywords: tuple[str, ...]) -> _Description:
-    """Describe a function that gets `count` positional arguments and these keywords."""
+    """Return the name, result codec and identity with which a call of `function` is recorded as a step.
+
+    The call passes `count` positional arguments, and the keyword arguments named in `keywords`.
+    """
     if _is_mock(function):  # A mock has no name and no annotations, but has every other attribute.
         return _Description("mock", codec_for(Any), frozenset())
     if isinstance(function, StartsRuns) and not isinstance(function, WorkflowDefinition):  # It has options.

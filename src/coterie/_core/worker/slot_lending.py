@@ -72,7 +72,10 @@ class SlotLender:
             yield
 
     async def _lend(self, path: str, lenders: Mapping[str, str]) -> None:
-        """Lend a slot to the run `path` if it waits in the queue of a lender. Runs until cancelled."""
+        """Let the queued run `path` borrow the concurrency slot of a run that is waiting for its result.
+
+        `lenders` has the waiting runs by queue name. After lending a slot, this runs until cancelled.
+        """
         run = await self._runs.read(path)
         queue = self._runs.queues.get(run.routing.queue)
         if queue is None or queue.name not in lenders:

@@ -96,7 +96,7 @@ class Access:
         """
 
     def admits(self, exchange: Exchange, action: str, target: str) -> bool:
-        """Return whether `authorize` would pass, without logging a denial."""
+        """Return whether the request's caller may perform `action` on `target`. A denial is not logged."""
         return exchange.principal is None
 
     def watch_revocation(self, exchange: Exchange, guard: RequestGuard) -> None:

@@ -44,7 +44,7 @@ _Result = ZNode | list[str] | FailedStep | None
 _MARK_BYTES = 8
 """The size of a mark, the random id that tells a znode from earlier znodes with the same path."""
 _HEADER_BYTES = 16
-"""The size of the header before the value in a znode's data: the random mark, and then the lease id."""
+"""The size of the header before each value in ZooKeeper: 8 bytes of random znode id, and 8 of lease id."""
 _STALE = {ErrorCode.NO_NODE, ErrorCode.BAD_VERSION, ErrorCode.NODE_EXISTS, ErrorCode.NOT_EMPTY}
 _PERSISTENT_RECURSIVE = 1
 _MAX_REMEMBERED = 10_000

@@ -320,9 +320,10 @@ class ProgressCheckpoint:
             self._saved = cursor
 
     async def commit_done(self, event: Stored, journal: int | None, put: Put) -> None:
-        """Atomically commit `put` and mark `event` as done, exactly once, retrying through outages.
+        """Mark `event` as processed and write the entry `put` in one commit, exactly once despite outages.
 
-        The same commit preserves the journal at the offset `journal`, for a replay of the dead letter.
+        If `journal` is an offset, the commit also keeps the handler's steps that were recorded there, so that
+        the dead-lettered event can be replayed.
         """
         puts: tuple[Put, ...] = (put,)
         if journal is not None:

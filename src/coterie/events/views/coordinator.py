@@ -351,7 +351,7 @@ class ViewCoordinator:
         return held
 
     async def _call_first(self, txn: Transaction, name: str, error: BaseException | None) -> bool:
-        """Run the first deferred callback stored under `name`, or dead-letter it if `error` is given.
+        """Run and remove the next view callback in the stored queue `name`. With `error`, dead-letter it.
 
         Returns False, and does nothing, if this version of the view is not live.
         """

@@ -1,4 +1,4 @@
-"""`Ethereum`: one chain and one account, as a part of an app."""
+"""Connects an app to Ethereum, to send transactions, follow contract events and record ledger hashes."""
 
 from __future__ import annotations
 

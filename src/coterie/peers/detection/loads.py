@@ -7,7 +7,7 @@ from .messages import LoadReport
 __all__ = ["LoadTable"]
 
 _MAX_FRESH = 64
-"""How many reports a node buffers for passing on."""
+"""The maximum number of load reports that wait to be gossiped to other nodes. The oldest are dropped."""
 
 
 class LoadTable:

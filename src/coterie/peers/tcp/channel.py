@@ -228,7 +228,7 @@ class TcpChannel:
         self._sessions: dict[Contexts, ssl.SSLSession | None] = {}
         """The last TLS session, keyed by the only SSL contexts that can resume it."""
         self._try_quick = True
-        """Whether to try resuming with `Contexts.resuming`. False once the peer has refused it."""
+        """Whether to resume TLS sessions with a cheaper key exchange. False once the peer has refused it."""
 
     @property
     def pending(self) -> int:

@@ -48,7 +48,10 @@ class EagerStarter:
         return task.result() if task.done() else task
 
     def start_by_hand(self, work: Coroutine[Any, Any, T]) -> T | asyncio.Task[T]:
-        """Implement `start` on Python 3.11, with the spare task."""
+        """Run `work` until it first suspends. Return its result, or else a task that continues it.
+
+        This emulates asyncio's eager tasks on Python 3.11, with a task that was created in advance.
+        """
         loop = self._loop
         spare = self._spare
         if spare is None:

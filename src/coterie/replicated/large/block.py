@@ -60,7 +60,7 @@ class LargeMapSettings(Settings):
 
 
 class LargeMapBlock(Extension):
-    """The extension that runs large maps. It also acts as their binding, in place of `MergedBinding`."""
+    """The extension that executes the reads and writes of an app's `LargeMap`s, on Cassandra or the Store."""
 
     name = "large maps"
     order = 15

@@ -56,7 +56,7 @@ class OnRows:
         self._writer = 2 + int.from_bytes(self._entropy.secret(7))
 
     async def read(self, key: str, *, fresh: bool) -> CrdtEntries:
-        """Return the entries of a key."""
+        """Read the CRDT state in the row `key`. With `fresh`, read from a quorum of replicas."""
         return CrdtEntries.of(await self._rows.read(key, quorum=fresh))
 
     async def write(self, key: str, mutate: Mutator, step: Step, *, durable: bool) -> CrdtEntries:

@@ -176,7 +176,10 @@ class RateBinding:
         return True
 
     async def _fetch(self, key: str, batch: _Batch, units: int) -> float:
-        """Take a batch from the Store and spend `units` of it; return how long to wait if that fails."""
+        """Reserve rate limit quota for `key` in the Store, spend `units`, and keep the rest in `batch`.
+
+        Returns 0 if the call is admitted, or else the seconds to wait.
+        """
         size = max(units, min(batch.next_size, self._max_batch))
         try:
             granted, wait_s = await self._reserve(self._prefix + key, units, size)

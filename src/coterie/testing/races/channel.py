@@ -1,4 +1,4 @@
-"""The pipes between a trial's fork and the test's process."""
+"""The pipes between a test's process and the forked child that runs the racing calls."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _as_memoryview(data: bytes) -> memoryview:
 
 
 class Channel:
-    """One end. The fork makes requests, and the test's process responds."""
+    """One end of the pipes over which a forked child sends requests to the test's process."""
 
     def __init__(self, reading: int, writing: int) -> None:
         self.descriptors: tuple[int, int] = (reading, writing)
@@ -59,7 +59,7 @@ class Channel:
         return response
 
     def refuse(self, reason: str) -> NoReturn:
-        """Abandon the trial. The project's code gets no exception that it could catch."""
+        """Report why the calls cannot be tested, and exit the fork. Raises nothing that they could catch."""
         self.finish(NotTried(reason))
 
     def finish(self, result: Outcome | NotTried) -> NoReturn:
@@ -75,7 +75,7 @@ class Channel:
 
 
 def open_channels() -> tuple[Channel, Channel]:
-    """Return two connected ends."""
+    """Return two connected channels: one for the test's process, and one for its forked child."""
     requests = os.pipe()
     responses = os.pipe()
     return Channel(requests[0], responses[1]), Channel(responses[0], requests[1])

@@ -1,4 +1,4 @@
-"""In a trial, the database connection of one call. It sends its SQL to the test's process.
+"""The Django database connection of a racing call in a fork. It sends its SQL to the test's process.
 
 It starts in autocommit mode, so `atomic` and `on_commit` behave as in production, even in a `TestCase`.
 """
@@ -22,7 +22,7 @@ __all__ = ["TrialConnection", "redirect_connections"]
 
 
 def redirect_connections(channel: Channel, before_statement: Callable[[Statement], None]) -> None:
-    """Give each new thread a `TrialConnection`."""
+    """Patch Django so that each new thread gets a connection that sends its SQL through `channel`."""
     originals = {each.alias: each for each in connections.all()}
     as_sql = SQLCompiler.as_sql
 
@@ -42,7 +42,7 @@ def redirect_connections(channel: Channel, before_statement: Callable[[Statement
 
 
 class TrialConnection(BaseDatabaseWrapper):
-    """Is mixed into the class of the project's database backend."""
+    """A mixin for Django's database backends that forwards SQL to the test's process, and tracks locks."""
 
     queries_logged = False
 
@@ -54,7 +54,7 @@ class TrialConnection(BaseDatabaseWrapper):
         self.autocommit: bool = True
         self.channel: Channel = channel
         self.next_read_locks: bool = False
-        """Set by `select_for_update`, which leaves no trace in SQLite's statements."""
+        """Whether the next query is a `select_for_update`. On SQLite, the SQL does not show this."""
         self.changed_tables: set[str] = set()
         """The tables in which a committed statement has affected a row."""
         self._before_statement = before_statement

@@ -1,4 +1,4 @@
-"""In the test's process, executes the SQL of a trial, and rolls all of it back.
+"""Executes the SQL of forked racing calls on the test's own connection, and rolls all of it back.
 
 A fork cannot use the test's connection itself. That would corrupt the state of TLS or a SQLite file, and a
 fork that is killed would leave half a response on the socket. Another connection would not see the test's
@@ -22,7 +22,7 @@ from .outcomes import NotTried
 __all__ = ["Result", "TrialDatabase", "has_database", "rolled_back"]
 
 _COMMITTED = "coterie_committed"
-"""A savepoint that stands for the trial's latest commit."""
+"""The name of the savepoint that marks the latest emulated commit."""
 _SEQUENCES = """
 SELECT format('SELECT %s, last_value, is_called FROM %s', seqrelid, seqrelid::regclass) FROM pg_sequence
 WHERE has_sequence_privilege(seqrelid, 'UPDATE')
@@ -30,7 +30,7 @@ WHERE has_sequence_privilege(seqrelid, 'UPDATE')
 
 
 class Result(NamedTuple):
-    """All that a cursor has after a statement."""
+    """The rows and the cursor attributes that an SQL statement has produced."""
 
     columns: Sequence[str] = ()
     rows: Sequence[Sequence[object]] = ()
@@ -49,7 +49,7 @@ def has_database() -> bool:
 
 
 class TrialDatabase:
-    """Emulates commits within one transaction."""
+    """Executes the racing calls' SQL in one transaction, and emulates their commits with a savepoint."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self._connection = connection
@@ -65,7 +65,7 @@ class TrialDatabase:
             return Result(columns, rows, cursor.rowcount, getattr(cursor, "lastrowid", None))
 
     def commit(self, tables: list[str]) -> None:
-        """Check the deferred constraints of the written tables, and protect them from `rollback`."""
+        """Emulate a commit: check the deferred constraints of `tables`, and move the savepoint forward."""
         if tables:
             self._connection.check_constraints(tables)
         self.execute(f"RELEASE SAVEPOINT {_COMMITTED}")
@@ -78,7 +78,7 @@ class TrialDatabase:
 
 @contextmanager
 def rolled_back(timeout_s: float) -> Generator[TrialDatabase, None, None]:
-    """Lend the test's connection to a trial."""
+    """Yield the test's database in a transaction that is rolled back when the block ends."""
     connection = connections[DEFAULT_DB_ALIAS]
     if connection.vendor not in {"postgresql", "sqlite"}:
         raise NotTried(f"it uses {connection.display_name}, and not PostgreSQL or SQLite")
@@ -98,7 +98,7 @@ def rolled_back(timeout_s: float) -> Generator[TrialDatabase, None, None]:
 
 @contextmanager
 def _restoring_sequences(database: TrialDatabase) -> Generator[None, None, None]:
-    """A rollback does not reset PostgreSQL's sequences, but some tests expect certain ids."""
+    """Restore PostgreSQL's sequences on exit. A rollback does not, and some tests expect certain ids."""
     query = " UNION ALL ".join(str(row[0]) for row in database.execute(_SEQUENCES).rows)
     if not query:
         yield

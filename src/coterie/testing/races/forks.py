@@ -1,4 +1,4 @@
-"""Runs a trial in a fork, serves its requests, and undoes what it has done."""
+"""Runs one interleaving of calls (a trial) in a fork, and undoes its changes to the database and files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ __all__ = ["run_trial"]
 def run_trial(
     calls: Sequence[Callable[[], object]], order: Order, settings: Settings, timeout_s: float
 ) -> Outcome:
-    """Return the outcome of one order, or raise `NotTried`. Either way, the test's state is unchanged."""
+    """Run `calls` in a fork, interleaved as `order` says, and return the outcome or raise `NotTried`.
+
+    Either way, the test's state is unchanged.
+    """
     with rolled_back(timeout_s) as database, closing(FileBackups()) as backups:
         own_end, forks_end = open_channels()
         pid = _fork()

@@ -1,4 +1,4 @@
-"""Implements `race`."""
+"""Searches for race conditions between two functions, on behalf of the `race()` assertion."""
 
 from __future__ import annotations
 

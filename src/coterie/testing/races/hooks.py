@@ -1,4 +1,4 @@
-"""Intercepts the requests of test clients and eager Celery tasks, and offers each to the session."""
+"""Intercepts the requests of test clients and eager Celery tasks, to check them for race conditions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ __all__ = ["intercepting"]
 
 @contextmanager
 def intercepting(session: Session) -> Generator[None, None, None]:
-    """Within this block, each call is first tried in forks, and then runs as usual."""
+    """Within this block, let `session` check test requests and eager tasks for races before they run."""
     hooks: list[tuple[type, str, Callable[..., object]]] = [
         (ClientHandler, "__call__", _on_request),
         (WSGIHandler, "__call__", _on_request),  # WebTest, and REST framework's `RequestsClient`.

@@ -1,4 +1,4 @@
-"""Finds the line of the project that has caused a statement."""
+"""Finds the line of the project's source code that has issued an SQL statement or sent a message."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def follow_async_code() -> None:
 
 
 def current_location() -> Location:
-    """Return the innermost line of the project, or else of a library, or else of a generic view."""
+    """Return the innermost line on the stack, preferring project code to libraries, and frameworks last."""
     in_project = []
     in_libraries = []
     in_frameworks = []

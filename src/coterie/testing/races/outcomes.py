@@ -1,4 +1,4 @@
-"""What a trial has observed, and how two outcomes are compared. No I/O."""
+"""The outcome of running one interleaving of calls (a trial), and the comparison of outcomes. No I/O."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Value: TypeAlias = int | float | str
 
 
 class NotTried(Exception):
-    """A trial could not finish. The message gives the reason, and begins with "it"."""
+    """A call could not be checked for races. The message gives the reason, and begins with "it"."""
 
 
 class TimedOut(NotTried):
@@ -37,18 +37,18 @@ class TimedOut(NotTried):
 
 
 class WritesNothing(NotTried):
-    """A call has no step before which it could be overtaken."""
+    """A call makes no database write and sends no message, so there is no race to look for."""
 
 
 class Step(NamedTuple):
-    """A statement or a message of one call."""
+    """One action of a racing call: an SQL statement, or the sending of a mail or a task."""
 
     caller: int
     """0 for the first call, and 1 for the second."""
     verb: str
-    """Such as `reads`, `updates` or `sends`."""
+    """The action as the report words it, such as `reads`, `updates` or `sends`."""
     target: str
-    """A table, `mail`, or a task."""
+    """The object of the action: a table's name, `mail`, or `task <name>`."""
     location: Location
 
 
@@ -58,36 +58,36 @@ class Answer(NamedTuple):
     text: str
     is_error: bool = False
     is_refusal: bool = False
-    """Whether it is an error, a status from 400 on, or False."""
+    """Whether the call has raised, responded with an HTTP status of 400 or more, or returned False."""
 
 
 class Fact(NamedTuple):
-    """Something that a trial measures."""
+    """A quantity that is compared between interleavings, such as a table's row count or a field's value."""
 
     target: str
     description: str
     is_count: bool = False
-    """Whether it counts rows or messages, so that a higher value means that something was repeated."""
+    """Whether the quantity counts rows or messages, so that a higher value means duplicated work."""
 
 
 @dataclass
 class Outcome:
-    """The result of one trial."""
+    """The responses, database changes and messages that one interleaving of the calls has produced."""
 
     answers: dict[int, Answer] = field(default_factory=dict)
-    """By caller."""
+    """How each call has ended. The key is 0 for the first call, and 1 for the second."""
     later_error: str = ""
-    """How one more call has failed, after the others had ended."""
+    """The error from repeating a call after both calls had ended, or an empty string if that worked."""
     before: dict[Fact, Value] = field(default_factory=dict)
     after: dict[Fact, Value] = field(default_factory=dict)
-    """The facts about the written tables and the messages. `before` has the same keys."""
+    """The final row counts, field values and message counts. `before` has their initial values."""
     steps: list[Step] = field(default_factory=list)
     crossings: list[Step] = field(default_factory=list)
-    """The steps before which a call could be overtaken."""
+    """The writes, locks and sends before which a call held no lock, so that the other call could run."""
     has_effects: bool = False
     """Whether a call has sent a message, or written to a table that is not ignored."""
     effective_callers: set[int] = field(default_factory=set)
-    """The callers that have sent a message, or committed a change of at least one such row."""
+    """The calls (0 or 1) that have sent a message, or committed a change to a table that is not ignored."""
 
     @property
     def refusals(self) -> int:
@@ -101,7 +101,7 @@ class Outcome:
 
 
 class Difference(NamedTuple):
-    """A fact with two values."""
+    """The expected and the actual value of a measured quantity, such as a table's row count."""
 
     fact: Fact
     expected: Value
@@ -114,7 +114,7 @@ class Difference(NamedTuple):
 
 
 class Harm(enum.StrEnum):
-    """The kinds of findings, from worst to least."""
+    """The kinds of damage that a race can do, from most to least severe."""
 
     FAILS_FOR_GOOD = "fails from then on"
     DONE_TWICE = "done twice"
@@ -125,13 +125,13 @@ class Harm(enum.StrEnum):
 
     @property
     def fails_run(self) -> bool:
-        """Whether a trial has seen lasting damage."""
+        """Whether this kind of damage is lasting, and so fails the test run."""
         return self not in {Harm.BOTH_SUCCEED, Harm.FAILS_ONCE}
 
 
 @dataclass(frozen=True)
 class Finding:
-    """An order of events that ends as no serial order does."""
+    """A detected race: an interleaving of two calls that ends differently from running them in sequence."""
 
     harm: Harm
     crossing: Step
@@ -143,7 +143,7 @@ class Finding:
 
 
 def differences(expected: Outcome, actual: Outcome, noise: Collection[Fact] = ()) -> list[Difference]:
-    """Return the facts in which two outcomes differ, except those in `noise`."""
+    """Return the measured quantities in which two outcomes differ, except those in `noise`."""
     found = []
     for fact, initial in sorted((expected.before | actual.before).items()):
         difference = Difference(fact, expected.after.get(fact, initial), actual.after.get(fact, initial))
@@ -153,5 +153,5 @@ def differences(expected: Outcome, actual: Outcome, noise: Collection[Fact] = ()
 
 
 def nearest(references: Sequence[Outcome], actual: Outcome, noise: Collection[Fact]) -> Outcome:
-    """Return the reference from which an outcome differs least."""
+    """Return the outcome among `references` that differs least from `actual`."""
     return min(references, key=lambda each: len(differences(each, actual, noise)))

@@ -25,7 +25,7 @@ _RESULTS = "coterie_races"
 
 
 class RacesPlugin:
-    """Runs in pytest's main process, and in each worker of xdist."""
+    """Checks the tests' requests and tasks for races, in pytest's main process and each xdist worker."""
 
     def __init__(self, config: pytest.Config) -> None:
         try:
@@ -84,7 +84,7 @@ class RacesPlugin:
             terminalreporter.write_line("The run FAILS because of the harmful races.", red=True)
 
     def _command_for(self, test: str) -> str:
-        """Keep the options of this run, which may choose the settings or the database."""
+        """Return the command that repeats `test` with this run's options, which may choose the database."""
         options = list(self._config.invocation_params.args)
         for path in self._config.getoption("file_or_dir"):
             if path in options:

@@ -1,4 +1,4 @@
-"""Turns findings into text."""
+"""Formats the detected races as a text report."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["Report", "describe_finding"]
 
 _COLUMN = 56
 _MAX_STEPS = 4
-"""How many steps of one call are shown in a row."""
+"""The maximum number of consecutive actions of one call that a race's timeline shows."""
 _MAX_DIFFERENCES = 6
 _CURES = {
     Harm.FAILS_FOR_GOOD: "Both calls may have created a row that must be unique. Add a UniqueConstraint, "
@@ -44,7 +44,7 @@ class _Entry(NamedTuple):
 
 
 class Report:
-    """The first finding of each kind for each view or task."""
+    """The race report of a test run. It lists the first race of each kind for each view or task."""
 
     def __init__(self, attempts: Sequence[Attempt], settings: Settings) -> None:
         entries: dict[str, _Entry] = {}
@@ -70,7 +70,7 @@ class Report:
         return len(self._harmful)
 
     def summary(self) -> str:
-        """Return the figures in one line."""
+        """Return one line that counts the races found, and the views and tasks checked."""
         return (
             f"{self.failures} harmful, {len(self._harmless)} harmless and {self._accepted} accepted; "
             f"views and tasks: {len(self._tried)} tried, {len(self._not_tried)} not tried "
@@ -78,7 +78,7 @@ class Report:
         )
 
     def lines(self, command_for: Callable[[str], str]) -> Iterator[str]:
-        """Yield all but the summary. `command_for` returns the command that repeats a test."""
+        """Yield the report's lines, without the summary. `command_for` gives the command to rerun a test."""
         if self._not_tried:
             yield "Not tried:"
             for subject, attempt in self._not_tried.items():
@@ -117,7 +117,7 @@ class Report:
 
 
 def describe_finding(finding: Finding) -> Iterator[str]:
-    """Yield both calls side by side, what differed, and the usual cure."""
+    """Yield the lines that explain a race: both calls side by side, the wrong values, and the usual fix."""
     yield ""
     yield f"  {'first':<{_COLUMN}} | second"
     yield f"  {'-' * _COLUMN}-+-{'-' * _COLUMN}"
@@ -148,14 +148,14 @@ def _describe_differences(finding: Finding) -> Iterator[str]:
 
 
 def _main_differences(finding: Finding) -> list[Difference]:
-    """Leave out the values in tables whose number of rows is wrong."""
+    """Return the differences to report. For a table with a wrong row count, return only that count."""
     counts = [each for each in finding.differences if each.fact.is_count]
     counted = {each.fact.target for each in counts}
     return counts + [each for each in finding.differences if each.fact.target not in counted]
 
 
 def _timeline(finding: Finding) -> Iterator[tuple[int, str]]:
-    """Yield the lines of the table, each with its column."""
+    """Yield the lines of a race's side-by-side timeline, each with the index of its call (0 or 1)."""
     turns = [(caller, list(steps)) for caller, steps in groupby(finding.steps, key=lambda step: step.caller)]
     last_turns = {caller: index for index, (caller, _) in enumerate(turns)}
     for index, (caller, steps) in enumerate(turns):

@@ -1,4 +1,4 @@
-"""What a test run has tried and found. Its processes share that through an append-only file."""
+"""The results of the race search, which a test run's processes share through an append-only file."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Attempt", "Results"]
 
 
 class Attempt(msgspec.Struct):
-    """The result of trying one request or task."""
+    """The result of checking one request or task for races."""
 
     subject: str
     """The view with its HTTP method, or the task."""
@@ -21,13 +21,16 @@ class Attempt(msgspec.Struct):
     crossings: list[Step] = []
     findings: list[Finding] = []
     obstacle: str = ""
-    """Why it could not be tried, or not completely."""
+    """Why the request or task could not be checked completely, or an empty string."""
     has_hung: bool = False
     writes_nothing: bool = False
     seconds: float = 0
 
     def subject_at(self, crossing: Step) -> str:
-        """Return what is to blame at a crossing. A race in a middleware must not count for every view."""
+        """Return the middleware, view or task to blame for a race at the step `crossing`.
+
+        A race in a middleware must not count for every view.
+        """
         if crossing.location.middleware:
             return f"middleware {crossing.location.middleware}"
         return self.subject
@@ -37,14 +40,14 @@ _decoder = msgspec.json.Decoder(Attempt)
 
 
 class Results:
-    """The attempts of all processes, as of the last `refresh`."""
+    """The results of the race checks in all test processes, as of the last `refresh`."""
 
     def __init__(self, path: str) -> None:
         self.attempts: list[Attempt] = []
         self.tried: set[tuple[str, Step]] = set()
-        """The crossings, each with its subject."""
+        """The interruption points that have been tested, each with its view, task or middleware."""
         self.misses: Counter[str] = Counter()
-        """By subject, how many calls have reached no crossing that was still to be tried."""
+        """For each view or task, how many of its calls have tested no new interruption point."""
         self.hung: set[str] = set()
         self._descriptor = os.open(path, os.O_RDWR | os.O_APPEND)
         self._offset = 0
@@ -54,7 +57,7 @@ class Results:
         os.write(self._descriptor, msgspec.json.encode(attempt) + b"\n")
 
     def refresh(self) -> None:
-        """Read the new attempts."""
+        """Load the results that any process has appended to the file since the last refresh."""
         data = os.pread(self._descriptor, os.fstat(self._descriptor).st_size - self._offset, self._offset)
         whole_lines = data[: data.rfind(b"\n") + 1]
         self._offset += len(whole_lines)

@@ -1,4 +1,4 @@
-"""Keeps a trial from repeating effects outside the test. It guards against accidents, not against attacks.
+"""Keeps racing calls from having effects outside the test. It guards against accidents, not attacks.
 
 An audit hook sees what Python code does. It does not see C libraries that open their own files or sockets.
 """
@@ -43,7 +43,10 @@ _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 
 class Sandbox:
-    """Confines the current process for good. `root` is the project's folder."""
+    """Permanently bars this process from the network, subprocesses, and changing non-temporary files.
+
+    `root` is the project's folder.
+    """
 
     def __init__(self, channel: Channel, root: Path) -> None:
         self._channel = channel
@@ -103,7 +106,7 @@ class Sandbox:
             self._channel.request("back up", each)
 
     def _is_temporary(self, path: Path) -> bool:
-        """A project may have been checked out into a temporary folder, so the nearest folder decides."""
+        """Return whether `path` is in a temporary folder, excluding a project that is checked out there."""
         for folder in (path, *path.parents):
             if folder in self._temporary:
                 return True

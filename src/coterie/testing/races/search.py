@@ -16,13 +16,13 @@ __all__ = ["Search"]
 _FIRST_TIMEOUT_S = 30.0
 _MIN_TIMEOUT_S = 10.0
 _TIMEOUT_FACTOR = 10
-"""How many times as long as a single call the other trials may take."""
+"""The multiple of the calls' solo running time that is added to the timeout of each interleaving."""
 _CONFIRMATIONS = 2
-"""How often a harmful order and its references are repeated, to rule out random values and clocks."""
+"""How often a harmful interleaving and the serial runs are repeated, to rule out randomness and clocks."""
 
 
 class Search:
-    """The trials for two calls, or for one call against itself.
+    """Searches for races between two calls, or between two copies of one call.
 
     It returns only the first finding of each kind in the view, and in each middleware.
     Any method may raise `NotTried`.
@@ -32,7 +32,7 @@ class Search:
         self._calls = (calls[0], calls[-1])
         self._settings = settings
         self._noise: set[Fact] = set()
-        """The facts that differ even between trials of the same order."""
+        """The measured quantities to ignore, because they vary even between runs of one interleaving."""
         self._found: set[tuple[Harm, str]] = set()
         self._timeout_s = _FIRST_TIMEOUT_S
         self._serial_orders = [Order((caller, 1 - caller)) for caller in range(len(calls))]
@@ -42,7 +42,7 @@ class Search:
 
     @property
     def crossings(self) -> list[Step]:
-        """The steps before which a call can be overtaken."""
+        """The steps before which one call can be paused while the other call runs."""
         return [step for outcome in self._alone if outcome.has_effects for step in outcome.crossings]
 
     @property
@@ -51,13 +51,13 @@ class Search:
         return any(outcome.errors for outcome in self._alone)
 
     def check_has_effects(self) -> None:
-        """Raise `WritesNothing` if there is nothing to overtake, or a call fails before its first write."""
+        """Raise `WritesNothing` if no call writes or sends anything, or if one fails before doing so."""
         for caller, outcome in enumerate(self._alone):
             if not self.crossings or (outcome.errors and not outcome.has_effects):
                 raise WritesNothing(f"it writes nothing and {outcome.answers[caller].text}")
 
     def overtake(self, crossing: Step) -> Finding | None:
-        """Run the other call completely, just before a step."""
+        """Pause one call before the step `crossing` while the other runs. Return any newly found race."""
         return self._find(Order((crossing.caller,), crossing), crossing, self._harm_of_overtaking)
 
     def kill(self, crossing: Step) -> Finding | None:

@@ -1,4 +1,4 @@
-"""Decides which calls of a test run are tried, so that the cost follows the views and not the tests."""
+"""Chooses the requests and tasks to check for races, skipping code that other tests have covered."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from .trial import Trial
 __all__ = ["Session"]
 
 _MAX_MISSES = 12
-"""A view is left alone after this many calls that have reached nothing new, such as invalid forms."""
+"""A view or task is no longer checked after this many calls that reach no new code, as with invalid forms."""
 _MAX_MISSES_OF_READS = 2
 _READS = ("GET ", "HEAD ", "OPTIONS ")
 _PROGRESS_S = 15.0
 
 
 class Session:
-    """The search in one process of a test run. With `kills`, calls are also killed between commits."""
+    """The race search in one test process. With `kills`, calls are also killed between commits."""
 
     def __init__(self, settings: Settings, results: Results, *, kills: bool) -> None:
         self._settings = settings
@@ -37,7 +37,7 @@ class Session:
 
     @contextmanager
     def in_test(self, name: str) -> Generator[None, None, None]:
-        """Try the calls in this block, on behalf of a test."""
+        """Enable race checks within this block, and attribute their results to the test `name`."""
         self._test = name
         self._thread = threading.current_thread()
         try:

@@ -23,7 +23,7 @@ class _Table(msgspec.Struct, forbid_unknown_fields=True, rename="kebab"):
 
 @dataclass(frozen=True)
 class Settings:
-    """What a project has said about its races."""
+    """A project's settings for the race search: the races that it accepts, and the tables to ignore."""
 
     root: Path
     accepted: tuple[str, ...] = ()

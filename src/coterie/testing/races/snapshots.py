@@ -1,4 +1,4 @@
-"""Measures how a trial has changed a table.
+"""Measures how the racing calls have changed a database table.
 
 It compares numbers, booleans and choices. Ids, times and free text differ between any two trials. New rows
 cannot be matched by their ids either, so they are counted and summed.
@@ -82,7 +82,7 @@ class Snapshot:
         return rows
 
     def measure(self) -> Iterator[Difference]:
-        """Yield facts about the table, with their values then and now."""
+        """Yield the row count, changed fields and totals of new rows, each as of the snapshot and now."""
         table = self._table
         rows = self._read()
         yield Difference(Fact(table, f"rows in {table}", is_count=True), len(self._rows), len(rows))

@@ -1,4 +1,4 @@
-"""Says what an SQL statement does, as far as a trial needs to know. No I/O."""
+"""Classifies SQL statements as reads, writes, locks or transaction control. No I/O."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ class Verb(enum.StrEnum):
 
 
 class Statement(NamedTuple):
-    """`tables` has those that the statement writes, or else the first that it reads, in lowercase."""
+    """A classified SQL statement.
+
+    `tables` names the tables that it writes, or else the first table that it reads, in lowercase.
+    """
 
     verb: Verb
     tables: list[str]

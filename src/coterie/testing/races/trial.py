@@ -1,4 +1,4 @@
-"""Runs one order of two calls. This happens in a fork, so no patch has to be undone."""
+"""Runs one interleaving of two calls (a trial). This happens in a fork, so no patch has to be undone."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ __all__ = ["Order", "Trial"]
 
 
 class Order(NamedTuple):
-    """The calls that run one after the other, and the step before which one of them is interrupted."""
+    """An interleaving: the calls to run in sequence, and the step before which one is interrupted, if any."""
 
     callers: tuple[int, ...]
     crossing: Step | None = None
     kills: bool = False
-    """Whether the call is killed at the crossing. Otherwise the other call overtakes it."""
+    """Whether the interrupted call is killed. Otherwise it pauses while the other call runs."""
 
 
 class _Call(threading.Thread):
-    """Each call has its own thread, and so its own connection and thread-local state, as in a server."""
+    """The thread of one racing call, which has its own connection and thread-local state, as in a server."""
 
     def __init__(self, caller: int, function: Callable[[], object], context: contextvars.Context) -> None:
         super().__init__()
@@ -75,10 +75,10 @@ def _answer_for(result: object) -> Answer:
 
 
 class Trial:
-    """Observes the calls, and interrupts one of them if the order says so."""
+    """Runs calls in one given interleaving, and records their SQL statements, messages and results."""
 
     is_running: ClassVar[bool] = False
-    """Whether this process is the fork of a trial."""
+    """Whether this process is a fork in which the racing calls run."""
 
     def __init__(
         self, calls: Sequence[Callable[[], object]], order: Order, settings: Settings, channel: Channel
@@ -95,7 +95,7 @@ class Trial:
         self._is_measured = False
 
     def run(self) -> Outcome:
-        """Run the order. If both calls have taken part, repeat them to see whether they still work."""
+        """Run the interleaving. If both calls have taken part, repeat them to see whether they still work."""
         Trial.is_running = True
         logging.disable()  # Handlers would mail the admins, or write to files.
         django_settings.DEBUG_PROPAGATE_EXCEPTIONS = True

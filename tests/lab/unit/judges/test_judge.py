@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from lab.judges.notebook import judge
+from lab.judges.history import judge
 
 from coterie import App, Transaction
 from coterie._core.effects import within_scope

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from lab.judges.notebook import judge
+from lab.judges.history import judge
 
 from coterie._core.ports.store import Fence
 from coterie.testing.simulation.program.recording.entries import (

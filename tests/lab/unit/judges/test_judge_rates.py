@@ -6,7 +6,7 @@ import random
 from collections.abc import Sequence
 
 import pytest
-from lab.judges.notebook import judge
+from lab.judges.history import judge
 from lab.judges.rates import not_judged
 
 from coterie.services.resilience import Rate

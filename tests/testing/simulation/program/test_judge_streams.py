@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from lab.judges.notebook import judge
+from lab.judges.history import judge
 
 from coterie.errors import Unavailable
 from coterie.testing.simulation import Verdict

@@ -37,7 +37,10 @@ T = TypeVar("T")
 _RETRY_AFTER_S = 0.01
 """The retry delay on `NotHereYet`. It is short, because another node may already have the changes."""
 _FIRST_REQUEST = "read"
-"""The first request of every remote operation, and the only one that a lagging replica may refuse."""
+"""The RPC method with which a client begins each operation on a remote replica.
+
+A replica that lacks the operation's causal dependencies may refuse this request, but no later one.
+"""
 
 
 class _CausalRequest(NamedTuple):

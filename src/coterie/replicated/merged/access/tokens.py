@@ -50,13 +50,15 @@ def compare_tokens(a: str, b: str) -> Literal["before", "after", "equal", "concu
 
     A token covers all changes to the app's causal maps that its node had when the operation ended.
 
-    - `"before"`: `b` covers everything that `a` covers, so you can drop `a`.
+    - `"before"`: `b` covers everything that `a` covers, so you can drop `a`. This does not imply that data
+      changed, because a token's Log position also advances.
     - `"after"`: the same, with `a` and `b` exchanged.
     - `"equal"`: each token covers the other.
     - `"concurrent"`: neither token is known to cover the other. Pass both as `after`.
 
     A reported order is never wrong, unless the engine was restored in between. But ordered tokens can be
-    `"concurrent"`, because a token names only the 16 processes that have most recently begun to write.
+    `"concurrent"` while a node is cut off from the engine, or because a token names only the 16 processes
+    that have most recently begun to write. A restarted process counts as a new one.
 
     Raises `InvalidArgument` if a token is malformed.
     """

@@ -146,7 +146,10 @@ def _against_time(
 def _too_early(
     early: Interval, latest: Interval, reads: list[tuple[Interval, frozenset[Hashable]]]
 ) -> Verdict:
-    """Explain that `early` ended before `latest` began but comes after it in the order."""
+    """Return the violation, such as a stale read, for two set operations that took effect out of order.
+
+    `early` ended before `latest` began, yet the values read imply that `latest` took effect first.
+    """
     if early.f == "add":
         element = freeze(early.argument)
         name = show(early.argument)

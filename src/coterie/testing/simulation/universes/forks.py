@@ -42,7 +42,10 @@ _OUTPUT_BYTES = 64 * 1024
 _HANG_REPORT_S = 3.0
 """How long a hung simulation gets to report its stack before it is killed."""
 _REAL_TIME_FACTOR = 5
-"""A universe's real-time limit, as a multiple of `UniverseSettings.timeout_s`: the machine may be busy."""
+"""A simulation times out after this many times its CPU time limit has passed on the wall clock.
+
+The margin allows for a busy machine.
+"""
 
 
 @dataclass(slots=True)

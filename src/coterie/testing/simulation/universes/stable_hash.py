@@ -15,7 +15,10 @@ from collections.abc import Callable
 __all__ = ["install", "restart"]
 
 _FIRST = 1 << 40
-"""Where hash numbers restart in a simulation: a multiple of any set's table size, above all earlier ones."""
+"""The value to which the counter that assigns object hashes is reset when a simulation starts.
+
+It exceeds all hashes that were assigned before, and is a multiple of any set's table size.
+"""
 _TP_HASH = 15 * ctypes.sizeof(ctypes.c_void_p)
 """The byte offset of `tp_hash` in CPython's `PyTypeObject`."""
 
