@@ -51,7 +51,7 @@ _BATCH = 100
 _RETENTION_S = 400 * DAY_S
 """How long a revocation is stored. It must outlast the `eta` of the revoked task."""
 _LATER_MESSAGES_S = 3 * 3600
-"""How long after a revocation newly sent messages are revoked too, as in Celery's own workers."""
+"""A revocation also covers matching messages that are sent within this time after it, as in Celery."""
 _MOVE_OUTBOX_S = 10.0
 
 
@@ -158,7 +158,7 @@ async def purge(queue: str) -> int:
 
 
 async def _move_outboxes(runs: Runs) -> None:
-    """Start runs for the messages in the SQL outboxes, so that they count as queued.
+    """Start runs for the messages that SQL transactions have left in the table `coterie_outbox`.
 
     Otherwise an autoscaler would see an empty queue while no node runs, and never start one.
     """

@@ -52,7 +52,7 @@ class Ticket(NamedTuple):
 
     tag: int
     key: str
-    """The identifier that only the delivered message and its retries share."""
+    """A unique ID of the message, which its retries keep. Unlike a task ID, a sender cannot reuse it."""
     path: str
     """The path that identifies the Coterie run for this message."""
     receipts: str

@@ -62,7 +62,7 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"{self.key}.{self.retries}" if self.retries else self.key
 
     def as_arguments(self) -> bytes:
-        """Encode this message as the arguments of a run, next to the argument summary for display."""
+        """Return the arguments of the run: a map with the items of `arguments` and the message itself."""
         return msgspec.msgpack.encode({**self.arguments, OPAQUE: replace(self, arguments={})})
 
     def without_eta(self) -> CeleryMessage:

@@ -184,7 +184,7 @@ class _Worker:
         raise RunSuspended
 
     async def _wait_for_end(self, delivered: _Delivered, timeout_s: float | None) -> bool:
-        """Return whether a task has finished in time, or its worker has exited."""
+        """Wait until the task finishes or its worker exits. Return False if `timeout_s` passes first."""
         with suppress(TimeoutError):
             while delivered.outcome is None and not self.has_exited.is_set():
                 delivered.changed.clear()

@@ -94,7 +94,7 @@ class OpenRequests:
         self._reporter = reporter
         self._open: dict[int, _OpenRequest] = {}
         self._finished: deque[Finished] = deque(maxlen=4 * slots + 16)
-        """The latest outcomes, which the node may not have committed yet."""
+        """The outcomes of recently finished tasks. They are stored from here if the node dies first."""
         signals.task_received.connect(self._on_received)
         signals.task_rejected.connect(self._on_rejected)
         signals.task_unknown.connect(self._on_rejected)
