@@ -59,6 +59,12 @@ install_dev() {
     --group test --group dev --group bench --group docs --group engines
 }
 
+# The source of the previous release, whose data tests/upgrades migrates. A shallow clone does not have it.
+install_previous_release() {
+  rm -rf "$VENV/previous-release"
+  git archive --prefix=previous-release/ 1989725f:src | tar -x -C "$VENV"
+}
+
 # The formatter, type checker and accessibility checker of the console.
 install_console_tools() {
   npm_install "$VENV/share" axe-core@4.14.1 prettier@3.10.3 typescript@7.1.2

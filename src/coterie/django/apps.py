@@ -15,7 +15,7 @@ from django.core.management import CommandError
 from django.db.models.signals import post_migrate
 from django.utils.module_loading import autodiscover_modules
 
-from coterie._core.node.preparation import prepare_engine
+from coterie._core.node.settings import configured, resolve
 from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 
 from .project import SIMULATED, app, app_name, db
@@ -49,7 +49,7 @@ class CoterieConfig(AppConfig):
                 "coterie.django was imported before the setting COTERIE_APP was known",
                 hint="import it later, and not in the settings",
             )
-        post_migrate.connect(_prepare_engine, sender=self)
+        post_migrate.connect(_migrate_engine, sender=self)
         autodiscover_modules("tasks")
         self.declare_celery_worker()
         # Register the transport anyway. If Celery does use coterie://, the transport reports what is missing.
@@ -60,18 +60,24 @@ class CoterieConfig(AppConfig):
             import_module(backend).declare_queues()
 
 
-def _prepare_engine(*, using: str, **_: Any) -> None:
-    """After `migrate`, create the engine's schema if the migrated database is the engine."""
-    url = db.connector.default_engine()
-    if using != db.name or not url:
+def _migrate_engine(*, using: str, verbosity: int = 1, **_: Any) -> None:
+    """After Django's migrations, apply Coterie's. This also creates the schema in an empty PostgreSQL."""
+    if using != db.name:
         return
     try:
         app.presence.check_engine()
     except NotRunning:  # Tests and simulations bring their own engines.
         return
+    from coterie._ops.migrations.runner import migrate
+
+    def report(line: str) -> None:
+        if verbosity:
+            print(f"  Coterie: {line}", flush=True)
+
     try:
+        config = configured(app, resolve({}, os.environ, extensions=app.extensions, strict=False)[0])
         with ThreadPoolExecutor(1) as thread:  # The calling thread may have an event loop.
-            thread.submit(asyncio.run, prepare_engine(app, url)).result()
+            thread.submit(asyncio.run, migrate(app, config, report)).result()
     except CoterieError as error:
         raise CommandError(
             f"the migrations are applied, but Coterie cannot prepare its engine: {error}"

@@ -7,13 +7,14 @@ silently be a local file, which a container loses at its next deployment.
 from __future__ import annotations
 
 import dataclasses
+from pathlib import Path
 
 from ..errors import InvalidConfiguration
 from ..kernel.declarations import Declarations
 from ..kernel.settings.config import NodeConfig
 from ..sql.connector import Connectors, Dialect
 
-__all__ = ["default_engine_source", "require_engine", "with_default_engine"]
+__all__ = ["default_engine_source", "default_file", "require_engine", "with_default_engine"]
 
 
 def with_default_engine(app: Declarations, config: NodeConfig) -> NodeConfig:
@@ -29,6 +30,7 @@ def with_default_engine(app: Declarations, config: NodeConfig) -> NodeConfig:
 
 def require_engine(app: Declarations, config: NodeConfig) -> None:
     """Raise `InvalidConfiguration` if the app has no engine. Call it before opening one."""
+    _check_no_file_is_left(app, config)
     name = _needing_engine(app, config)
     if name is not None:
         raise InvalidConfiguration(
@@ -36,6 +38,24 @@ def require_engine(app: Declarations, config: NodeConfig) -> None:
             "tasks into a local file by default",
             hint="set COTERIE_ENGINE for all processes: to postgresql://..., which may be your own database, "
             f"or, on a single machine that keeps its disk, to {config.engine_url(app.name)}",
+        )
+
+
+def default_file(app: Declarations, config: NodeConfig) -> Path:
+    """Return the SQLite file that is the engine of an app that has no other."""
+    return Path(config.data, f"{app.name}.db").absolute()
+
+
+def _check_no_file_is_left(app: Declarations, config: NodeConfig) -> None:
+    """Until 0.3, the file was the default even beside PostgreSQL. Its runs must not be abandoned silently."""
+    databases = [connector.default_engine() for connector in app.state(Connectors).values()]
+    file = default_file(app, config)
+    if config.engine and config.engine in databases and file.exists():
+        option = f"--engine {dataclasses.replace(config, engine='').engine_url(app.name)}"
+        raise InvalidConfiguration(
+            f"the engine is now your own database, but {file} may still have unfinished work",
+            hint=f"to move it, run `manage.py coterie migrate {option}` and `manage.py coterie data copy "
+            f"postgresql://... {option}`. Then, or if you do not need the file, delete it",
         )
 
 

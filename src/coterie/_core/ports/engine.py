@@ -24,6 +24,9 @@ __all__ = [
     "HasLifelines",
     "Lifeline",
     "OpenEngine",
+    "SchemaMigrations",
+    "SchemaPlan",
+    "format_hint",
     "mask_url",
 ]
 
@@ -153,6 +156,39 @@ Guarantees = tuple[StoreGuarantees | LogGuarantees | WireGuarantees, ...]
 """The guarantees of each of an engine's ports, for one configuration of the engine."""
 
 
+class SchemaPlan(msgspec.Struct, frozen=True):
+    """The pending migrations of an engine's own tables."""
+
+    descriptions: tuple[str, ...] = ()
+    sql: str = ""
+    """The statements that apply the migrations. They belong in one transaction."""
+    changes_format: bool = False
+    """Whether the engine cannot be opened until the migrations are applied."""
+    is_empty: bool = False
+    """Whether there are no tables yet. Opening the engine would create them."""
+
+
+class SchemaMigrations(Protocol):
+    """Migrates an engine's own tables. Both methods raise `CorruptData` for an unknown format."""
+
+    async def plan(self) -> SchemaPlan:
+        """Return the pending migrations, and change nothing."""
+        ...
+
+    async def apply(self) -> None:
+        """Apply the pending migrations atomically. Raises `Conflict` if nodes have to be stopped first."""
+        ...
+
+
+def format_hint(found: int, *, oldest: int, current: int) -> str:
+    """Say what to do with data in the format `found`. `oldest` is the first that can be migrated."""
+    if found > current:
+        return "a newer version has migrated it. Install that version, or restore a backup"
+    if found < oldest:
+        return "finish its work with the version that wrote it, and give this one an empty engine"
+    return "stop the app, and run `coterie migrate TARGET` or, in Django, `manage.py migrate`"
+
+
 class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """Describes an engine, so that Coterie can find and list it without importing it.
 
@@ -168,6 +204,8 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     """Reference to an `OpenEngine` function. Empty if the engine has no Store or Log."""
     describe: str = ""
     """Reference to a `DescribeEngine`, if `open` creates something on the server. `coterie check` uses it."""
+    migrations: str = ""
+    """Reference to a `SchemaMigrations` class that takes the URL, if the engine's own layout has changed."""
     purpose: str = ""
     """For an engine without a Store or Log: what it is for. Shown as a hint if it is used as the engine."""
     open_participant: str = ""

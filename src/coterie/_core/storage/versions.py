@@ -3,35 +3,51 @@
 from __future__ import annotations
 
 from ..errors import CorruptData
+from ..ports.engine import format_hint
 from ..ports.store import Commit, Put, Store
 
-__all__ = ["check_format", "format_key", "move_key"]
+__all__ = ["FORMAT", "MIGRATING", "check_format", "format_key", "move_key", "stored_format", "wrong_format"]
 
 FORMAT = 5
-"""The version of the storage format. Increment it with each change that is incompatible with older data."""
+"""The version of the storage format. A new one needs a migration in `coterie._ops.migrations`."""
+MIGRATING = "-migrating"
+"""The suffix of the old format's marker during a migration, which keeps all versions from using the data."""
+_OLDEST_FORMAT = 4
 
 
-def format_key(app: str) -> str:
-    """Return the key of the empty entry that marks the data of `app` as having the current format."""
-    return f"{app}/format/{FORMAT}"
+def format_key(app: str, number: int = FORMAT) -> str:
+    """Return the key of the empty entry that marks the data of `app` as having a format."""
+    return f"{app}/format/{number}"
 
 
 async def check_format(store: Store, app: str) -> None:
     """Raise `CorruptData` if the app's data has another format. If there is no data, write the marker."""
     if await store.get(format_key(app)) is not None:
         return
-    if not (await store.scan(f"{app}/", limit=1)).entries:
+    found = await stored_format(store, app)
+    if found is None:
         await store.commit(Commit((Put(format_key(app), b""),)))
-        return
-    # Another process may have just written the marker.
-    marks = (await store.scan(f"{app}/format/", limit=1)).entries
-    found = marks[0].key.rpartition("/")[2] if marks else "1"  # Coterie 0.1 wrote no marker.
-    if found != str(FORMAT):
-        raise CorruptData(
-            f"the data of the app {app!r} has format {found}, but this version of Coterie reads only format "
-            f"{FORMAT}. Nothing was changed",
-            hint="finish its work with the version that wrote it, and give this one an empty engine",
-        )
+    elif found != FORMAT:  # Another process may have just written the marker.
+        raise wrong_format(app, found)
+
+
+async def stored_format(store: Store, app: str) -> int | None:
+    """Return the format of the app's data, or None if there is no data."""
+    if not (await store.scan(f"{app}/", limit=1)).entries:
+        return None
+    markers = (await store.scan(f"{app}/format/", limit=1)).entries
+    if not markers:
+        return 1  # Coterie 0.1 wrote no marker.
+    return int(markers[0].key.rpartition("/")[2].removesuffix(MIGRATING))
+
+
+def wrong_format(app: str, found: int) -> CorruptData:
+    """Return the error for data whose format is not the current one."""
+    return CorruptData(
+        f"the data of the app {app!r} has format {found}, but this version of Coterie reads only format "
+        f"{FORMAT}. Nothing was changed",
+        hint=format_hint(found, oldest=_OLDEST_FORMAT, current=FORMAT),
+    )
 
 
 def move_key(app: str) -> str:

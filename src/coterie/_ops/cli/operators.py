@@ -14,14 +14,42 @@ import click
 from coterie._core.node.extensions import Extension
 
 from ..admin.registry import endpoints
-from . import api_keys, config, data, doctor, errors, key, locks, maps, queues, runs, schedules, status
+from . import (
+    api_keys,
+    config,
+    data,
+    doctor,
+    errors,
+    key,
+    locks,
+    maps,
+    migrate,
+    queues,
+    runs,
+    schedules,
+    status,
+)
 from .extensions import installed_commands
 from .generator import Generated, generate
 from .options import Group, ListGroup, epilog
 
 __all__ = ["commands"]
 
-_MODULES = (api_keys, config, data, doctor, errors, key, locks, maps, queues, runs, schedules, status)
+_MODULES = (
+    api_keys,
+    config,
+    data,
+    doctor,
+    errors,
+    key,
+    locks,
+    maps,
+    migrate,
+    queues,
+    runs,
+    schedules,
+    status,
+)
 _GROUPS = {
     "config": "Show the settings of a node.",
     "data": "Move the data of an app to another engine.\n\n"

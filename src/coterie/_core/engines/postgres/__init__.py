@@ -25,6 +25,7 @@ ENGINE = EngineDescriptor(
     aliases=("postgresql",),
     open="coterie._core.engines.postgres.engine:open_engine",
     describe="coterie._core.engines.postgres.engine:describe",
+    migrations="coterie._core.engines.postgres.migrations:PostgresMigrations",
     open_participant="coterie._core.engines.postgres.participant:PostgresParticipant",
     guarantees="coterie._core.engines.postgres.guarantees:CONFIGURATIONS",
     requirement="coterie[postgres]",

@@ -10,13 +10,16 @@ from __future__ import annotations
 from .run_functions import RUN_TABLES
 from .store_functions import BEGIN, STORE, STORE_TABLES
 
-__all__ = ["FORMAT", "SCHEMA"]
+__all__ = ["FORMAT", "ROUTINES", "ROUTINES_REVISION", "SCHEMA"]
 
-FORMAT = 9
-"""The format version of the tables and functions. A schema with another version is rejected."""
+FORMAT = 10
+"""The format version of the tables and functions. A new one needs an entry in `migrations.py`."""
+ROUTINES_REVISION = 1
+"""Raise this to change the body of a function or procedure in a patch release. Nodes accept any revision."""
 
 _TABLES = """
-CREATE TABLE @.meta (one boolean PRIMARY KEY DEFAULT true CHECK (one), format int NOT NULL);
+CREATE TABLE @.meta (one boolean PRIMARY KEY DEFAULT true CHECK (one), format int NOT NULL,
+  routines int NOT NULL DEFAULT 0);
 CREATE TABLE @.sessions (id text COLLATE "C" PRIMARY KEY, opened timestamptz NOT NULL);
 CREATE TABLE @.answers (session text COLLATE "C", batch bigint, codes bigint[], numbers bigint[],
   PRIMARY KEY (session, batch));
@@ -32,7 +35,7 @@ CREATE VIEW @.bounds AS SELECT topic, partition, first, coalesce(last.number + 1
   FROM @.partitions p LEFT JOIN LATERAL (SELECT number, r.xmin FROM @.records r
     WHERE r.topic = p.topic AND r.partition = p.partition AND number >= first ORDER BY number DESC LIMIT 1
   ) last ON true;
-INSERT INTO @.meta VALUES (true, {format});
+INSERT INTO @.meta VALUES (true, {format}, {routines});
 """
 
 # Settings that the writing functions apply to their own transaction:
@@ -193,12 +196,12 @@ BEGIN
 END $body$;
 """
 
-_PARTS = (_TABLES, STORE_TABLES, RUN_TABLES, _END_SESSION, STORE, _APPEND, _APPEND_HERE, _TOPICS)
-SCHEMA = (
-    "".join(_PARTS)
+ROUTINES = (
+    (_END_SESSION + STORE + _APPEND + _APPEND_HERE + _TOPICS)
     .replace("{safe}", _SAFE.strip())
     .replace("{begin}", BEGIN.strip())
     .replace("{record}", _RECORD.strip())
-    .replace("{format}", str(FORMAT))
 )
+"""The script that creates all functions and procedures."""
+SCHEMA = _TABLES.format(format=FORMAT, routines=ROUTINES_REVISION) + STORE_TABLES + RUN_TABLES + ROUTINES
 """The script that creates all tables and functions. `@` stands for the name of the schema."""

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from typing import Any
+
 from ...errors import CorruptData, InvalidConfiguration, Outcome, Unavailable
+from ...ports.engine import format_hint
+from .config import PostgresConfig
 from .database import PostgresDatabase
 from .functions import FORMAT, SCHEMA
 from .guarantees import DurabilitySettings
 
-__all__ = ["inspect", "prepare"]
+__all__ = ["check_sequences", "inspect", "lock_key", "prepare", "wrong_format"]
 
 _SETTINGS = """
 SELECT current_setting('server_version_num')::int AS version, current_setting('server_encoding') AS encoding,
@@ -32,6 +37,15 @@ DO $make$ BEGIN
 END $make$;
 COMMIT;
 """
+_SEQUENCES_BEHIND = """
+SELECT name FROM (VALUES
+    ('@.version', (SELECT max(version) FROM (SELECT version FROM @.kv LIMIT {sample}) AS kv)),
+    ('@.lease', (SELECT max(id) FROM @.leases)),
+    ('@.topics_id_seq', (SELECT max(id) FROM @.topics))) AS used (name, highest)
+  WHERE CASE WHEN has_sequence_privilege(name, 'USAGE, SELECT')
+    THEN highest > coalesce(pg_sequence_last_value(name::regclass), 0) END
+"""
+_OLDEST_FORMAT = 6
 _MIN_SERVER_VERSION = 140_000
 _LOOKALIKES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
 """Servers that imitate PostgreSQL's protocol and version, keyed by a substring of their `version()`."""
@@ -82,13 +96,39 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
         await database.execute(_creation_script(config.schema), deadline)
     [[found]] = await database.query("SELECT format FROM @.meta")
     if found != FORMAT:
+        raise wrong_format(config, found)
+    await check_sequences(config, database.fetch, sample="100")
+
+
+def wrong_format(config: PostgresConfig, found: int) -> CorruptData:
+    """Return the error for a schema whose format is not the current one."""
+    return CorruptData(
+        f"the schema {config.schema} of {config.server_name} was written by another version of Coterie "
+        f"(format {found}, this one knows {FORMAT}). Nothing was changed",
+        hint=format_hint(found, oldest=_OLDEST_FORMAT, current=FORMAT),
+    )
+
+
+async def check_sequences(
+    config: PostgresConfig, fetch: Callable[[str], Awaitable[list[Any]]], *, sample: str
+) -> None:
+    """Raise `CorruptData` if a sequence would repeat a number that is in the first `sample` rows of a table.
+
+    Logical replication copies no sequences. Repeated versions would let outdated writes pass their checks.
+    """
+    behind = await fetch(_SEQUENCES_BEHIND.format(sample=sample).replace("@", config.schema))
+    if behind:
         raise CorruptData(
-            f"the schema {config.schema} of {config.server_name} was written by another version of Coterie "
-            f"(format {found}, this one knows {FORMAT})",
-            hint="use that version, or name another schema; it was left as it is",
+            f"these sequences of {config.server_name} are behind their tables: "
+            f"{', '.join(name for [name] in behind)}. Nothing was changed",
+            hint="after logical replication, copy their values from the old server with setval()",
         )
 
 
+def lock_key(schema: str) -> int:
+    """Return the key of the advisory lock under which a schema is created or migrated."""
+    return int.from_bytes(schema.encode()[:6], "big")
+
+
 def _creation_script(schema: str) -> str:
-    key = int.from_bytes(schema.encode()[:6], "big")
-    return _MAKE.replace("{script}", SCHEMA).replace("{key}", str(key)).replace("@", schema)
+    return _MAKE.replace("{script}", SCHEMA).replace("{key}", str(lock_key(schema))).replace("@", schema)

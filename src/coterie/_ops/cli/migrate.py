@@ -1,0 +1,44 @@
+"""`coterie migrate`: carries stored data over to this version of Coterie."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+
+from coterie._core.concurrency.loops import run_async
+
+from .generator import CliProgram, command
+from .output import echo
+
+__all__ = ["migrate_command"]
+
+
+@command("migrate")
+def migrate_command(program: CliProgram, *, check: bool = False, sql: bool = False) -> None:
+    """Carry the stored data of TARGET over to this version of Coterie.
+
+    For a new minor version, first stop the nodes and all other programs that use the app, and take a backup.
+    If the command is interrupted, run it again. It does nothing if the data is up to date.
+
+    Options:
+        --check: Only list the pending migrations, and exit with 1 if there are any.
+        --sql: Only print the changes of PostgreSQL's schema. After applying them, migrate the rest as usual.
+
+    Examples:
+        coterie migrate examples/shop.py --check
+        coterie migrate examples/shop.py
+    """
+    from ..migrations.runner import migrate, pending_migrations, schema_script
+
+    app = program.app
+    if sql:
+        script = run_async(schema_script(app, program.config))
+        program.report(script or "-- The schema needs no change.", sql=script)
+    elif check:
+        pending = run_async(pending_migrations(app, program.config))
+        program.report("\n".join(pending) or "No migrations are pending.", pending=pending)
+        if pending:
+            sys.exit(1)
+    else:
+        applied = run_async(migrate(app, program.config, partial(echo, err=True)))
+        program.report("The data is up to date.", applied=applied)

@@ -1,0 +1,130 @@
+"""A Django project with Celery tasks is upgraded from the previous release."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import servers
+from previous_release import LEASE_S, environment, execute
+
+pytestmark = [pytest.mark.servers("postgres"), pytest.mark.timeout(300)]
+
+SETTINGS = """
+from urllib.parse import urlsplit
+
+url = urlsplit({url!r})
+SECRET_KEY = "test"
+INSTALLED_APPS = ["coterie.django"]
+COTERIE_CELERY = "jobs"
+DATABASES = dict(default=dict(
+    ENGINE="django.db.backends.postgresql", NAME=url.path[1:], USER=url.username,
+    HOST=url.hostname, PORT=url.port
+))
+"""
+JOBS = """
+import os, time
+from celery import Celery
+from django.db import transaction
+
+app = Celery("jobs", broker="coterie://")
+app.conf.update(worker_pool="threads", worker_concurrency=4)
+
+@app.task
+def note(what, hangs=False, padding=""):
+    with open("notes", "a") as file:
+        print(what, file=file)
+    if hangs and not os.path.exists("upgraded"):
+        time.sleep(300)
+
+@app.task(acks_late=True)
+def late():
+    note("late", hangs=True)
+
+def while_a_node_runs():
+    note.apply_async(["revoked"], countdown=10).revoke()
+    note.apply_async(["delayed", False, "x" * 100_000], countdown=12)
+    note.delay("done")
+    note.delay("acknowledged", True)
+    late.delay()
+
+def after_it_has_died():
+    with transaction.atomic():
+        (note.si("outbox") | note.si("chained")).delay()
+        unwanted = note.delay("revoked in the outbox")
+    unwanted.revoke()
+"""
+
+
+@dataclass
+class Project:
+    folder: Path
+    engine: str
+    old: bool = True
+
+    def start(self, *words: str) -> subprocess.Popen[str]:
+        variables = environment(self.engine, old=self.old)
+        variables |= {"DJANGO_SETTINGS_MODULE": "settings", "COTERIE_HTTP": "off"}
+        command = [sys.executable, "-m", *words]
+        return subprocess.Popen(command, cwd=self.folder, env=variables, stderr=subprocess.PIPE, text=True)
+
+    def manage(self, *words: str, status: int = 0) -> str:
+        process = self.start("django", *words)
+        errors = process.communicate()[1]
+        assert process.returncode == status, errors
+        return errors
+
+    @contextmanager
+    def running(self, *words: str) -> Iterator[None]:
+        process = self.start(*words)
+        try:
+            yield
+        finally:
+            if self.old:
+                process.kill()
+            process.terminate()
+            print(process.communicate()[1])
+
+    def notes(self, at_least: int) -> list[str]:
+        file = self.folder / "notes"
+        file.touch()
+        deadline = time.monotonic() + 60
+        while file.read_text().count("\n") < at_least and time.monotonic() < deadline:
+            time.sleep(0.1)
+        return sorted(file.read_text().splitlines())
+
+
+@pytest.mark.parametrize("old_engine", ["the database", "the default file"])
+def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path, old_engine: str) -> None:
+    server = servers.shared("postgres").url
+    name = servers.fresh_name("upgrade")
+    execute(server, f"CREATE DATABASE {name}")
+    url = f"{server.rpartition('/')[0]}/{name}"
+    (tmp_path / "settings.py").write_text(SETTINGS.format(url=url))
+    (tmp_path / "jobs.py").write_text(JOBS)
+    project = Project(tmp_path, url if old_engine == "the database" else "")
+    project.manage("migrate")
+    with project.running("django", "coterie", "run"):
+        project.manage("shell", "-c", "import jobs; jobs.while_a_node_runs()")
+        assert project.notes(3) == ["acknowledged", "done", "late"]
+    project.manage("shell", "-c", "import jobs; jobs.after_it_has_died()")
+    time.sleep(LEASE_S)
+
+    project.old = False
+    (tmp_path / "upgraded").touch()
+    (tmp_path / "notes").unlink()
+    if old_engine == "the default file":
+        for command in re.findall("`manage.py (.*?)`", project.manage("migrate", status=1)):
+            project.manage(*command.replace("postgresql://...", url).split())
+        (tmp_path / ".coterie/django.db").unlink()
+    project.manage("migrate")
+    with project.running("celery", "-A", "jobs", "worker"):
+        project.notes(4)
+    assert project.notes(0) == ["chained", "delayed", "late", "outbox"]
