@@ -52,11 +52,11 @@ START_CONNECTED = """
     asyncio.run(main())
 """
 START_IN_DJANGO = """
-    from django.core.management import call_command
-    from django.db import transaction
+    from django.db import connection, transaction
     from coterie.django.models import Outbox
 
-    call_command("migrate", verbosity=0)
+    with connection.schema_editor() as editor:
+        editor.create_model(Outbox)
     with transaction.atomic():
         db.start(greet, "Ada")
     assert Outbox.objects.count() == 1

@@ -8,11 +8,13 @@ import asyncio
 import os
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from coterie import App, CoterieError, Node, NodeConfig, Retry, Tick, receive, sleep, step, step_key
 from coterie.actors import Actor, actor
+from coterie.errors import RemoteError
 from coterie.events import Topic
 from coterie.services import client
 
@@ -31,6 +33,7 @@ press = app.queue("press", concurrency=1)
 
 calls: list[str] = []
 ticks: list[float] = []
+caught: list[type[Exception]] = [RemoteError if IS_OLD else ValueError]
 
 
 async def note(what: str) -> None:
@@ -120,6 +123,18 @@ async def buggy() -> str:
     return "fixed"
 
 
+async def ask_supplier() -> None:
+    raise ValueError("out of print")
+
+
+@app.workflow
+async def reorder() -> int:
+    await step(note, "reorder", undo=undo)
+    with suppress(*caught):
+        await step(ask_supplier, retry=Retry(attempts=1))
+    return await receive(paid)
+
+
 @sales.subscribe(group="books")
 async def book(cents: int) -> None:
     await count("sales", cents)
@@ -169,6 +184,7 @@ async def begin() -> None:
     for name in ("ann", "bob", "eve"):
         await order.options(id=name, attributes={"customer": name}).start(name)
     await order.handle("ann").signal(wrapped, "red")
+    await reorder.options(id="caught").start()
     await refund.options(id="undoing").start()
     await print_book.options(id="running").start("Emma")
     for cents in (1, 20, 300):
@@ -200,6 +216,11 @@ async def finish() -> None:
     assert "Parked" in await error_of(buggy.handle("parked").result())
     await buggy.handle("parked").retry()
     assert await buggy.handle("parked").result() == "fixed"
+    assert (await reorder.handle("caught").status()).status == "parked"
+    caught.append(RemoteError)
+    await reorder.handle("caught").retry()
+    await reorder.handle("caught").signal(paid, 7)
+    assert await reorder.handle("caught").result() == 7
 
     await order.handle("ann").signal(paid, 5)
     assert await order.handle("ann").result() == "100000 5 red"

@@ -121,9 +121,16 @@ def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path, old_engin
     (tmp_path / "upgraded").touch()
     (tmp_path / "notes").unlink()
     if old_engine == "the default file":
-        for command in re.findall("`manage.py (.*?)`", project.manage("migrate", status=1)):
+        file = tmp_path / ".coterie/django.db"
+        elsewhere = file.rename(tmp_path / "in another container")
+        assert "its engine is empty" in project.manage("migrate", status=1)
+        elsewhere.rename(file)
+        advice = project.manage("migrate", status=1)
+        [project.engine] = re.findall(r"COTERIE_ENGINE=(\S+)", advice)
+        for command in re.findall("`manage.py (.*?)`", advice):
             project.manage(*command.replace("postgresql://...", url).split())
-        (tmp_path / ".coterie/django.db").unlink()
+        file.unlink()
+        project.engine = ""
     project.manage("migrate")
     with project.running("celery", "-A", "jobs", "worker"):
         project.notes(4)

@@ -51,11 +51,11 @@ def _check_no_file_is_left(app: Declarations, config: NodeConfig) -> None:
     databases = [connector.default_engine() for connector in app.state(Connectors).values()]
     file = default_file(app, config)
     if config.engine and config.engine in databases and file.exists():
-        option = f"--engine {dataclasses.replace(config, engine='').engine_url(app.name)}"
+        url = dataclasses.replace(config, engine="").engine_url(app.name)
         raise InvalidConfiguration(
             f"the engine is now your own database, but {file} may still have unfinished work",
-            hint=f"to move it, run `manage.py coterie migrate {option}` and `manage.py coterie data copy "
-            f"postgresql://... {option}`. Then, or if you do not need the file, delete it",
+            hint=f"to move it, run `manage.py migrate` and `manage.py coterie data copy postgresql://...` "
+            f"with COTERIE_ENGINE={url} set. Then, or if you do not need the file, delete it",
         )
 
 

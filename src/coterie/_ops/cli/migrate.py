@@ -6,6 +6,8 @@ import sys
 from functools import partial
 
 from coterie._core.concurrency.loops import run_async
+from coterie._core.node.default_engine import require_engine
+from coterie._core.ports.engine import mask_url
 
 from .generator import CliProgram, command
 from .output import echo
@@ -31,6 +33,8 @@ def migrate_command(program: CliProgram, *, check: bool = False, sql: bool = Fal
     from ..migrations.runner import migrate, pending_migrations, schema_script
 
     app = program.app
+    require_engine(app, program.config)
+    echo(f"Engine: {mask_url(program.config.store or program.config.engine_url(app.name))}", err=True)
     if sql:
         script = run_async(schema_script(app, program.config))
         program.report(script or "-- The schema needs no change.", sql=script)

@@ -25,7 +25,7 @@ from coterie._core.system import SystemClock, SystemEntropy
 from .editor import Editor, Report
 from .format_5.migration import migrate_to_format_5
 
-__all__ = ["migrate", "pending_migrations", "schema_script"]
+__all__ = ["lacks_schema", "migrate", "pending_migrations", "schema_script"]
 
 _POLL_S = 0.5
 _LOCK_S = 10.0
@@ -57,6 +57,12 @@ async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]
     async with _opened(app, config) as engine:
         numbers = await _pending_formats(engine.store, app)
     return pending + [_MIGRATIONS[number].description for number in numbers]
+
+
+async def lacks_schema(app: Declarations, config: NodeConfig) -> bool:
+    """Return whether the engine keeps its data in a schema, and that has not been created yet."""
+    schema = _schemas(app, config).get(_store_url(app, config))
+    return schema is not None and (await schema.plan()).is_empty
 
 
 async def schema_script(app: Declarations, config: NodeConfig) -> str:

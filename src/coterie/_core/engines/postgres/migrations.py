@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import asyncpg
 
-from ...errors import Conflict, Outcome, Unavailable
+from ...errors import Conflict, Outcome, PermissionDenied, Unavailable
 from ...ports.engine import SchemaPlan
 from .config import PostgresConfig
 from .connection import connect, error_of
@@ -148,6 +148,11 @@ class PostgresMigrations:
         connection, _ = await connect(config, asyncio.get_running_loop().time() + config.operation_timeout_s)
         try:
             yield connection
+        except asyncpg.InsufficientPrivilegeError as error:
+            raise PermissionDenied(
+                f"{config.server_name}: {error}",
+                hint="migrate as the owner of the schema, or give the output of --sql to an administrator",
+            ) from error
         except asyncpg.PostgresError as error:
             if error.sqlstate == _NODES_ARE_RUNNING:
                 raise Conflict(

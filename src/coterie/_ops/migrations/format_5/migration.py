@@ -15,6 +15,7 @@ from coterie._core.system import SystemClock
 from coterie._core.tasks.workflow import Workflow
 
 from ..editor import Editor
+from .caught_errors import park_if_error_escapes
 from .journals import EFFECT_PAGE, convert_cancellation, convert_child, convert_effect_page
 from .records import convert_celery_arguments, convert_run, is_old, read_old_run
 
@@ -87,7 +88,8 @@ class _Converter:
             if arguments is not None:
                 old.arguments = await payloads.keep(arguments, entry.lease)
                 old.pool = EXTERNAL
-        return convert_run(old, is_task=old.pool == EXTERNAL or old.workflow in self._tasks)
+        run = convert_run(old, is_task=old.pool == EXTERNAL or old.workflow in self._tasks)
+        return await park_if_error_escapes(self._editor, payloads, run)
 
     async def journal_of_run(self, entry: Entry) -> Commit | None:
         _, _, _, task, id_, name = entry.key.split("/", 5)
