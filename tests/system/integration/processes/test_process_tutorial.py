@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
+from free_ports import free_ports
 from lab import servers as lab
 from process_harness import PATIENCE_S, clean_environment
 from test_process_docs import ROOT, commands, plain
@@ -43,7 +44,7 @@ class Reader:
         self.folder = folder
         self.environment = clean_environment(folder, {"COTERIE_HTTP": "127.0.0.1:0"})
         self.environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        self.background: subprocess.Popen[str] | None = None
+        self.background: list[subprocess.Popen[str]] = []
 
     def follow(self, text: str) -> None:
         try:
@@ -70,12 +71,13 @@ class Reader:
             self.stop(signal.SIGKILL)
             program = self.folder / "tickets.py"  # Its pause was only there to leave time for the kill.
             program.write_text(program.read_text().replace("time.sleep(10)", "time.sleep(0)"))
-        elif line == "kill $!":
+        elif line in {"kill $!", "kill $(jobs -p)"}:
             self.stop(signal.SIGTERM)
         elif line.endswith(" &"):
-            self.background = self.start(line.removesuffix(" &"))
-            assert self.background.stdout is not None
-            assert shows(self.background.stdout, expected), line
+            process = self.start(line.removesuffix(" &"))
+            self.background.append(process)
+            assert process.stdout is not None
+            assert shows(process.stdout, expected), line
         elif line.startswith("coterie sim"):
             self.run(line.replace("--universes 20", "--universes 3") + QUICKER, expected)
         else:
@@ -99,10 +101,10 @@ class Reader:
             assert time.monotonic() < deadline, f"{line}\n{printed}"
 
     def stop(self, number: int) -> None:
-        if self.background is not None:
-            self.background.send_signal(number)
-            self.background.communicate(timeout=PATIENCE_S)
-            self.background = None
+        while self.background:
+            process = self.background.pop()
+            process.send_signal(number)
+            process.communicate(timeout=PATIENCE_S)
 
 
 @pytest.mark.slow
@@ -117,7 +119,7 @@ async def test_the_production_part_of_the_tutorial_runs(tmp_path: Path) -> None:
     assert len(list(commands(PRODUCTION))) == PRODUCTION.count("\n$ ") > 5
     only_files = DEVELOPMENT.replace("```console", "```text")
     async with lab.start("postgres") as server:
-        page = PRODUCTION.replace(SERVER, server.url.partition("://")[2])
+        page = PRODUCTION.replace("8000", str(free_ports(1))).replace(SERVER, server.url.partition("://")[2])
         await asyncio.to_thread(Reader(tmp_path).follow, only_files + page)
 
 
