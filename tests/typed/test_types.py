@@ -23,6 +23,8 @@ FOR_DJANGO = ("coterie.django.admin.", "coterie.django.models.", "coterie.django
 """Only Django uses these, and dictates their names and their form."""
 FOR_SPARK = "coterie.integrations.spark."
 """The same for Spark, which only `make test-all` installs."""
+FOR_CELERY = "coterie.celery.bootstep.CoterieNode"
+"""Only Celery uses this, and dictates a base class whose metaclass has no types."""
 
 
 def test_each_public_name_has_a_type() -> None:
@@ -36,7 +38,7 @@ def test_each_public_name_has_a_type() -> None:
     public = [
         symbol
         for symbol in symbols
-        if symbol["isExported"] and not symbol["name"].startswith((*FOR_DJANGO, FOR_SPARK))
+        if symbol["isExported"] and not symbol["name"].startswith((*FOR_DJANGO, FOR_SPARK, FOR_CELERY))
     ]
     assert len(public) > 4000, ran.stdout[:1000] + ran.stderr[:1000]
     unclear = [symbol["name"] for symbol in public if not symbol["isTypeKnown"] or symbol["isTypeAmbiguous"]]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -73,6 +74,10 @@ class Shop:
     async def dispose(self) -> None:
         if self.is_async:
             await self.engine.dispose()
+            # If a connection attempt was cancelled, aiosqlite's thread still needs the event loop to end.
+            for thread in threading.enumerate():
+                if "_connection_worker_thread" in thread.name:
+                    await asyncio.to_thread(thread.join, 0.5)
         else:
             await asyncio.to_thread(self.engine.dispose)
 

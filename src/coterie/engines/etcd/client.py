@@ -205,7 +205,7 @@ class EtcdClient:
 
     def open_stream(
         self, member: int, method: str, metadata: list[tuple[str, str]], timeout_s: float | None = None
-    ) -> grpc.aio.StreamStreamCall:
+    ) -> grpc.aio.StreamStreamCall[bytes, bytes]:
         """Begin a bidirectional stream with `member`."""
         return self._channel(member).stream_stream(method)(metadata=metadata, timeout=timeout_s)
 

@@ -157,13 +157,17 @@ class TrialConnection(BaseDatabaseWrapper):
     def is_usable(self) -> bool:
         return True
 
-    def _do_nothing(self, *_: object) -> None:
+    def ensure_connection(self) -> None:
         pass
 
-    ensure_connection = _do_nothing
-    close = _do_nothing
-    _set_autocommit = _do_nothing
-    _start_transaction_under_autocommit = _do_nothing
+    def close(self) -> None:
+        pass
+
+    def _set_autocommit(self, autocommit: bool) -> None:
+        pass
+
+    def _start_transaction_under_autocommit(self) -> None:
+        pass
 
 
 class _Column(NamedTuple):

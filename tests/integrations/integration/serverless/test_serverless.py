@@ -116,7 +116,7 @@ async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
             (sandbox,) = [
                 each
                 for each in psutil.Process().children(recursive=True)
-                if each.cmdline()[1:3] == ["-m", "awslambdaric"]
+                if each.status() != psutil.STATUS_ZOMBIE and each.cmdline()[1:3] == ["-m", "awslambdaric"]
             ]
             sandbox.send_signal(signal.SIGSTOP)
             hold.unlink()
