@@ -79,7 +79,7 @@ def test_a_pool_runs_tasks_and_finishes_them_after_sigterm(shop: Any, pool: str)
     assert [result.result for result in results] == names
     assert sorted(shop.lines("began")) == names
     assert [run.status for run in runs_of(shop, "hold")] == ["done"] * len(names)
-    assert [(run.status, run.attempts) for run in runs_of(shop, "flaky")] == [("done", 2)]
+    assert [(run.status, run.attempt) for run in runs_of(shop, "flaky")] == [("done", 2)]
     assert [run.status for run in runs_of(shop, "add")] in (["queued"], ["done"])
 
 

@@ -79,7 +79,7 @@ def test_the_help_lists_commands_and_exit_codes(run: Run) -> None:
     assert {title: names for title, names in listed.items() if names} == {
         "Develop": "init run up check check-history sim",
         "Look": "doctor status logs",
-        "Manage": "config data locks maps queues runs schedules security",
+        "Manage": "config data locks maps migrate queues runs schedules security",
     }
     assert set(commands()) <= set(" ".join(listed.values()).split())
 
