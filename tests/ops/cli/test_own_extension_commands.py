@@ -113,7 +113,7 @@ def test_the_help_lists_an_extension_command_only_for_an_app_that_uses_it() -> N
     core = {
         "Develop": "init run up check check-history sim",
         "Look": "doctor status logs",
-        "Manage": "config data locks maps queues runs schedules security",
+        "Manage": "config data locks maps migrate queues runs schedules security",
     }
     assert listed() == listed("only_tasks.py") == core
     assert listed("with_post.py") == core | {"Extensions": "letters"}

@@ -45,6 +45,9 @@ SELECT name FROM (VALUES
   WHERE CASE WHEN has_sequence_privilege(name, 'USAGE, SELECT')
     THEN highest > coalesce(pg_sequence_last_value(name::regclass), 0) END
 """
+_EXCLUSIVE_LOCKS = """
+SELECT pid FROM pg_locks WHERE relation = to_regclass('@.kv') AND mode = 'AccessExclusiveLock'
+"""
 _OLDEST_FORMAT = 6
 _MIN_SERVER_VERSION = 140_000
 _LOOKALIKES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
@@ -97,7 +100,8 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
     [[found]] = await database.query("SELECT format FROM @.meta")
     if found != FORMAT:
         raise wrong_format(config, found)
-    await check_sequences(config, database.fetch, sample="100")
+    if not await database.query(_EXCLUSIVE_LOCKS):  # Opening must not wait for maintenance of the table.
+        await check_sequences(config, database.fetch, sample="100")
 
 
 def wrong_format(config: PostgresConfig, found: int) -> CorruptData:
