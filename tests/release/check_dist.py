@@ -114,7 +114,7 @@ IMPORT_ALL = """
 import importlib, pkgutil, coterie
 
 for module in pkgutil.iter_modules(coterie.__path__, "coterie."):
-    if module.name not in {"coterie.celery", "coterie.django"}:
+    if module.name not in {"coterie._celery_plugin", "coterie.celery", "coterie.django"}:
         importlib.import_module(module.name)
 """
 

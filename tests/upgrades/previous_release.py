@@ -45,7 +45,10 @@ def begin(engine: str) -> None:
 
 def finish(engine: str) -> None:
     """Let this release finish that work, and check the books."""
-    subprocess.run([sys.executable, BOOKSHOP, "finish"], env=environment(engine, old=False), check=True)
+    command = [sys.executable, str(BOOKSHOP), "finish"]
+    variables = environment(engine, old=False)
+    ran = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+    assert ran.returncode == 0, ran.stderr
 
 
 def execute(engine: str, sql: str) -> None:
