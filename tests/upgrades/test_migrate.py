@@ -143,3 +143,10 @@ def test_a_patch_release_replaces_stored_procedures(postgres_url: str) -> None:
     assert run(postgres_url, "migrate", "--check").returncode == 1
     run(postgres_url, "migrate")
     assert dump(postgres_url, "--schema-only") == current
+
+
+@needs_postgres
+def test_a_dump_from_a_server_with_later_transaction_ids_repeats_no_changes(old: str) -> None:
+    execute(old, "UPDATE changes SET xid = '1000000000'")
+    run(old, "migrate")
+    finish(old)

@@ -48,6 +48,11 @@ SELECT name FROM (VALUES
 _EXCLUSIVE_LOCKS = """
 SELECT pid FROM pg_locks WHERE relation = to_regclass('@.kv') AND mode = 'AccessExclusiveLock'
 """
+_FROM_ANOTHER_SERVER = (
+    "FROM @.changes WHERE xid >= pg_snapshot_xmax(pg_current_snapshot())",
+    "FROM @.marks WHERE pg_snapshot_xmax(seen) > pg_snapshot_xmax(pg_current_snapshot())",
+)
+"""Rows of a restored dump whose transaction IDs are in this server's future. Watches would repeat them."""
 _OLDEST_FORMAT = 6
 _MIN_SERVER_VERSION = 140_000
 _LOOKALIKES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
@@ -100,6 +105,9 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
     [[found]] = await database.query("SELECT format FROM @.meta")
     if found != FORMAT:
         raise wrong_format(config, found)
+    for rows in _FROM_ANOTHER_SERVER:
+        if await database.query(f"SELECT 1 {rows} LIMIT 1"):
+            await database.execute(f"DELETE {rows}".replace("@", config.schema), deadline)
     if not await database.query(_EXCLUSIVE_LOCKS):  # Opening must not wait for maintenance of the table.
         await check_sequences(config, database.fetch, sample="100")
 
