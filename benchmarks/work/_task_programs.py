@@ -91,14 +91,18 @@ def coterie(url: str, *, works: bool) -> Senders:
         with Session(engine) as session, session.begin():
             db.start(session, task, sent)
 
-    def directly(count: int) -> None:
+    def concurrently(count: int) -> None:
         app.sync(repeat)(lambda: task.start(time.time()), count)
 
     if works:
         metadata.create_all(engine)
         serve(app, NodeConfig(engine=url, http="off"))
     held.enter_context(app.sync.connect(url))
-    return {"db.start": one_by_one(in_a_transaction), "direct": directly}
+    return {
+        "db.start": one_by_one(in_a_transaction),
+        "direct": one_by_one(task.sync.start),
+        "concurrent": concurrently,
+    }
 
 
 def celery(url: str, *, works: bool) -> Senders:

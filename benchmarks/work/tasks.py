@@ -3,9 +3,10 @@
     python -m benchmarks.work.tasks [--quick] [--json]
 
 `empty jobs`: jobs for each CPU-second in the sender, the worker and the server together. Each
-system has processes and a server of its own. `db.start` starts each job in a SQLAlchemy transaction, one
-after the other, as Celery and DBOS send theirs; `direct` has 64 calls of `start` in flight, as PgQueuer and
-Procrastinate have. Those two store no results. Celery uses Redis, and all others use PostgreSQL.
+system has processes and a server of its own. `direct` calls `task.start`, and `db.start` starts each job in a
+SQLAlchemy transaction. Only like is compared with like: Celery and DBOS send their jobs one by one, while
+PgQueuer and Procrastinate have 64 in flight. Those two store no results. Celery uses Redis (Valkey, with its
+default of no append-only file), and all others use PostgreSQL, which syncs each commit.
 `make bench` installs the peers.
 
 `Celery's empty tasks`: one project without a result backend, with four worker processes. Its broker is
@@ -44,7 +45,15 @@ from ._task_programs import IN_FLIGHT, repeat
 __all__ = ["TITLE", "run"]
 
 TITLE = "Tasks: jobs for each CPU-second, and how soon they start"
-PEERS = ("celery", "dbos", "pgqueuer", "procrastinate")
+PEERS = {"celery": 1, "dbos": 1, "pgqueuer": IN_FLIGHT, "procrastinate": IN_FLIGHT}
+"""How many jobs the sender of each peer has in flight."""
+OURS = {"db.start": 1, "direct": 1, "concurrent": IN_FLIGHT}
+GOALS = (
+    Goal("coterie, db.start", of="celery", at_least=2),
+    Goal("coterie, db.start", of="dbos", at_least=1.5),
+    Goal("coterie, concurrent", of="pgqueuer", at_least=1),
+    Goal("coterie, concurrent", of="procrastinate", at_least=1),
+)
 UNIT = "per CPU-s"
 
 
@@ -85,7 +94,10 @@ class System:
     """A server, a worker and a sender, which run until `stack` is closed."""
 
     def __init__(self, name: str, runner: asyncio.Runner, stack: ExitStack) -> None:
-        server = lab.start("redis" if name in ("celery", "celery_on_redis") else "postgres")
+        if name in ("celery", "celery_on_redis"):
+            server = lab.start("valkey", settings={"appendonly": "no"})
+        else:
+            server = lab.start("postgres")
         start_server(server, runner, stack)
         self._waits = stack.enter_context(NamedTemporaryFile())  # noqa: SIM115 - the stack closes it
         working, self._sender = (
@@ -133,7 +145,7 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
     with ExitStack() as stack:
         ways = {name: (System(name, runner, stack), "") for name in peers}
         ours = System("coterie", runner, stack)
-        ways |= {f"coterie, {how}": (ours, how) for how in ("db.start", "direct")}
+        ways |= {f"coterie, {how}": (ours, how) for how in OURS}
         for system, how in ways.values():
             system.jobs(how, 100)
         rates = take_turns(
@@ -142,13 +154,13 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
             warm_up=0,
         )
         waits = {name: [system.wait(how, 9 if quick else 25)] for name, (system, how) in ways.items()}
-    factors = [("db.start", "celery", 2), ("db.start", "dbos", 1.5), ("direct", "celery", 5)]
-    factors += [("direct", "pgqueuer", 1), ("direct", "procrastinate", 1)]
-    goals = [
-        Goal(f"coterie, {how}", of=peer, at_least=times) for how, peer, times in factors if peer in peers
-    ]
+    in_flight_of = PEERS | {f"coterie, {how}": count for how, count in OURS.items()}
+    rows = []
+    for in_flight in (1, IN_FLIGHT):
+        alike = {name: samples for name, samples in rates.items() if in_flight_of[name] == in_flight}
+        goals = [goal for goal in GOALS if goal.of in alike]
+        rows += compare("empty jobs", alike, in_flight=in_flight, unit=UNIT, goals=goals)
     soon = [Goal(name, at_most=10) for name in ways if name not in peers]
-    rows = compare("empty jobs", rates, unit=UNIT, goals=goals)
     return rows + compare("an idle worker starts a job", waits, unit="ms", goals=soon)
 
 
