@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 from .admin import NotYet, http_json
@@ -61,7 +61,7 @@ class Etcd(Driver):
         flags |= self.site.options.settings
         return [str(self.binary.path), *(f"--{flag}={value}" for flag, value in flags.items())]
 
-    async def _request(self, member: Member, path: str, body: dict[str, Any]) -> dict[str, Any]:
+    async def _request(self, member: Member, path: str, body: Mapping[str, object]) -> dict[str, Any]:
         address = await self.site.network.admin(member.name, "client")
         headers = {"Authorization": self._token} if self._token is not None else {}
         return dict(await http_json(address, path, body, tls=self.site.tls_context(), headers=headers))

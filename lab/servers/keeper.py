@@ -15,7 +15,7 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -42,7 +42,7 @@ class Keeper:
         self._links: dict[tuple[str, str], Link] = {}
         self._proxies: list[Proxy] = []
         self._to_remove: list[Path] = []
-        self._operations: dict[str, Callable[..., Any]] = {
+        self._operations: dict[str, Callable[..., Awaitable[object]]] = {
             name.removeprefix("op_"): getattr(self, name) for name in dir(self) if name.startswith("op_")
         }
 

@@ -48,7 +48,7 @@ class KeeperHandle:
         self._process: asyncio.subprocess.Process | None = None
         self._reading: asyncio.Task[None] | None = None
         self._ids = itertools.count(1)
-        self._waiting: dict[int, asyncio.Future[Any]] = {}
+        self._waiting: dict[int, asyncio.Future[object]] = {}
         self._exited: dict[str, int] = {}
         self._changed = asyncio.Condition()
 
@@ -103,7 +103,7 @@ class KeeperHandle:
             raise LabError("the cluster is not running", hint="use it inside `async with lab.start(...)`")
         assert self._process.stdin is not None  # noqa: S101
         identity = next(self._ids)
-        future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._waiting[identity] = future
         request = {"id": identity, "op": operation, **arguments}
         self._process.stdin.write(json.dumps(request).encode() + b"\n")

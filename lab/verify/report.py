@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
 from coterie.testing.history import History
 
@@ -152,7 +151,7 @@ class Report:
             return 130
         return 3 if self.doubt else 0
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, object]:
         """Return the report as a JSON-serializable dict."""
         return {
             "engine": self.engine,

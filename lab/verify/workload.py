@@ -33,7 +33,7 @@ class Promise:
 
     name: str
     model: str
-    options: Mapping[str, Any] = field(default_factory=dict)
+    options: Mapping[str, object] = field(default_factory=dict)
     never: str = ""
     """If set, why no engine guarantees this property. It is still checked, to show what to expect."""
 

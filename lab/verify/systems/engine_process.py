@@ -8,6 +8,7 @@ import os
 import pickle
 import signal
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
@@ -67,7 +68,7 @@ class Process(Child):
         self._url = url
         self._reader: asyncio.Task[None] | None = None
         self._numbers = itertools.count(1)
-        self._waiting: dict[int, asyncio.Future[Any]] = {}
+        self._waiting: dict[int, asyncio.Future[object]] = {}
 
     async def start(self) -> None:
         """Start the process, and wait until its engine is open."""
@@ -127,7 +128,7 @@ class Process(Child):
 
     async def _request(
         self, process: asyncio.subprocess.Process, within_s: float, *call: object, **options: object
-    ) -> Any:
+    ) -> object:
         if process.stdin is None or process.stdin.is_closing():
             raise Unavailable("the process has ended", outcome=Outcome.NOT_APPLIED)
         number = next(self._numbers)
@@ -173,7 +174,7 @@ class _Port:
         self._call = partial(process.call, name)
         self.guarantees = guarantees
 
-    def __getattr__(self, method: str) -> Any:
+    def __getattr__(self, method: str) -> Callable[..., Awaitable[object]]:
         return partial(self._call, method)
 
 

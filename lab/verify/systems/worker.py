@@ -27,7 +27,7 @@ __all__ = ["main"]
 async def _serve(engine: Engine, requests: asyncio.StreamReader, answers: asyncio.StreamWriter) -> None:
     """Execute the parent's calls on the engine concurrently, until `requests` ends."""
 
-    async def answer(number: int, call: tuple[Any, ...], options: dict[str, Any]) -> None:
+    async def answer(number: int, call: tuple[Any, ...], options: dict[str, object]) -> None:
         port, name, *arguments = call
         try:
             receiver = engine if port == "engine" else getattr(engine, port)

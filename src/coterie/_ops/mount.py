@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -23,7 +23,7 @@ from coterie._core.telemetry.log_output import configure
 
 from .http import Gateway, GatewayConfig
 from .http.problems import PROBLEM_HEADERS, problem_of
-from .http.request import ASGIApp, Receive, Scope, Send
+from .http.request import ASGIApp, AsgiMessage, Receive, Scope, Send
 
 __all__ = ["MountedNode", "asgi"]
 
@@ -133,7 +133,10 @@ class MountedNode:
                 call = self._call
             token = CURRENT.set(msgspec.structs.replace(call, acted=False, changing=0))
             try:
-                await (run(scope, receive, send) if node is None else _relay(node, run, scope, receive, send))
+                if node is None:
+                    await run(scope, receive, send)
+                else:
+                    await _relay(node, run, scope, receive, send)
             finally:
                 CURRENT.reset(token)
 
@@ -143,7 +146,7 @@ class MountedNode:
         """Run a request, and turn a declared error or a Coterie error into a problem details response."""
         begun = scope["type"] != "http"
 
-        async def sending(message: MutableMapping[str, Any]) -> None:
+        async def sending(message: AsgiMessage) -> None:
             nonlocal begun
             begun = True
             await send(message)

@@ -7,7 +7,7 @@ import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
 from fnmatch import translate
-from typing import Any, ClassVar, TypeAlias
+from typing import ClassVar, TypeAlias
 
 from coterie import App, Authorizer, Principal, Workflow
 from coterie._core.errors import most_similar
@@ -181,7 +181,7 @@ class Permissions(Authorizer):
         action: str,
         target: str,
         key: str,
-        arguments: Callable[[], Mapping[str, Any]] | None,
+        arguments: Callable[[], Mapping[str, object]] | None,
     ) -> str:
         rule = self.rules.get((action, target))
         if rule is None:

@@ -24,7 +24,7 @@ __all__ = [
     "rule_of",
 ]
 
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 
 _KINDS = ("user", "group", "service", "cert", "app")
 
@@ -153,7 +153,7 @@ def _caller() -> str:
     return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
-def rule_of(cls: type[Any], name: str) -> Rule | None:
+def rule_of(cls: type[object], name: str) -> Rule | None:
     """Return the `@allow` rule of a method, or else the rule of the method that it overrides."""
     for base in cls.__mro__:
         marked = inspect.unwrap(vars(base).get(name, object), stop=lambda f: hasattr(f, "__coterie_allow__"))

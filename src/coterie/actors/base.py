@@ -13,7 +13,7 @@ from .turns import effects_of
 __all__ = ["Actor", "reentrant"]
 
 E = TypeVar("E")
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 S = TypeVar("S")
 Ts = TypeVarTuple("Ts")
 

@@ -304,8 +304,12 @@ async def _no_host(*_: object) -> bytes:
 
 
 async def _forward(
-    remote: ActorRemote, binding: ServiceBinding, method: MethodSpec, arguments: tuple[Any, ...], here: Call
-) -> Any:
+    remote: ActorRemote,
+    binding: ServiceBinding,
+    method: MethodSpec,
+    arguments: tuple[object, ...],
+    here: Call,
+) -> object:
     """Send a call that came over HTTP to its actor."""
     here.key = None if here.metadata is None else here.metadata.idempotency_key
     CURRENT.set(here)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -77,8 +76,13 @@ class ActorRemote(Remote):
         self._new_id = new_id
 
     async def send(
-        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
-    ) -> Any:
+        self,
+        plan: MethodPlan,
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
+        here: Call,
+        deadline: float,
+    ) -> object:
         """Send a message, whose first argument is the key, and return its result."""
         key = self._spec.checked_key(args[0] if args else kwargs[KEY])
         sent = plan.method.encode_call(args, kwargs)
@@ -98,7 +102,7 @@ class ActorRemote(Remote):
             raise CallCycle(f"{target} is at the end of a chain of {_MAX_DEPTH} calls between actors")
         return replace(metadata, message=self._new_id(), idempotency_key=here.key, retry=0)
 
-    async def _request_here(self, call: PendingCall, inner: Call) -> Any:
+    async def _request_here(self, call: PendingCall, inner: Call) -> bytes:
         dispatcher = self._services.dispatcher
         assert dispatcher is not None  # noqa: S101 - this node has an address
         token = CURRENT.set(inner)
@@ -114,7 +118,7 @@ class ActorRemote(Remote):
 
     # The parts of `Remote.run`.
 
-    async def attempt(self, call: PendingCall, peer: Peer) -> Any:
+    async def attempt(self, call: PendingCall, peer: Peer) -> bytes:
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
         timeout_s = min(call.deadline - self._time(), call.plan.attempt_timeout_s)
         metadata = call.metadata

@@ -42,7 +42,7 @@ def actor(app: App, /, **options: Unpack[ActorOptions]) -> Callable[[type[A]], t
     return declare
 
 
-def _inspect(cls: type[Any]) -> ActorClass:
+def _inspect(cls: type[object]) -> ActorClass:
     state_type = _state_type(cls)
     public = (name for name in dir(cls) if not name.startswith("_") and name not in _RESERVED)
     hooks = frozenset(name for name in _HOOKS if getattr(cls, name) is not getattr(Actor, name))

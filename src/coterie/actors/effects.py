@@ -28,7 +28,7 @@ class ActorTimer(NamedTuple):
     """A future call that is kept in memory only."""
 
     method: ActorMethod
-    arguments: tuple[Any, ...]
+    arguments: tuple[object, ...]
     after_s: float
     every_s: float | None
 
@@ -81,7 +81,7 @@ class Effects:
         return effects
 
     def remind(
-        self, method_name: str, name: str, args: tuple[Any, ...], after_s: float, every_s: float | None
+        self, method_name: str, name: str, args: tuple[object, ...], after_s: float, every_s: float | None
     ) -> None:
         _check_times(after_s, every_s)
         actor = self._actor
@@ -121,7 +121,7 @@ class Effects:
         self.writes[self._key(self._method(method_name), name)] = None
 
     def start_timer(
-        self, method_name: str, args: tuple[Any, ...], after_s: float, every_s: float | None
+        self, method_name: str, args: tuple[object, ...], after_s: float, every_s: float | None
     ) -> None:
         _check_times(after_s, every_s)
         method = self._method(method_name)

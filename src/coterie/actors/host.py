@@ -121,7 +121,7 @@ class ActorHost:
         """
         spec = self.spec
 
-        def receive(key: str, *arguments: Any) -> Coroutine[Any, Any, bytes]:
+        def receive(key: str, *arguments: object) -> Coroutine[Any, Any, bytes]:
             here = CURRENT.get()
             metadata = here.metadata
             if metadata is None or metadata.message is None:

@@ -52,7 +52,7 @@ class Resources:
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self.errors: ErrorRegistry = runtime.app.errors
         self.new_id: Callable[[], str] = new_id
-        self.decoder: Callable[[str], Callable[[bytes], tuple[Any, ...]]] = functools.lru_cache(256)(
+        self.decoder: Callable[[str], Callable[[bytes], tuple[object, ...]]] = functools.lru_cache(256)(
             lambda target: spec.method_at(target).spec.decoder(target)
         )
         """Returns the decoder for the arguments of a stored call, given a target such as `Cart.add(sku)`."""
@@ -65,7 +65,7 @@ class Resources:
         self._placement = placement
         self._events = events
 
-    async def read_call(self, key: str, target: str, body: bytes) -> tuple[ActorMethod, tuple[Any, ...]]:
+    async def read_call(self, key: str, target: str, body: bytes) -> tuple[ActorMethod, tuple[object, ...]]:
         """Return the method and the arguments of a stored call. Raises `Moved` if it needs another node."""
         try:
             return self.spec.method_at(target), self.decoder(target)(body)

@@ -69,7 +69,7 @@ class ActorOptions(TypedDict, total=False):
 class ActorClass(NamedTuple):
     """A subclass of `Actor[State]`, with the state type, methods and hooks that it defines."""
 
-    cls: type[Any]
+    cls: type[object]
     state_type: Any
     methods: tuple[str, ...]
     """The names of the methods that clients can call."""
@@ -82,7 +82,7 @@ class ActorMethod(msgspec.Struct, frozen=True, eq=False):
 
     name: str
     spec: MethodSpec
-    call: Callable[..., Coroutine[Any, Any, Any]]
+    call: Callable[..., Coroutine[Any, Any, object]]
     """Calls the method. It takes the actor, followed by all arguments positionally."""
     reentrant: bool
     deduplicated: bool
@@ -158,7 +158,7 @@ class ActorSpec:
         """Return the method that a target such as `Cart.add(sku)` names."""
         return self.method(target.partition("(")[0].partition(".")[2])
 
-    def _stub(self, method: ActorMethod) -> Any:
+    def _stub(self, method: ActorMethod) -> object:
         """Return a stub for the service, with the key parameter followed by the method's parameters."""
 
         async def refuse(*_: object) -> None:
@@ -191,7 +191,7 @@ class ActorSpec:
             return self._client
         return self._reference(client(app, self.service.cls, policy=policy))
 
-    def _reference(self, plain: Any) -> Any:
+    def _reference(self, plain: object) -> object:
         """Return an actor reference that passes its key to each method of the service client `plain`."""
         methods = {name: with_key(plain, name) for name in self.service.methods}
         return type(self.name, (_Reference,), {"__slots__": (), "presence": self._presence, **methods})(None)

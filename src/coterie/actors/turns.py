@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 
@@ -39,7 +38,7 @@ class Turn(msgspec.Struct, eq=False):
 
     actor: StoredActor
     method: ActorMethod
-    arguments: tuple[Any, ...]
+    arguments: tuple[object, ...]
     id: str
     """The id of the message. All attempts of a message have the same id."""
     callers: tuple[str, ...] = ()
@@ -155,7 +154,7 @@ class Turn(msgspec.Struct, eq=False):
             return read_only
         return self.open(new=True).scope()
 
-    def forked(self, task: asyncio.Future[Any]) -> None:
+    def forked(self, task: asyncio.Future[object]) -> None:
         """Register an asyncio task that the method has created with the turn's execution."""
         self.open(new=True).forked(task)
 

@@ -290,7 +290,7 @@ class _Server:
         self._server = server
         self._adapter = adapter
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(self._server, name)
 
     async def list_tools(self, *args: Any, **kwargs: Any) -> list[McpTool]:

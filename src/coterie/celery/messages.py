@@ -123,7 +123,7 @@ ORIGIN: ContextVar[Origin | None] = ContextVar("coterie.celery.origin", default=
 
 
 def message_of(
-    published: dict[str, Any], queue: str, priority: int, arguments: dict[str, Any]
+    published: dict[str, Any], queue: str, priority: int, arguments: dict[str, object]
 ) -> CeleryMessage:
     """Build a `CeleryMessage` from a message that kombu has published to a queue."""
     headers = published["headers"]

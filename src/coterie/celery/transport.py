@@ -167,7 +167,9 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
 
     # Consuming.
 
-    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: object) -> None:
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[object], object], consumer_tag: str, **_: object
+    ) -> None:
         def deliver(message: dict[str, Any]) -> None:
             callback(self.Message(message, channel=self))
 

@@ -8,7 +8,7 @@ Django imports this module in every process, so the pages are imported only when
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
 
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
@@ -33,10 +33,10 @@ class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False
 
-    def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+    def has_delete_permission(self, request: HttpRequest, obj: object = None) -> bool:
         return False
 
-    def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]] | HttpResponse:
+    def content(self, request: HttpRequest) -> tuple[str, Mapping[str, object]] | HttpResponse:
         """Return the name of a template with its context, or a response."""
         raise NotImplementedError
 
@@ -64,7 +64,7 @@ class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 class RunAdmin(_EngineAdmin):
     """Finds, counts and changes runs, and pauses queues."""
 
-    def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]] | HttpResponse:
+    def content(self, request: HttpRequest) -> tuple[str, Mapping[str, object]] | HttpResponse:
         from .admin_actions import act
         from .admin_pages import run_page, runs_page
 
@@ -80,7 +80,7 @@ class RunAdmin(_EngineAdmin):
 class ScheduleAdmin(_EngineAdmin):
     """Lists the app's schedules."""
 
-    def content(self, request: HttpRequest) -> tuple[str, dict[str, Any]]:
+    def content(self, request: HttpRequest) -> tuple[str, Mapping[str, object]]:
         from .admin_pages import schedules_page
 
         return schedules_page()

@@ -7,7 +7,7 @@ next, so no request outlasts a web server's timeout. `bulk.js` submits those for
 from __future__ import annotations
 
 import shlex
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast
@@ -177,7 +177,7 @@ def _change_chunk(request: HttpRequest, action: str, selection: dict[str, Any], 
 
 
 def _audited(
-    request: HttpRequest, action: Callable[..., Awaitable[T]], arguments: dict[str, Any], trail: Trail
+    request: HttpRequest, action: Callable[..., Awaitable[T]], arguments: Mapping[str, object], trail: Trail
 ) -> T:
     """Run an action. Log it to `coterie.audit` and to the admin's history, even if it fails."""
 
@@ -197,7 +197,9 @@ def _audited(
         _log(request, action, arguments, trail, outcome)
 
 
-def _log(request: HttpRequest, action: object, arguments: dict[str, Any], trail: Trail, outcome: str) -> None:
+def _log(
+    request: HttpRequest, action: object, arguments: Mapping[str, object], trail: Trail, outcome: str
+) -> None:
     endpoint = endpoint_of(action)
     command = endpoint.command_line(app.name, arguments)
     target = redact(command.removeprefix(f"coterie {endpoint.words} {shlex.quote(app.name)} "))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, TypeVar
@@ -59,10 +59,10 @@ class Page(NamedTuple):
     """The name of a template, with its context."""
 
     template: str
-    context: dict[str, Any]
+    context: Mapping[str, object]
 
 
-def ask(query: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
+def ask(query: Callable[..., Awaitable[T]], *args: object, **options: object) -> T:
     """Run an admin query, whose first parameter is a `Runtime`, and block until its result is ready."""
 
     async def run() -> T:
@@ -145,12 +145,14 @@ def runs_page(request: HttpRequest) -> Page:
     return Page("runs", context)
 
 
-def _fields(request: HttpRequest, conditions: dict[str, str], overview: RunOverview) -> list[dict[str, Any]]:
+def _fields(
+    request: HttpRequest, conditions: dict[str, str], overview: RunOverview
+) -> list[dict[str, object]]:
     choices = {
         "task": [each.task for each in overview.tasks],  # A web process does not declare Celery's tasks.
         "status": [str(each) for each in Status],
     }
-    fields: list[dict[str, Any]] = []
+    fields: list[dict[str, object]] = []
     for name, known in choices.items():
         value = conditions.get(name, "")
         fields.append({"name": name, "value": value, "choices": list(dict.fromkeys(["", *known, value]))})
@@ -160,7 +162,7 @@ def _fields(request: HttpRequest, conditions: dict[str, str], overview: RunOverv
     return fields
 
 
-def _task_rows(overview: RunOverview, statuses: list[Status]) -> list[dict[str, Any]]:
+def _task_rows(overview: RunOverview, statuses: list[Status]) -> list[dict[str, object]]:
     rows = []
     for task in overview.tasks:
         cells = [(status, task.counts[status]) for status in statuses]
@@ -168,7 +170,7 @@ def _task_rows(overview: RunOverview, statuses: list[Status]) -> list[dict[str, 
     return rows
 
 
-def _queue_rows(queues: QueueList, runs: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _queue_rows(queues: QueueList, runs: list[dict[str, Any]]) -> list[dict[str, object]]:
     rows = {each.queue: _queue_row(each) for each in queues.queues}
     # Celery's queues are not declared here, so an idle one is known only from its runs.
     for name in {served_as(run["queue"] or "") for run in runs} - rows.keys():
@@ -183,7 +185,7 @@ def _queue_rows(queues: QueueList, runs: list[dict[str, Any]]) -> list[dict[str,
     return [rows[name] for name in sorted(rows)]
 
 
-def _queue_row(queue: QueueSummary) -> dict[str, Any]:
+def _queue_row(queue: QueueSummary) -> dict[str, object]:
     return _for_template(queue) | {"limits": describe_limits(queue.in_code, queue.changed)}
 
 

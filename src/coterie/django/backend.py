@@ -12,6 +12,7 @@ import inspect
 import json
 import traceback
 from bisect import bisect_right
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
@@ -110,7 +111,9 @@ def _perform(call: _Call, attempts: list[_Attempt]) -> str:
     running = _result(call, TaskResultStatus.RUNNING, attempts)
     task_started.send_robust(Backend, task_result=running)
     task = running.task
-    function: Any = app.sync(task.func) if inspect.iscoroutinefunction(task.func) else task.func
+    function: Callable[..., object] = (
+        app.sync(task.func) if inspect.iscoroutinefunction(task.func) else task.func
+    )
     context: list[TaskContext[Any, Any]] = [TaskContext(task_result=running)] if task.takes_context else []
     try:
         value = json.dumps(normalize_json(function(*context, *running.args, **running.kwargs)))
@@ -133,7 +136,7 @@ class Backend(BaseTaskBackend):
         super().validate_task(task)
         _registered[task.module_path] = task
 
-    def enqueue(self, task: Task[P, R], args: Any, kwargs: Any) -> TaskResult[P, R]:
+    def enqueue(self, task: Task[P, R], args: object, kwargs: object) -> TaskResult[P, R]:
         self.validate_task(task)
         if (queue := app.declared(Queue).get(task.queue_name)) is None:
             raise InvalidTask(f"The nodes know no queue {task.queue_name!r}. Add it to QUEUES in TASKS.")

@@ -71,7 +71,7 @@ class _Connection:
             if is_nested and self._dialect is Dialect.POSTGRESQL:
                 self.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
 
-    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: dict[str, object]) -> Any:
         connection = self._connection
         with ExitStack() as stack:
             for other in connections.all():
@@ -90,7 +90,9 @@ class _Connection:
     def discard(self) -> None:
         discard(self._connection)
 
-    def _reject_writes(self, alias: str, execute: Callable[..., Any], statement: Any, *rest: Any) -> Any:
+    def _reject_writes(
+        self, alias: str, execute: Callable[..., object], statement: object, *rest: object
+    ) -> object:
         if _WRITE.match(str(statement)):
             raise InvalidArgument(
                 f"a transaction of the database {self._connection.alias!r} cannot change {alias!r}",

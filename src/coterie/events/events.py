@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 import msgspec
 
@@ -54,7 +54,7 @@ _HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, TIME}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """The upper bound for event times. Kafka producers can set timestamps that `datetime` cannot hold."""
 
-encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder().encode
+encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode
 
 
 class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):

@@ -524,7 +524,7 @@ class Subscription(Synchronous, Generic[E]):
         """The handler wrapped as a transaction, or None if it does not take one."""
         if _takes_transaction(handler):
 
-            async def handle(txn: Transaction, event: Any) -> None:
+            async def handle(txn: Transaction, event: object) -> None:
                 await handler(event, txn)
 
             handle.__qualname__ = getattr(handler, "__qualname__", self.name)

@@ -19,7 +19,7 @@ except ModuleNotFoundError as _error:
 
 __all__ = ["channel"]
 
-_Continuation = Callable[[aio.ClientCallDetails, Any], Awaitable[Any]]
+_Continuation = Callable[[aio.ClientCallDetails, object], Awaitable[object]]
 _FAULTS = {StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS}
 
 

@@ -40,7 +40,7 @@ except ModuleNotFoundError as error:
 
 __all__ = ["CoterieSource"]
 
-Rows: TypeAlias = list[tuple[Any, ...]]
+Rows: TypeAlias = list[tuple[object, ...]]
 
 _OPTIONS = ("app", "engine", "map", "topic", "rows", "failondataloss")
 _PAGE = 1000
@@ -120,7 +120,7 @@ class _Reader(DataSourceReader):
                 return [InputPartition(None)]  # Spark needs at least one partition.
             return [InputPartition(each) for each in bounds]
 
-    def read(self, partition: InputPartition) -> Iterator[tuple[Any, ...]]:
+    def read(self, partition: InputPartition) -> Iterator[tuple[object, ...]]:
         if partition.value is None:
             return
         declared = self._declared()

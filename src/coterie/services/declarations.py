@@ -181,7 +181,7 @@ def on_policy(app: App) -> Callable[[L], L]:
 class Instances(ServiceInstances):
     """Service discovery: the nodes that host a service, given its class or name. See `now` and `watch`."""
 
-    def __init__(self, app: App, service: type[Any] | str) -> None:
+    def __init__(self, app: App, service: type[object] | str) -> None:
         if ServiceBlock not in app.extensions:
             app.use(ServiceBlock)
         if not isinstance(service, str):

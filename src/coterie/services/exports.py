@@ -97,7 +97,7 @@ class ExportBlock(Extension):
         for route in self._routes:
             await route.close()
 
-    def status(self) -> Mapping[str, Any]:
+    def status(self) -> Mapping[str, object]:
         app = self.runtime.app
         config = self.runtime.config
         status = {name: " and ".join(each.versions) for name, each in app.declared(Export).items()}

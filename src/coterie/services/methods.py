@@ -11,7 +11,7 @@ from coterie.errors import InvalidConfiguration
 __all__ = ["method_of", "substituted", "typevars_of"]
 
 
-def method_of(cls: type[Any], name: str) -> Any:
+def method_of(cls: type[object], name: str) -> Any:
     """Return the function that defines the method `name`, or None if it is not an instance method.
 
     A decorator, such as a cache, may replace an `async def` with another object. That object must set
@@ -40,13 +40,13 @@ def _is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
-def typevars_of(cls: type[Any], name: str) -> dict[Any, Any]:
+def typevars_of(cls: type[object], name: str) -> dict[Any, Any]:
     """Map the type variables of the base class that defines the method `name` to their types in `cls`."""
     owner = next(base for base in cls.__mro__ if name in vars(base))
     return _bound(cls, owner, {}) or {}
 
 
-def _bound(cls: Any, owner: type[Any], known: dict[Any, Any]) -> dict[Any, Any] | None:
+def _bound(cls: Any, owner: type[object], known: dict[Any, Any]) -> dict[Any, Any] | None:
     """Resolve the type variables of the base class `owner`, given the `known` type variables of `cls`."""
     if cls is owner:
         return known

@@ -10,7 +10,7 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable
 from contextlib import suppress
 from operator import attrgetter
-from typing import Any
+from typing import TypeVar
 
 from coterie import CoterieError
 from coterie._core.concurrency.stepping import within
@@ -33,6 +33,8 @@ __all__ = [
     "too_late",
     "unreachable",
 ]
+
+T = TypeVar("T")
 
 
 _log = logging.getLogger("coterie.services")
@@ -65,9 +67,7 @@ class StreamCutoff:
         self._ended = False
         self._waiting: dict[asyncio.Timeout, None] = {}
 
-    def next(
-        self, items: AsyncGenerator[Any, None], method: MethodSpec, until: float | None
-    ) -> Awaitable[Any]:
+    def next(self, items: AsyncGenerator[T, None], method: MethodSpec, until: float | None) -> Awaitable[T]:
         """Wait for the next item. Raises `DeadlineExceeded` at `until`, and `Unavailable` after `end`."""
         if self._ended:
             raise self._error(method)

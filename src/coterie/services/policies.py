@@ -13,7 +13,7 @@ from .spec import MethodSpec, ServiceSpec, admission_of
 
 __all__ = ["cacheable", "idempotent", "limit", "policy", "policy_of", "priority"]
 
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 
 _DEFAULT = Policy()
 

@@ -89,7 +89,7 @@ class ParameterSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     type: Any
-    default: Any = inspect.Parameter.empty
+    default: object = inspect.Parameter.empty
 
     @property
     def required(self) -> bool:
@@ -112,10 +112,10 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     target: str
     """The name by which the method is called: `Service.method`."""
-    encode_arguments: Callable[[tuple[Any, ...]], bytes] = _encode
+    encode_arguments: Callable[[tuple[object, ...]], bytes] = _encode
     may_lose: Callable[[], object] | None = None
     """Returns whether the arguments must be checked for data that encoding would silently drop."""
-    targets: dict[Any, str] = msgspec.field(default_factory=dict)
+    targets: dict[object, str] = msgspec.field(default_factory=dict)
     """Caches wire names such as `Shop.buy(order)`, by the count of positional arguments and the keywords."""
     idempotent: bool = False
     """Whether the method can be called again without harm (`@idempotent`)."""
@@ -142,7 +142,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         """Whether the method is safe to repeat without a stored reply."""
         return self.idempotent and not self.keeps_replies
 
-    def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
+    def encode_call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[str, bytes]:
         """Encode a call's arguments, and return the request's target and body.
 
         The target names the arguments, as in `Shop.buy(order,count)`, and the body holds their values. A node
@@ -168,7 +168,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         except UNENCODABLE as error:
             raise self._unsendable(target, args) or InvalidArgument(f"{self.target}: {error}") from error
 
-    def _target(self, args: tuple[Any, ...], given: Any) -> str:
+    def _target(self, args: tuple[object, ...], given: Any) -> str:
         """Build and cache a call's wire name. Raises `InvalidArgument` unless it matches the signature."""
         count, *names = given if isinstance(given, tuple) else (given,)
         try:
@@ -191,7 +191,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             return f"#{hashlib.blake2b(' '.join(names).encode(), digest_size=3).hexdigest()}"
         return ""
 
-    def _refuse_losses(self, target: str, args: tuple[Any, ...]) -> None:
+    def _refuse_losses(self, target: str, args: tuple[object, ...]) -> None:
         types = {field.name: field.type for field in fields_of(self.arguments_json.info)}
         for name, value in zip(names_in(target), args, strict=True):
             try:
@@ -199,7 +199,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             except TypeError as problem:
                 raise InvalidArgument(f"{self.target}: parameter `{name}`: {problem}") from None
 
-    def _unsendable(self, target: str, args: tuple[Any, ...]) -> InvalidArgument | None:
+    def _unsendable(self, target: str, args: tuple[object, ...]) -> InvalidArgument | None:
         """Return the error that names the argument that cannot be encoded."""
         for name, value in zip(names_in(target), args, strict=True):
             try:
@@ -208,7 +208,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
                 return InvalidArgument(f"{self.target}: parameter `{name}`: {problem}")
         return None
 
-    def decoder(self, target: str) -> Callable[[Buffer], tuple[Any, ...]]:
+    def decoder(self, target: str) -> Callable[[Buffer], tuple[object, ...]]:
         """Return a function that decodes the body of a request for `target` into positional arguments.
 
         That function may raise any of `UNREADABLE`. Raises `NotFound` if `target` omits a required parameter
@@ -229,7 +229,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
                 hint=f"this version of the program has {self.target}({known})",
             )
         types: Any = tuple[tuple(parameters[name].type for name in given)] if given else tuple[()]  # type: ignore[misc]
-        read: Callable[[Buffer], tuple[Any, ...]] = msgspec.msgpack.Decoder(
+        read: Callable[[Buffer], tuple[object, ...]] = msgspec.msgpack.Decoder(
             decodable(types), dec_hook=received_hook
         ).decode
         if not target.endswith(self._fields(given)):
@@ -246,8 +246,8 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         return lambda body: in_order(struct(*read(body)))
 
     def _strict(
-        self, read: Callable[[Buffer], tuple[Any, ...]], find: Find | None
-    ) -> Callable[[Buffer], tuple[Any, ...]]:
+        self, read: Callable[[Buffer], tuple[object, ...]], find: Find | None
+    ) -> Callable[[Buffer], tuple[object, ...]]:
         """Wrap the decoder `read`, so that it raises `NotFound` for fields unknown to this version.
 
         Otherwise the method might store the argument, and silently lose those fields.
@@ -255,7 +255,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         if find is None:
             return read
 
-        def read_known(body: Buffer) -> tuple[Any, ...]:
+        def read_known(body: Buffer) -> tuple[object, ...]:
             arguments = read(body)
             found = find(msgspec.msgpack.decode(body))
             if found:
@@ -266,7 +266,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
         return read_known
 
-    def given(self, arguments: tuple[Any, ...]) -> dict[str, Any]:
+    def given(self, arguments: tuple[object, ...]) -> dict[str, object]:
         """Return the arguments by name, without those that have their default."""
         pairs = zip(self.parameters, arguments, strict=True)
         return {each.name: value for each, value in pairs if each.required or value != each.default}
@@ -276,7 +276,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         """Whether a fallback may replace a call even if the call may already have run."""
         return self.is_naturally_idempotent or self.is_reentrant
 
-    def digest(self, arguments: tuple[Any, ...]) -> bytes:
+    def digest(self, arguments: tuple[object, ...]) -> bytes:
         """Hash a call's arguments. Defaults are left out, so a new optional parameter changes no hash."""
         return canonical_digest(self.given(arguments), _DIGEST_BYTES)
 
@@ -333,7 +333,7 @@ class ServiceSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """A service: a class whose public methods can be called from anywhere."""
 
     name: str
-    cls: type[Any]
+    cls: type[object]
     methods: dict[str, MethodSpec]
     doc: str
     policy: Policy | None = None
@@ -346,7 +346,7 @@ class ServiceSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
 
 def describe(
-    cls: type[Any],
+    cls: type[object],
     name: str | None = None,
     *,
     policy: Policy | None = None,
@@ -394,7 +394,9 @@ def admission_of(who: str, limit: int | None, queue: QueueConfig | None) -> Admi
     return None
 
 
-def describe_method(service: str, name: str, function: Any, typevars: dict[Any, Any]) -> MethodSpec:
+def describe_method(
+    service: str, name: str, function: Callable[..., object], typevars: dict[Any, Any]
+) -> MethodSpec:
     """Build a method's `MethodSpec`. Raises `InvalidConfiguration` if it cannot be called remotely."""
     where = f"{service}.{name}"
     streaming = inspect.isasyncgenfunction(function)
@@ -478,7 +480,7 @@ def _check_cacheable(method: MethodSpec) -> None:
             )
 
 
-def _hints(where: str, function: Any, typevars: dict[Any, Any]) -> dict[str, Any]:
+def _hints(where: str, function: Callable[..., object], typevars: dict[Any, Any]) -> dict[str, Any]:
     of_class = {each.__name__: each for each in typevars}  # `class Base[T]` does not put T into its module.
     try:
         return {
@@ -492,7 +494,7 @@ def _hints(where: str, function: Any, typevars: dict[Any, Any]) -> dict[str, Any
         ) from error
 
 
-def _parameters(where: str, function: Any, hints: dict[str, Any]) -> list[ParameterSpec]:
+def _parameters(where: str, function: Callable[..., object], hints: dict[str, Any]) -> list[ParameterSpec]:
     declared = list(signature_of(function).parameters.values())
     if not declared or declared[0].kind not in {
         inspect.Parameter.POSITIONAL_OR_KEYWORD,
@@ -540,7 +542,7 @@ def _check_parameter(parameter: ParameterSpec) -> None:
         codec.check_default(parameter.name, parameter.default)
 
 
-def _default(value: Any) -> Any:
+def _default(value: object) -> object:
     # All calls would share a mutable default, so a factory copies it.
     if is_immutable(value):
         return value

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -51,10 +51,12 @@ class _LinkedLog:
         self._log = log
         self._is_cut = is_cut
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[object]]:
         return partial(self._call, getattr(self._log, name))
 
-    async def _call(self, method: Callable[..., Any], *args: object, **options: object) -> Any:
+    async def _call(
+        self, method: Callable[..., Awaitable[object]], *args: object, **options: object
+    ) -> object:
         if self._is_cut():
             raise Unavailable("the link to the Log is cut", outcome=Outcome.NOT_APPLIED)
         return await method(*args, **options)

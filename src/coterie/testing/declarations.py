@@ -36,7 +36,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: str
-    function: Callable[..., Any]
+    function: Callable[..., object]
     clients: int
     pause_s: float
     numbered: bool
@@ -50,7 +50,7 @@ class Promise(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: str
-    function: Callable[[], Any]
+    function: Callable[[], object]
     within_s: float
 
 
@@ -202,7 +202,7 @@ class Simulation:
             )
 
         def declare(served: A) -> A:
-            given: Any = served
+            given: object = served
             if not callable(given) or (inspect.iscoroutinefunction(given) and not _required_arguments(given)):
                 raise InvalidConfiguration(
                     f"the stand-in for {host} must be an ASGI app, or a `def` that returns one"
@@ -229,7 +229,7 @@ class Simulation:
         self._declared.webhook_sender(partial(function, *args, **kwargs))
 
 
-def _workload(function: Any, *, clients: int, pause_s: float) -> Workload:
+def _workload(function: object, *, clients: int, pause_s: float) -> Workload:
     """Return `function` as a workload; raise `InvalidConfiguration` if it cannot be one."""
     name = _name(function)
     if not callable(function):
@@ -248,7 +248,7 @@ def _workload(function: Any, *, clients: int, pause_s: float) -> Workload:
     return Workload(name=name, function=function, clients=clients, pause_s=pause_s, numbered=bool(parameters))
 
 
-def _promise(kind: str, function: Any, *, within_s: float = 0.0) -> Promise:
+def _promise(kind: str, function: object, *, within_s: float = 0.0) -> Promise:
     """Wrap the condition `function` in a `Promise`. Raises `InvalidConfiguration` if it needs arguments."""
     name = _name(function)
     if not callable(function) or _required_arguments(function):
@@ -261,7 +261,7 @@ def _name(function: object) -> str:
     return getattr(function, "__name__", repr(function))
 
 
-def _required_arguments(function: Callable[..., Any]) -> int:
+def _required_arguments(function: Callable[..., object]) -> int:
     found = signature_of(function).parameters.values()
     return sum(
         each.default is each.empty and each.kind not in {each.VAR_POSITIONAL, each.VAR_KEYWORD}

@@ -150,7 +150,7 @@ def _readable(encoded: bytes) -> Any:
     return {_PACKED: base64.b64encode(encoded).decode()}
 
 
-def _encoded(value: Any) -> bytes:
+def _encoded(value: object) -> bytes:
     """Reverse `_readable`: return the value as MessagePack."""
     if value is msgspec.UNSET:
         return b""

@@ -89,7 +89,7 @@ class _Outcome(msgspec.Struct):
     """The outcome of a run, which must be the same wherever the node crashes."""
 
     ended: str
-    maps: dict[str, Any]
+    maps: dict[str, object]
 
 
 class _JumpingClock(SystemClock):
@@ -145,7 +145,7 @@ class _Trial(Cluster):
     """One run of the workflow, on a node that may crash and then on its replacement."""
 
     def __init__(
-        self, app: App, workflow: Workflow[..., Any], args: tuple[Any, ...], number: int, *, before: bool
+        self, app: App, workflow: Workflow[..., Any], args: tuple[object, ...], number: int, *, before: bool
     ) -> None:
         super().__init__(app, nodes=1)
         self.result: Any = None
@@ -173,7 +173,7 @@ class _Trial(Cluster):
         self,
         prepare: Callable[[], Awaitable[object]] | None,
         check: Callable[[], Awaitable[object]] | None,
-        signals: Sequence[tuple[Signal[Any], Any]],
+        signals: Sequence[tuple[Signal[Any], object]],
     ) -> _Outcome:
         """Run the workflow to completion, and return its outcome."""
         async with self:
@@ -202,7 +202,7 @@ class _Trial(Cluster):
                 await check()
             return _Outcome(ended, await self._maps())
 
-    async def _run(self) -> Any:
+    async def _run(self) -> object:
         """Start the run unless it already exists, and return its result."""
         workflow = self._workflow
         start = workflow.to_start(self._args, {}, RunOptions(id=_ID, queue=workflow.queue), None, _ID)
@@ -218,7 +218,7 @@ class _Trial(Cluster):
             if member.id == dead.id:
                 await membership.membership.evict(member)
 
-    async def _fast_forward(self, signals: Sequence[tuple[Signal[Any], Any]]) -> NoReturn:
+    async def _fast_forward(self, signals: Sequence[tuple[Signal[Any], object]]) -> NoReturn:
         """Send the run its signals, and advance the clock whenever a run is waiting for a later time."""
         path = self._workflow.handle(_ID).path
         unsent = list(signals)
@@ -262,7 +262,7 @@ class _Trial(Cluster):
         outside.store = self._engine.store
         return outside
 
-    async def _maps(self) -> dict[str, Any]:
+    async def _maps(self) -> dict[str, object]:
         assert self._engine is not None  # noqa: S101 - the cluster runs
         assert self._engine.store is not None  # noqa: S101 - it has started
         prefix = f"{self.app.name}/map/"

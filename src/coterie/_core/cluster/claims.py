@@ -81,7 +81,9 @@ class Claim:
     async def verify(self) -> None:
         """Raise `Lost` unless this node is the owner."""
         version = self.version
-        if version_of(await self._store.get(self.key)) != version == self.version:
+        stored_version = version_of(await self._store.get(self.key))
+        # A difference proves nothing if this node has renewed the claim during the read.
+        if stored_version != version and self.version == version:
             if not self.in_doubt:
                 raise Lost
             await self.renew()  # The last renewal may have succeeded although its response was lost.

@@ -14,7 +14,7 @@ from ..errors import InvalidConfiguration
 __all__ = ["signature_of", "type_of", "unaliased", "with_types"]
 
 _LENIENTLY: dict[str, Any] = {}
-_annotations_of: Callable[[Any], dict[str, Any]] = inspect.get_annotations
+_annotations_of: Callable[[Callable[..., object]], dict[str, object]] = inspect.get_annotations
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
 

@@ -8,6 +8,7 @@ Pydantic writes all fields.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Collection
 from contextlib import suppress
 from functools import lru_cache
 from itertools import repeat
@@ -28,7 +29,7 @@ def may_omit(info: inspect.Type | None) -> bool:
     return info is None or any(isinstance(part, inspect.AnyType) or _omits(part) for part in parts(info))
 
 
-def _omits(info: Any) -> bool:
+def _omits(info: object) -> bool:
     if isinstance(info, inspect.DataclassType):
         return any(field.default is not msgspec.NODEFAULT for field in info.fields)
     if not isinstance(info, inspect.StructType):
@@ -36,7 +37,7 @@ def _omits(info: Any) -> bool:
     return bool((get_origin(info.cls) or info.cls).__struct_config__.omit_defaults)
 
 
-def with_explicit_defaults(value: Any, may_be_plain: bool = True) -> Any:
+def with_explicit_defaults(value: object, may_be_plain: bool = True) -> Any:
     """Return a substitute for `value` that encodes to the same shape, but with all fields present."""
     cls: Any = type(value)
     if cls in PLAIN:
@@ -62,7 +63,7 @@ def with_explicit_defaults(value: Any, may_be_plain: bool = True) -> Any:
     return value
 
 
-def _write_each(values: Any, may_be_plain: bool) -> tuple[Any, ...]:
+def _write_each(values: Collection[object], may_be_plain: bool) -> tuple[object, ...]:
     is_flat = PLAIN.issuperset(map(type, values))
     return tuple(values if is_flat else map(with_explicit_defaults, values, repeat(may_be_plain)))
 

@@ -9,11 +9,14 @@ import zlib
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from types import NoneType, UnionType
-from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from msgspec import Meta, inspect
 
 from .annotations import unaliased, with_types
+
+if TYPE_CHECKING:
+    from pydantic import AliasPath, BaseModel
 
 __all__ = [
     "LISTS",
@@ -51,7 +54,7 @@ class Portable:
 
     __slots__ = ()
 
-    def __portable__(self) -> Any:
+    def __portable__(self) -> object:
         """Return the standard value that represents this object."""
         raise NotImplementedError
 
@@ -61,7 +64,7 @@ class Portable:
         raise NotImplementedError
 
     @classmethod
-    def __from_portable__(cls, plain: Any) -> Any:
+    def __from_portable__(cls, plain: Any) -> object:
         """Rebuild an instance from a value that `__portable__` returned."""
         raise NotImplementedError
 
@@ -154,7 +157,7 @@ def _is_choice(info: object) -> bool:
     return isinstance(info, inspect.CustomType) and isinstance(info.cls, Choice)
 
 
-def portable_type(tp: Any) -> Any:
+def portable_type(tp: object) -> Any:
     """Return the standard type that represents `tp`, or None if `tp` is not `Portable`."""
     if isinstance(tp, type) and issubclass(tp, Portable):
         return tp.__portable_type__()
@@ -168,7 +171,7 @@ def is_model(cls: object) -> bool:
     return pydantic is not None and isinstance(cls, type) and issubclass(cls, pydantic.BaseModel)
 
 
-def parts(info: Any, *, in_models: bool = False) -> Iterator[Any]:
+def parts(info: object, *, in_models: bool = False) -> Iterator[Any]:
     """Yield `info`, msgspec's description of a type, and every description nested inside it.
 
     The fields of pydantic models are included only if `in_models` is true.
@@ -189,7 +192,7 @@ def parts(info: Any, *, in_models: bool = False) -> Iterator[Any]:
             pending += [getattr(part, name) for name in part.__struct_fields__[::-1] if name not in _NO_TYPES]
 
 
-def nests_freely(info: Any) -> bool:
+def nests_freely(info: inspect.Type) -> bool:
     """Return whether values of a type can nest to any depth: it contains `Any`, a model, or itself."""
     return any(
         isinstance(part, inspect.AnyType)
@@ -199,7 +202,7 @@ def nests_freely(info: Any) -> bool:
     )
 
 
-def fingerprint(info: Any) -> int:
+def fingerprint(info: inspect.Type) -> int:
     """Return a checksum of the fields, choices and limits of a type. It is the same in every process."""
     facts: list[object] = []
     for part in parts(info, in_models=True):
@@ -212,7 +215,7 @@ def fingerprint(info: Any) -> int:
     return zlib.crc32(repr(facts).encode())
 
 
-def fields_of(info: Any) -> tuple[inspect.Field, ...]:
+def fields_of(info: inspect.Type | None) -> tuple[inspect.Field, ...]:
     """Return the fields of a class-like type, or an empty tuple for any other type."""
     if isinstance(info, inspect.CustomType):
         return _model_fields(info.cls) if is_model(info.cls) else ()
@@ -220,7 +223,7 @@ def fields_of(info: Any) -> tuple[inspect.Field, ...]:
 
 
 @functools.lru_cache(maxsize=1024)
-def _model_fields(cls: Any) -> tuple[inspect.Field, ...]:
+def _model_fields(cls: type[BaseModel]) -> tuple[inspect.Field, ...]:
     """Return the fields of a pydantic model whose types msgspec can describe."""
     fields = []
     for name, field in cls.model_fields.items():
@@ -231,7 +234,7 @@ def _model_fields(cls: Any) -> tuple[inspect.Field, ...]:
     return tuple(fields)
 
 
-def names_in_data(cls: Any, name: str) -> tuple[list[Any], str]:
+def names_in_data(cls: type[BaseModel], name: str) -> tuple[list[str | AliasPath], str]:
     """Return the names or `AliasPath`s that a pydantic model reads a field from, and the name it writes."""
     field = cls.model_fields[name]
     config = cls.model_config

@@ -14,13 +14,13 @@ from .descriptions import LISTS, fields_of, is_model, parts
 __all__ = ["find_loss", "loss_check"]
 
 
-def _is_object(info: Any) -> bool:
+def _is_object(info: object) -> bool:
     return isinstance(info, inspect.DataclassType | inspect.StructType) or (
         isinstance(info, inspect.CustomType) and is_model(info.cls)
     )
 
 
-def loss_check(info: Any) -> Callable[[], Any] | None:
+def loss_check(info: inspect.Type | list[inspect.Type]) -> Callable[[], object] | None:
     """Return a cheap test of whether values of a type need to be checked with `find_loss`.
 
     The test is true if a class in the type has subclasses, and always true if the type contains a TypedDict
@@ -45,13 +45,13 @@ def loss_check(info: Any) -> Callable[[], Any] | None:
     return check
 
 
-def find_loss(value: Any, info: Any) -> str | None:
+def find_loss(value: object, info: Any) -> str | None:
     """Return a sentence that says what `value` would lose if it were sent as the type `info`, or None."""
     if isinstance(info, inspect.UnionType):
         return _find_in_union(value, info)
     if lost := _find_shallow_loss(value, info):
         return lost
-    inside: Iterable[tuple[Any, Any]] = ()
+    inside: Iterable[tuple[object, inspect.Type]] = ()
     if _is_object(info) and isinstance(value, _origin(info.cls)):
         inside = [(getattr(value, field.name, None), field.type) for field in fields_of(info)]
     elif isinstance(info, LISTS) and isinstance(value, (list, tuple, set, frozenset)):
@@ -71,7 +71,7 @@ def find_loss(value: Any, info: Any) -> str | None:
     return None
 
 
-def _find_shallow_loss(value: Any, info: Any) -> str | None:
+def _find_shallow_loss(value: Any, info: inspect.Type) -> str | None:
     """Like `find_loss`, but check only `value` itself and not its contents."""
     declared: Any = _origin(getattr(info, "cls", None))
     if _is_object(info) and isinstance(value, declared) and type(value) is not declared:
@@ -89,7 +89,7 @@ def _find_shallow_loss(value: Any, info: Any) -> str | None:
     return None
 
 
-def _find_in_union(value: Any, info: inspect.UnionType) -> str | None:
+def _find_in_union(value: object, info: inspect.UnionType) -> str | None:
     for tp in info.types:
         if _origin(getattr(tp, "cls", None)) is type(value):
             return find_loss(value, tp)
@@ -100,6 +100,6 @@ def _find_in_union(value: Any, info: inspect.UnionType) -> str | None:
     return None
 
 
-def _origin(cls: Any) -> Any:
+def _origin(cls: object) -> Any:
     """Return the class of a generic alias such as `Page[int]`."""
     return getattr(cls, "__origin__", cls)

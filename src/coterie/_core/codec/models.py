@@ -50,7 +50,12 @@ def dump_model(model: BaseModel, encode: Callable[[object], bytes]) -> object:
         except ValueError:
             continue
         pairs = zip_longest(sent, _walk(copy), fillvalue=("", ...))
-        changed = next((a[0] or b[0] for a, b in pairs if a[0] != b[0] or not _same(a[1], b[1])), None)
+        changed_paths = (
+            sent_path or copy_path
+            for (sent_path, sent_part), (copy_path, copy_part) in pairs
+            if sent_path != copy_path or not _same(sent_part, copy_part)
+        )
+        changed = next(changed_paths, None)
         if changed is None:
             return data
     if changed is not None:

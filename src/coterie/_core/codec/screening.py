@@ -38,7 +38,7 @@ class Screen:
     `hook` is the msgspec `dec_hook` for the type.
     """
 
-    def __init__(self, tp: object, hook: Callable[[Any, Any], Any]) -> None:
+    def __init__(self, tp: object, hook: Callable[[type, object], object]) -> None:
         self._type = tp
         self._hook = hook
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Mapping, Set
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from msgspec import inspect
 
 from .descriptions import LISTS, TYPE_KEY, UNSET_KEY, described, is_model, names_in_data
 
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
 __all__ = ["Find", "field_finder", "field_place"]
 
-Find: TypeAlias = Callable[[Any], tuple[str, str] | None]
+Find: TypeAlias = Callable[[object], tuple[str, str] | None]
 """A function that finds the first unknown field in data that was decoded without a type.
 
 It returns the path of the containing object in msgspec's notation, such as `.lines[0]`, and the field's name.
@@ -24,7 +27,9 @@ _ANY = inspect.AnyType()
 _OBJECTS = (inspect.DataclassType, inspect.StructType, inspect.TypedDictType)
 
 
-def field_finder(info: Any, *, trust_validators: bool = True, ignored: Iterable[str] = ()) -> Find | None:
+def field_finder(
+    info: inspect.Type | None, *, trust_validators: bool = True, ignored: Iterable[str] = ()
+) -> Find | None:
     """Return a function that finds unknown fields in data of the type `info`, or None if there can be none.
 
     With `trust_validators`, a pydantic model is assumed to accept any field if it has a validator that sees
@@ -42,21 +47,21 @@ class _Finders(dict[int, Find | None]):
         self.ignored = ignored
 
 
-def _finder(info: Any, begun: _Finders) -> Find | None:
+def _finder(info: inspect.Type | None, begun: _Finders) -> Find | None:
     key = id(info)
     if key not in begun:
         begun[key] = None
         begun[key] = _new_finder(info, begun)
         return begun[key]
 
-    def of_recursive_type(data: Any) -> tuple[str, str] | None:
+    def of_recursive_type(data: object) -> tuple[str, str] | None:
         find = begun[key]
         return None if find is None else find(data)
 
     return begun[key] or of_recursive_type
 
 
-def _new_finder(info: Any, begun: _Finders) -> Find | None:
+def _new_finder(info: inspect.Type | None, begun: _Finders) -> Find | None:
     if isinstance(info, inspect.UnionType):
         return _in_union([(tp, _finder(tp, begun)) for tp in info.types])
     if isinstance(info, LISTS):
@@ -79,8 +84,8 @@ def _new_finder(info: Any, begun: _Finders) -> Find | None:
     return _in_object(inside, None if takes_all else known.keys() | begun.ignored)
 
 
-def _in_union(parts: list[tuple[Any, Find | None]]) -> Find | None:
-    def find(data: Any) -> tuple[str, str] | None:
+def _in_union(parts: list[tuple[inspect.Type, Find | None]]) -> Find | None:
+    def find(data: object) -> tuple[str, str] | None:
         found = [None if find is None else find(data) for tp, find in parts if _may_be(data, tp)]
         return None if None in found else next(iter(found), None)
 
@@ -91,7 +96,7 @@ def _in_list(find_in_item: Find | None) -> Find | None:
     if find_in_item is None:
         return None
 
-    def find(data: Any) -> tuple[str, str] | None:
+    def find(data: object) -> tuple[str, str] | None:
         for at, item in enumerate(data if isinstance(data, list) else ()):
             if found := find_in_item(item):
                 return f"[{at}]{found[0]}", found[1]
@@ -104,7 +109,7 @@ def _in_dict(find_in_value: Find | None) -> Find | None:
     if find_in_value is None:
         return None
 
-    def find(data: Any) -> tuple[str, str] | None:
+    def find(data: object) -> tuple[str, str] | None:
         values = data.values() if isinstance(data, dict) else ()
         for value in values:
             found = find_in_value(value)
@@ -116,7 +121,7 @@ def _in_dict(find_in_value: Find | None) -> Find | None:
 
 
 def _in_tuple(inside: list[tuple[int, Find]], most: int | None) -> Find | None:
-    def find(data: Any) -> tuple[str, str] | None:
+    def find(data: object) -> tuple[str, str] | None:
         if not isinstance(data, list):
             return None
         if most is not None and len(data) > most:
@@ -132,7 +137,7 @@ def _in_tuple(inside: list[tuple[int, Find]], most: int | None) -> Find | None:
 
 
 def _in_object(inside: list[tuple[str, Find]], known: Set[str] | None) -> Find | None:
-    def find(data: Any) -> tuple[str, str] | None:
+    def find(data: object) -> tuple[str, str] | None:
         if not isinstance(data, dict):
             return None
         if known is not None and not data.keys() <= known:
@@ -152,7 +157,7 @@ def field_place(index: int) -> str:
     return f"number {index + 1}"
 
 
-def _may_be(data: Any, info: Any) -> bool:
+def _may_be(data: object, info: Any) -> bool:
     """Return whether `data` could be of the union member `info`, judging by its shape and tag."""
     if isinstance(data, dict):
         tag_field = getattr(info, "tag_field", None)
@@ -164,7 +169,7 @@ def _may_be(data: Any, info: Any) -> bool:
     )
 
 
-def _element_types(info: Any) -> tuple[Any, ...] | None:
+def _element_types(info: Any) -> tuple[inspect.Type, ...] | None:
     """Return the element types of a type that is encoded as a fixed-length list, or None for other types."""
     if isinstance(info, inspect.TupleType):
         return info.item_types
@@ -174,36 +179,38 @@ def _element_types(info: Any) -> tuple[Any, ...] | None:
     return None
 
 
-def _known_fields(info: Any) -> Mapping[str, Any] | None:
+def _known_fields(info: inspect.Type | None) -> Mapping[str, inspect.Type] | None:
     """Return the field types of a class-like type, by encoded field name. None for other types."""
     if isinstance(info, inspect.CustomType):
         return _known_model_fields(info.cls) if is_model(info.cls) else None
     if not isinstance(info, _OBJECTS):
         return None
     tag_field = getattr(info, "tag_field", None)
-    known: dict[str, Any] = {} if tag_field is None else {tag_field: _ANY}
+    known: dict[str, inspect.Type] = {} if tag_field is None else {tag_field: _ANY}
     return known | {field.encode_name: field.type for field in info.fields}
 
 
 @functools.lru_cache(maxsize=1024)
-def _known_model_fields(cls: Any) -> Mapping[str, Any]:
+def _known_model_fields(cls: Any) -> Mapping[str, inspect.Type]:
     """Like `_known_fields`, for a pydantic model."""
     # JSON output includes the computed fields, so a client may send them back.
     computed = cls.model_computed_fields
-    known: dict[str, Any] = dict.fromkeys([*computed, *(each.alias for each in computed.values())], _ANY)
+    known: dict[str, inspect.Type] = dict.fromkeys(
+        [*computed, *(each.alias for each in computed.values())], _ANY
+    )
     for name, field in cls.model_fields.items():
         read = [getattr(each, "path", [each])[0] for each in names_in_data(cls, name)[0]]
         known |= dict.fromkeys(read, described(field.annotation) or _ANY)
     return known
 
 
-def _handles_extra_fields(info: Any) -> bool:
+def _handles_extra_fields(info: inspect.Type | None) -> bool:
     """Return whether a type handles extra fields itself, by either keeping or forbidding them."""
     config = getattr(getattr(info, "cls", None), "model_config", {})
     return getattr(info, "forbid_unknown_fields", False) or config.get("extra") in {"allow", "forbid"}
 
 
-def _has_early_validator(cls: Any) -> bool:
+def _has_early_validator(cls: object) -> bool:
     """Return whether a validator of a pydantic model sees the data before the model does."""
     decorators = getattr(cls, "__pydantic_decorators__", None)
     validators = decorators.model_validators.values() if decorators else ()
@@ -211,5 +218,5 @@ def _has_early_validator(cls: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=1024)
-def _root(cls: Any) -> Any:
+def _root(cls: type[BaseModel]) -> inspect.Type:
     return described(cls.model_fields["root"].annotation) or _ANY

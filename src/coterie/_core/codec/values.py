@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from types import EllipsisType
-from typing import Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 import msgspec
 
@@ -37,6 +37,9 @@ from .models import dump_model, load_model
 from .screening import Screen, shallow
 from .unions import choose, tagged, tagged_classes
 from .unknown import Find, field_finder
+
+if TYPE_CHECKING:
+    from pydantic import BaseModel
 
 __all__ = [
     "ENCODER",
@@ -68,7 +71,7 @@ _DUMPED_BY_PYDANTIC = ("ipaddress", "pathlib", "pydantic", "pydantic_core", "re"
 """Modules whose objects are sent as the string or list that pydantic dumps them to and can parse again."""
 
 
-def encode_hook(value: Any) -> Any:
+def encode_hook(value: Any) -> object:
     """Convert a pydantic model, or a field value that msgspec does not know, into encodable data.
 
     Raises `TypeError` for a value of an unsupported type.
@@ -90,24 +93,24 @@ def encode_hook(value: Any) -> Any:
     raise TypeError(f"a value of type {type_name(cls)} cannot be sent or stored")
 
 
-def _declared_hook(value: Any) -> Any:
+def _declared_hook(value: Any) -> object:
     # Used when the reader rebuilds the model. A reader that expects `Any` gets only the fields.
     return dump_model(value, ENCODER.encode) if is_model(type(value)) else encode_hook(value)
 
 
-def _json_hook(value: Any) -> Any:
+def _json_hook(value: Any) -> object:
     # Used for display and for HTTP, where a model's computed fields are included too.
     return value.model_dump(by_alias=True) if is_model(type(value)) else encode_hook(value)
 
 
-def decode_hook(cls: Any, value: Any) -> Any:
+def decode_hook(cls: type, value: object) -> object:
     """Build a pydantic model from decoded data. Validation errors become msgspec errors, with the path."""
     if isinstance(cls, Choice):
         return choose(cls, value, _read_json)
     return _build(cls, value, received=False)
 
 
-def received_hook(cls: Any, value: Any) -> Any:
+def received_hook(cls: type, value: object) -> object:
     """Like `decode_hook`, for data that a `Codec` has written."""
     if isinstance(cls, Choice):
         return choose(cls, value, _read_msgpack)
@@ -122,7 +125,7 @@ def _read_msgpack(data: object, tp: object) -> object:
     return msgspec.msgpack.decode(ENCODER.encode(data), type=tp, dec_hook=received_hook)
 
 
-def _build(cls: type[Any], value: Any, *, received: bool) -> Any:
+def _build(cls: type[Any], value: object, *, received: bool) -> object:
     if is_model(cls):
         if isinstance(value, cls):
             return value
@@ -284,12 +287,12 @@ def codec_for(tp: Any) -> Codec[Any]:
     return Codec(tp)
 
 
-def result_codec(function: Callable[..., Any]) -> Codec[Any]:
+def result_codec(function: Callable[..., object]) -> Codec[Any]:
     """Return a codec for the annotated return type of `function`. Raises the same errors as `codec_for`."""
     return codec_for(type_of(function, "return"))
 
 
-def encoder_for(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
+def encoder_for(info: msgspec.inspect.Type) -> Callable[[object], bytes]:
     """Return an encoder for a type that writes all fields, including fields that equal their default."""
     has_models = any(is_model(getattr(part, "cls", None)) for part in parts(info))
     encode = (_MODEL_ENCODER if has_models else ENCODER).encode
@@ -298,20 +301,20 @@ def encoder_for(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
     return (lambda value: encode(with_explicit_defaults(value))) if may_omit(info) else encode
 
 
-def _tagger(info: msgspec.inspect.Type, dump: Callable[[object], object]) -> Callable[[Any], Any] | None:
+def _tagger(info: msgspec.inspect.Type, dump: Callable[[object], object]) -> Callable[[object], Any] | None:
     """Return a function that tags each object in a type's unions with its class name. None if not needed."""
     classes = tagged_classes(info)
     return functools.partial(tagged, classes=classes, dump=dump) if classes else None
 
 
-def _lossless_encoder(info: msgspec.inspect.Type) -> Callable[[Any], bytes]:
+def _lossless_encoder(info: msgspec.inspect.Type) -> Callable[[object], bytes]:
     """Return an encoder for a type that rejects values which would lose data in a round trip."""
     encode = encoder_for(info)
     may_lose = loss_check(info)
     if may_lose is None:
         return encode
 
-    def encode_checked(value: Any) -> bytes:
+    def encode_checked(value: object) -> bytes:
         if may_lose():
             refuse_loss(value, info)
         return encode(value)
@@ -345,7 +348,7 @@ def _described(tp: Any) -> msgspec.inspect.Type:
 
 
 @functools.lru_cache(maxsize=1024)
-def _check_model(cls: Any) -> None:
+def _check_model(cls: type[BaseModel]) -> None:
     """Raise `InvalidConfiguration` if a pydantic model has fields that cannot be sent."""
     for name, field in cls.model_fields.items():
         read, written = names_in_data(cls, name)

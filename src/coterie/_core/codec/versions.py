@@ -42,7 +42,7 @@ class UnknownFields:
         # Built on first use, because a model may refer to types that are defined later.
         self._find: Find | EllipsisType | None = ...
 
-    def note(self, key: str, stored: bytes, value: Any) -> None:
+    def note(self, key: str, stored: bytes, value: object) -> None:
         """Remember whether the entry `key`, which was read as `value`, has unknown fields."""
         places = self.places
         if places:
@@ -78,7 +78,7 @@ class UnknownFields:
         except (*UNREADABLE, *UNENCODABLE):
             return written  # This version cannot read the old value, so the new value replaces it.
 
-    def _merge(self, old: Any, known: Any, new: Any) -> Any:
+    def _merge(self, old: object, known: object, new: object) -> object:
         """Return `new` plus the fields that `old` has and `known` lacks.
 
         `known` is `old` after a round trip through this version's type.
@@ -100,7 +100,7 @@ class UnknownFields:
                 return [*map(self._merge, old, known, new), *old[len(known) :]]
         return new
 
-    def _merge_list(self, old: list[Any], known: list[Any], new: list[Any]) -> list[Any]:
+    def _merge_list(self, old: list[object], known: list[object], new: list[object]) -> list[object]:
         if old == known:
             return new
         former = _match_elements(known, new)
@@ -114,9 +114,9 @@ class UnknownFields:
         return merged
 
 
-def _tags(codec: Codec[Any]) -> list[tuple[str, Any]]:
+def _tags(codec: Codec[Any]) -> list[tuple[str, object]]:
     """Return the tags of a type: the (field, value) pairs that tell its classes apart."""
-    found: list[tuple[str, Any]] = []
+    found: list[tuple[str, object]] = []
     for part in parts(codec.info, in_models=True):
         if isinstance(part, msgspec.inspect.StructType) and part.tag_field is not None:
             found.append((part.tag_field, part.tag))
@@ -125,11 +125,11 @@ def _tags(codec: Codec[Any]) -> list[tuple[str, Any]]:
     return found
 
 
-def _is_tag(constants: frozenset[tuple[str, Any]], name: Any, value: Any) -> bool:
+def _is_tag(constants: frozenset[tuple[str, object]], name: object, value: object) -> bool:
     return isinstance(value, str | int) and (name, value) in constants
 
 
-def _match_elements(known: Sequence[Any], new: Sequence[Any]) -> list[int | None]:
+def _match_elements(known: Sequence[object], new: Sequence[object]) -> list[int | None]:
     """Return, for each element of `new`, the index of its match in `known`, or None if it was added."""
     places: defaultdict[bytes, list[int]] = defaultdict(list)
     for place, item in enumerate(known):
@@ -162,7 +162,7 @@ def _match_elements(known: Sequence[Any], new: Sequence[Any]) -> list[int | None
     return former
 
 
-def _count_equal_fields(known: Sequence[Any], other: Any, at: int) -> int:
+def _count_equal_fields(known: Sequence[object], other: object, at: int) -> int:
     """Return how many fields of the object `known[at]` are equal in `other`."""
     one = known[at]
     if not isinstance(one, dict) or not isinstance(other, dict):
@@ -170,7 +170,7 @@ def _count_equal_fields(known: Sequence[Any], other: Any, at: int) -> int:
     return sum(name in other and other[name] == value for name, value in one.items())
 
 
-def _covers(old: Any, known: Any) -> bool:
+def _covers(old: object, known: object) -> bool:
     """Return whether `known` may be `old` without some fields, and with the defaults of others."""
     if isinstance(old, dict) and isinstance(known, dict):
         return all(_covers(old[name], known[name]) for name in (known.keys() & old.keys()) - {UNSET_KEY})
@@ -179,7 +179,7 @@ def _covers(old: Any, known: Any) -> bool:
     return bool(old == known)
 
 
-def canonical(value: Any) -> bytes:
+def canonical(value: object) -> bytes:
     """Return an encoding that is the same for equal values, even in versions with additional fields.
 
     Fields that equal their default are omitted.
@@ -187,7 +187,7 @@ def canonical(value: Any) -> bytes:
     return _canonical(_without_defaults(value))
 
 
-def canonical_digest(value: Any, size: int = 8) -> bytes:
+def canonical_digest(value: object, size: int = 8) -> bytes:
     """Return a `size`-byte digest of `canonical(value)`."""
     return hashlib.blake2b(canonical(value), digest_size=size).digest()
 
@@ -197,7 +197,7 @@ def text_digest(text: str) -> str:
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
-def _without_defaults(value: Any) -> Any:
+def _without_defaults(value: Any) -> object:
     """Return encodable data without the fields that equal their default, which other versions may lack."""
     if type(value) in PLAIN:
         return value
@@ -243,7 +243,7 @@ def _without_defaults(value: Any) -> Any:
 
 def _record_defaults(value: Any, names: dict[str, bool]) -> None:
     """Record in `names`, for each field name in `value`, whether the field has always had its default."""
-    inside: Iterable[Any] = ()
+    inside: Iterable[object] = ()
     found: list[tuple[str, bool]] = []
     if is_model(type(value)) and value.__pydantic_root_model__:
         inside = [value.root]
@@ -282,11 +282,11 @@ def _varies(factory: object) -> bool:
     return callable(factory) and not isinstance(get_origin(factory) or factory, type)
 
 
-def _is_fixed_default(field: msgspec.inspect.Field, held: Any) -> bool:
+def _is_fixed_default(field: msgspec.inspect.Field, held: object) -> bool:
     return not _varies(field.default_factory) and _is_default(field, held)
 
 
-def _is_default(field: msgspec.inspect.Field, held: Any) -> bool:
+def _is_default(field: msgspec.inspect.Field, held: object) -> bool:
     factory: Any = field.default_factory
     default = field.default if factory is msgspec.NODEFAULT else factory()
     return type(held) is type(default) and bool(held == default)
@@ -297,7 +297,7 @@ def _described(cls: type) -> Any:
     return msgspec.inspect.type_info(cls)
 
 
-def fields_with_defaults(value: Any) -> list[str]:
+def fields_with_defaults(value: object) -> list[str]:
     """Return the names of the fields that equal their default in every object inside `value`.
 
     A version of the application that lacks such a field may safely ignore it.

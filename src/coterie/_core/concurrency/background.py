@@ -126,7 +126,7 @@ def backoff_s(failures: int, *, first_s: float, longest_s: float) -> float:
     return min(longest_s, first_s * 2.0 ** min(failures, 60))
 
 
-async def cancel_and_wait(tasks: Collection[asyncio.Task[Any]]) -> None:
+async def cancel_and_wait(tasks: Collection[asyncio.Task[object]]) -> None:
     """Cancel `tasks` and return when all have ended. Their results and errors are dropped."""
     for task in tasks:
         task.cancel()

@@ -75,7 +75,11 @@ def keep_signals_from_children(numbers: Iterable[int]) -> None:
 
 def block_signals() -> None:
     """Delay a signal that is sent to a new child until the child has reset its handlers."""
-    _forking.blocked = _signals - signal.pthread_sigmask(signal.SIG_BLOCK, _signals) if _signals else ()
+    if _signals:
+        already_blocked = signal.pthread_sigmask(signal.SIG_BLOCK, _signals)
+        _forking.blocked = _signals - already_blocked
+    else:
+        _forking.blocked = ()
 
 
 def unblock_signals() -> None:

@@ -45,7 +45,7 @@ def patch_thread_pool_submit() -> None:
 
     @wraps(submit)
     def submit_within(
-        pool: ThreadPoolExecutor, fn: Callable[..., T], /, *args: Any, **kwargs: Any
+        pool: ThreadPoolExecutor, fn: Callable[..., T], /, *args: object, **kwargs: object
     ) -> Future[T]:
         call = CURRENT.get(None)
         if call is None or call.execution is None:
@@ -65,7 +65,9 @@ def patch_run_in_executor() -> None:
     _patched_loops.add(loop)
     run = loop.run_in_executor
 
-    def run_in_executor(executor: Executor | None, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    def run_in_executor(
+        executor: Executor | None, func: Callable[..., T], *args: object
+    ) -> asyncio.Future[T]:
         return run(executor_for(executor, func), func, *args)
 
     # Setting a default executor is not enough: it would miss calls that pass the application's own executor.

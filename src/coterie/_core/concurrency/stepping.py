@@ -45,10 +45,10 @@ async def within(
 
 
 @coroutine
-def resume(work: Coroutine[Any, Any, T], awaited: Any) -> Generator[Any, Any, T]:
+def resume(work: Coroutine[Any, Any, T], awaited: object) -> Generator[object, object, T]:
     """Continue the coroutine `work`, which was started with `send` and has yielded `awaited`."""
     while True:
-        sent: Any = None
+        sent: object = None
         thrown: BaseException | None = None
         try:
             sent = yield awaited

@@ -138,7 +138,7 @@ class ProgramThreads(Threads):
         super().__init__(size, "coterie-program")
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
         self.pid: int = os.getpid()
-        self.serving: set[asyncio.Task[Any] | None] = set()
+        self.serving: set[asyncio.Task[object] | None] = set()
         """The asyncio tasks that a thread of this pool is blocked on."""
         self.attempts: set[Future[Any]] = set()
         """The futures of unfinished functions that belong to an attempt, which another node would repeat."""

@@ -34,7 +34,7 @@ class TaskBranch:
         self.name: str = name
         self.parent: TaskBranch | None = parent
         self.task: ref[asyncio.Future[Any]] | None = None
-        self.groups: tuple[Any, ...] = ()
+        self.groups: tuple[asyncio.TaskGroup, ...] = ()
         """The task groups that this branch may still be inside."""
         self.created: int = 0
         """How many tasks this branch has created."""
@@ -121,7 +121,7 @@ class TaskBranches:
         return branch if number < 0 or number >= branch.created else None
 
 
-def _creating_group() -> Any:
+def _creating_group() -> asyncio.TaskGroup | None:
     """Return the `TaskGroup` that is creating a task, or None."""
     frame = inspect.currentframe()
     wanted = asyncio.TaskGroup.create_task.__code__
@@ -129,16 +129,17 @@ def _creating_group() -> Any:
         if frame is None:
             break
         if frame.f_code is wanted:
-            return frame.f_locals["self"]
+            group: asyncio.TaskGroup = frame.f_locals["self"]
+            return group
         frame = frame.f_back
     return None
 
 
-def _has_tasks(group: Any) -> bool:
+def _has_tasks(group: asyncio.TaskGroup) -> bool:
     return bool(vars(group)["_tasks"])
 
 
-def _uncancel_parent(group: Any, task: asyncio.Future[Any]) -> None:
+def _uncancel_parent(group: asyncio.TaskGroup, task: asyncio.Future[Any]) -> None:
     """Undo the cancellation that a `TaskGroup` leaves behind before Python 3.13, if a task fails during exit.
 
     The group wakes its parent task by cancelling it. Unless that is undone, the failure would look like a
@@ -162,7 +163,7 @@ class _TaskFactory:
         self._create = before or _plain_task
 
     def __call__(
-        self, loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any], **options: Any
+        self, loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, object], **options: Any
     ) -> asyncio.Future[Any]:
         context = options.get("context")
         here = CURRENT.get(None) if context is None else context.get(CURRENT)
@@ -181,12 +182,12 @@ class _TaskFactory:
 
 
 def _plain_task(
-    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Any], **options: Any
+    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, object], **options: Any
 ) -> asyncio.Future[Any]:
     return asyncio.Task(coroutine, loop=loop, **options)
 
 
-async def _without_exit(coroutine: Coroutine[Any, Any, Any]) -> Any:
+async def _without_exit(coroutine: Coroutine[Any, Any, object]) -> object:
     """Await a task's coroutine, converting `SystemExit`, which asyncio would allow to stop the node."""
     try:
         return await coroutine

@@ -263,7 +263,7 @@ def _detail(declared: _Declared, error: BaseException) -> bytes:
         return _encode(((_text(str(error)),), {}))
 
 
-def _attributes(error: BaseException) -> dict[str, Any]:
+def _attributes(error: BaseException) -> dict[str, object]:
     """Return an exception's public attributes, leaving out those that cannot be serialized."""
     sent = {}
     for name, value in getattr(error, "__dict__", {}).items():

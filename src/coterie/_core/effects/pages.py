@@ -134,7 +134,7 @@ class Pages:
                 self._tries_version = entry.version
             elif name.isdigit():
                 page = await self.journal.open(entry.value)
-                last = page.result[1:]
+                last = page.result[1:]  # After `RAW`: one byte that counts the leading parts, then data.
                 parts = [await self.journal.open(entries[f"{key}.{part}"].value) for part in range(last[0])]
                 records = _read_page(b"".join([*(part.result[1:] for part in parts), last[1:]]))
                 self.records += records
@@ -190,11 +190,11 @@ class Pages:
         await erase(store, pages[:-1], checks)  # Last page first, so that a crash leaves no gap.
         if self._stored < kept:
             await self.append((), Commit((), tuple(pages[-1:])), store.commit)
-        heads = {
+        dropped_ids = {
             *map(self._page_or_call, pages),
             *(r.answer.decode() for r in dropped if r.kind is RecordKind.INTENT),
         }
-        unwanted = sorted(key for key in self.keys if self._page_or_call(key) in heads)
+        unwanted = sorted(key for key in self.keys if self._page_or_call(key) in dropped_ids)
         await erase(store, unwanted, checks)
         self.keys.difference_update(unwanted)
         self.journal.keys.difference_update(unwanted)

@@ -173,16 +173,15 @@ def deserialize_error(preserved: bytes, execution: Execution | None = None) -> E
             vars(error)[key] = [error]
         elif key in _FIELDS and isinstance(error, OSError):
             setattr(error, key, value(each))
-        elif (
-            execution is not None or each[0] != "text" or not hasattr(type(error), key)
-        ):  # Otherwise use the class's default.
+        # Without an execution, an attribute that could not be stored keeps the class's default, if any.
+        elif execution is not None or each[0] != "text" or not hasattr(type(error), key):
             vars(error)[key] = value(each)
     if isinstance(error, CoterieError):
         error.outcome = Outcome(str(error.outcome))
     return error
 
 
-def _value_of(part: tuple[str, Any], execution: Execution | None) -> Any:
+def _value_of(part: tuple[str, Any], execution: Execution | None) -> object:
     how, kept = part
     if how in _CONVERTED:
         return msgspec.convert(kept, _CONVERTED[how])

@@ -53,7 +53,7 @@ def digest_of_key(key: object, of: str) -> bytes:
 async def remember(key: Key, function: Callable[[], Awaitable[T]], /) -> T: ...
 @overload
 async def remember(key: Key, function: Callable[[], T], /) -> T: ...
-async def remember(key: Key, function: Callable[[], Any] | None = None, /) -> Any:
+async def remember(key: Key, function: Callable[[], object] | None = None, /) -> object:
     """Return the result of `function()`, and the same value for the same `key` in every later attempt.
 
     Use this for values from outside Coterie, such as the time, a random id or another system's response:
@@ -99,7 +99,9 @@ async def remember(key: Key, function: Callable[[], Any] | None = None, /) -> An
         raise
 
 
-async def _recorded(operation_id: OperationId, function: Callable[[], Any], execution: Execution) -> Any:
+async def _recorded(
+    operation_id: OperationId, function: Callable[[], object], execution: Execution
+) -> object:
     returns = type_of(function, "return")
     _codec(returns, "")  # Reject a type that cannot be stored now, before the function has had an effect.
     async with RecordedStep(execution, operation_id) as step:
@@ -112,25 +114,24 @@ async def _recorded(operation_id: OperationId, function: Callable[[], Any], exec
         with within_scope(None):
             encoded = _encoded(function, returns, await _called(function))
     except Exception as error:
-        await step.record_read(
-            serialize_error(error)
-        )  # Like any read, the error is final only if an effect follows.
+        # Like any read, the error is final only if an effect follows.
+        await step.record_read(serialize_error(error))
         raise
     async with step:
         await step.commit(Commit(), execution.pages.journal.store.commit, encoded)
     return _decoded(returns, encoded)
 
 
-async def _called(function: Callable[[], Any]) -> Any:
+async def _called(function: Callable[[], object]) -> object:
     value = function()
     return await value if inspect.isawaitable(value) else value
 
 
-def _codec(returns: Any, type_name: str) -> Codec[Any]:
+def _codec(returns: object, type_name: str) -> Codec[Any]:
     return codec_for(_KNOWN.get(type_name, Any) if returns is Any else returns)
 
 
-def _encoded(function: Callable[[], Any], returns: Any, value: object) -> bytes:
+def _encoded(function: Callable[[], object], returns: object, value: object) -> bytes:
     type_name = type(value).__name__
     codec = _codec(returns, type_name)
     with suppress(*UNENCODABLE, InvalidArgument):
@@ -145,6 +146,6 @@ def _encoded(function: Callable[[], Any], returns: Any, value: object) -> bytes:
     )
 
 
-def _decoded(returns: Any, answer: bytes) -> Any:
+def _decoded(returns: object, answer: bytes) -> object:
     type_name, encoded = msgspec.msgpack.decode(answer, type=tuple[str, bytes])
     return _codec(returns, type_name).decode(encoded)

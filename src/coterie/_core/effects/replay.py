@@ -368,9 +368,9 @@ class Replay:
     def _divergence(self, record: Record) -> Diverged:
         operation_ids = [each.operation_id for each in self._waiters.values()]
         own = [each.operation_id for each in self._waiters.values() if each.branch.name == record.branch]
-        operation_id = next(
-            (each for each in operation_ids if each.name == record.name), (own or operation_ids or [END])[0]
-        )
+        same_name = [each for each in operation_ids if each.name == record.name]
+        # Report the pending operation that is most closely related to the record.
+        operation_id = (same_name or own or operation_ids or [END])[0]
         if self._has_timed_out:
             return Diverged(
                 f"a retry has waited {_PATIENCE_S:g} s for one of its tasks to repeat {record.name!r}",

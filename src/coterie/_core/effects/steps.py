@@ -255,9 +255,8 @@ class _Messages(RecordedStep):
             if self.record is None:
                 self._unsent.append(index)
         if self._unsent:
-            self.operation_id = self._operation_ids[
-                self._unsent[0]
-            ]  # Any error is recorded as the result of this message.
+            # Any error is recorded as the result of this message.
+            self.operation_id = self._operation_ids[self._unsent[0]]
             self.reopen()
         return self
 

@@ -195,7 +195,8 @@ class Supervisor:
         a time on the event loop's clock, counts as failed even if it was waiting out an outage. An error for
         which `is_final` returns true is a result, which no further attempt would change.
         """
-        raised, error = error, execution.cause_of(error)
+        raised = error
+        error = execution.cause_of(raised)
         if is_cancelled() or isinstance(raised, KeyboardInterrupt | GeneratorExit):
             raise raised
         stored = execution.pages.tries

@@ -131,7 +131,7 @@ def default_authorizer() -> Authorizer:
 def _call() -> Call:
     """Return the current call. Like any handle, this raises in a workflow body, which has no call."""
     call = current()
-    call.bindings.get(Principal)
+    call.bindings.get(Principal)  # The result is unused: in a workflow body, the lookup raises.
     return call
 
 

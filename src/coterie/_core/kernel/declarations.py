@@ -51,7 +51,7 @@ class Declarations:
         self.presence: Presence = Presence(self.connect)
         """Lets threads find the nodes and connections of this app that run in this process."""
         self._declared: dict[type, dict[str, Any]] = {}
-        self._state: dict[type, Any] = {}
+        self._state: dict[type, object] = {}
 
     @property
     def authorizer(self) -> Authorizer:
@@ -97,7 +97,9 @@ class Declarations:
     def error(self, cls: E) -> E: ...
     @overload
     def error(self, *, status: int = 400, name: str | None = None) -> Callable[[E], E]: ...
-    def error(self, cls: E | None = None, *, status: int = 400, name: str | None = None) -> Any:
+    def error(
+        self, cls: E | None = None, *, status: int = 400, name: str | None = None
+    ) -> E | Callable[[E], E]:
         """Declare an exception, so that callers on other nodes receive it as the same type.
 
         `status` is its HTTP status. Its `args`, or its fields if it is a dataclass, must have serializable
@@ -131,7 +133,7 @@ def checked_name(what: str, name: str) -> str:
     return name
 
 
-def checked_function(what: str, function: Any, first: str = "") -> None:
+def checked_function(what: str, function: Callable[..., object], first: str = "") -> None:
     """Raise `InvalidConfiguration` unless `function` is `async`.
 
     If `first` is given, the function must also accept a positional argument. `first` is the name of that

@@ -58,7 +58,7 @@ class Operation:
         self,
         kind: str,
         name: str,
-        subject: Any,
+        subject: object,
         observers: tuple[Observer, ...],
         time: Callable[[], float],
     ) -> None:
@@ -84,7 +84,7 @@ class Operation:
         """The operation's deadline on the event loop's clock, or None if it has no deadline."""
         return None if self.call is None else self.call.deadline
 
-    def progress(self, detail: Any) -> None:
+    def progress(self, detail: object) -> None:
         """Notify the observers of a partial result, such as one page of a scan."""
         for observer in self._observers:
             _notify(observer.progress, self, detail)
@@ -125,9 +125,9 @@ class _Unobserved(Operation):
 
     def __init__(self) -> None: ...
 
-    def __setattr__(self, name: str, value: Any) -> None: ...
+    def __setattr__(self, name: str, value: object) -> None: ...
 
-    def progress(self, detail: Any) -> None: ...
+    def progress(self, detail: object) -> None: ...
 
     def __enter__(self) -> Self:
         return self
@@ -202,13 +202,13 @@ class Operations:
         """Return whether operations of this kind have any observer."""
         return bool(self._by_kind[kind])
 
-    def begin(self, kind: str, name: str, subject: Any = None) -> Operation:
+    def begin(self, kind: str, name: str, subject: object = None) -> Operation:
         """Return a new operation, to be used as a context manager."""
         observers = self._by_kind[kind]
         return Operation(kind, name, subject, observers, self._time) if observers else _UNOBSERVED
 
 
-def _notify(method: Callable[..., None], *arguments: Any) -> None:
+def _notify(method: Callable[..., None], *arguments: object) -> None:
     try:
         method(*arguments)
     except Exception:  # noqa: BLE001 - an observer's bug must not fail the operation

@@ -127,7 +127,7 @@ class Runtime:
         """Published as `Member.machine`."""
         self.addresses: dict[str, str] = {}
         """Published as `Member.addresses`."""
-        self.announced: dict[str, Any] = {}
+        self.announced: dict[str, object] = {}
         """Published as `Member.announced`."""
         self.versions: dict[str, int] = {}
         """Published as `Member.versions`. The doctor uses each key to name that part of the application."""

@@ -127,7 +127,8 @@ class _Requesters:
         too_early = self._begun
         async with self._scanning:
             if self._latest[0] <= too_early:
-                number = self._begun = self._begun + 1
+                self._begun += 1
+                number = self._begun
                 self._latest = number, await self._scan()
             return self._latest[1]
 
@@ -177,9 +178,10 @@ class LockQueues:
         Raises `DeadlineExceeded` at `until`, a time on the event loop's clock, and `Unavailable` if the Store
         fails before the request is queued. Once the request is queued, Store outages are waited out.
         """
-        if (askers := self._askers.get(spec.path)) is None:
-            askers = self._askers[spec.path] = _Requesters(partial(self.requests, spec))
-        askers.count += 1
+        requesters = self._askers.get(spec.path)
+        if requesters is None:
+            requesters = self._askers[spec.path] = _Requesters(partial(self.requests, spec))
+        requesters.count += 1
         try:
             return await within(self._acquire(spec, owner, mark), until, lambda: _not_free(spec))
         except DeadlineExceeded as error:
@@ -191,8 +193,8 @@ class LockQueues:
             ) from error
         finally:
             self._behind_own.discard(owner)
-            askers.count -= 1
-            if not askers.count:
+            requesters.count -= 1
+            if not requesters.count:
                 del self._askers[spec.path]
 
     async def release(self, spec: QueueSpec, lease: Lease) -> None:

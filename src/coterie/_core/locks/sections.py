@@ -85,7 +85,8 @@ async def end_section(lease: Lease, *, well: bool) -> None:
     """
     if lease.section is None:
         return
-    (execution, section), lease.section = lease.section, None
+    execution, section = lease.section
+    lease.section = None
     execution.leave(section)
     if well and not execution.is_over:
         async with RecordedStep(execution, OperationId(f"release {section.lock}")) as step:

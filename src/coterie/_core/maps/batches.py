@@ -26,9 +26,8 @@ async def read_many(store: Store, keys: Sequence[V], read: Callable[[V], Awaitab
     """
     if len(keys) > 1 and store.guarantees.scope is SharingScope.NETWORK:
         return await concurrently(read, keys)
-    return [
-        await mark_not_applied(read(key)) for key in keys
-    ]  # Creating a task would cost more than the read.
+    # Creating a task would cost more than the read.
+    return [await mark_not_applied(read(key)) for key in keys]
 
 
 async def concurrently(read: Callable[[V], Awaitable[T]], keys: Sequence[V]) -> list[T]:

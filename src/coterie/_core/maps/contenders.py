@@ -1,6 +1,6 @@
 """The retry loop of one transaction, or of one `update`, until it commits.
 
-    with Contender(store, entropy, lines, step) as contender:
+    with Contender(store, entropy, queues, step) as contender:
         while draft := await contender.next_draft():
             ...  # Run the user's code on the draft, and commit it. Return if that succeeds.
 
@@ -137,15 +137,15 @@ class _Attempt(MemberDraft):
         self._stop_clock()
         self.leave()
         self.retry_state.keys = keys = list(self.reads)
-        lost_for: Collection[str] = ()
+        conflicting: Collection[str] = ()
         if self._shared_turn is not None and self._shared_turn.round is not None:
-            lost_for = self._shared_turn.round.hot
+            conflicting = self._shared_turn.round.hot
         else:
             self.retry_state.lost += 1
             if self.retry_state.lost > 1:  # Most conflicts do not recur, and are not worth a wait queue.
                 now = await read_many(self.store, keys, partial(Draft.fetch, self))
-                lost_for = changed(self.reads, dict(zip(keys, now, strict=True)))
-        return [key for key in keys if key in lost_for or self._queues.is_hot(key)]
+                conflicting = changed(self.reads, dict(zip(keys, now, strict=True)))
+        return [key for key in keys if key in conflicting or self._queues.is_hot(key)]
 
     def _stop_clock(self) -> None:
         if not self._has_run:

@@ -166,12 +166,12 @@ class Expiry:
     async def _sweep(self) -> None:
         ports = self._ports
         pause_s = _POLL_S
-        rests = 0
+        polls_to_skip = 0
         next_at = math.inf
         while self._polls_left:
             await asyncio.sleep(pause_s * (0.5 + ports.entropy.random() / 2))
-            if rests and not self._is_writing and self._clock.time() < next_at:
-                rests -= 1
+            if polls_to_skip and not self._is_writing and self._clock.time() < next_at:
+                polls_to_skip -= 1
                 continue
             was_writing = self._is_writing
             self._is_writing = False
@@ -179,7 +179,7 @@ class Expiry:
             due = await self._timers.due(_PAGE)
             has_timers = bool(due.entries) or due.next_at < math.inf
             # Don't skip polls while a new timer's commit may be in flight, or a due timer may set another.
-            rests = _MAX_SKIPS if has_timers and not (was_writing or due.entries) else 0
+            polls_to_skip = _MAX_SKIPS if has_timers and not (was_writing or due.entries) else 0
             next_at = due.next_at
             # Some engines list every key to serve a scan, so poll less often when scans are slow.
             pause_s = _POLL_S * min(30, max(1, 10 * (ports.clock.monotonic() - began)))

@@ -50,8 +50,9 @@ _LONGEST_TURN_S = 30.0
 _IDLE_S = 0.1
 _MAX_UNCONTENDED_ROUNDS = 8
 """Drop a wait queue after this many rounds without contention, or after `_IDLE_S` without any round."""
-_POLL_S, _POLL_ATTEMPTS = 0.1, 16
-"""A process polls for tickets once this many seconds have passed and it has made this many attempts."""
+_POLL_S = 0.1
+_POLL_ATTEMPTS = 16
+"""A process polls for tickets once `_POLL_S` seconds have passed and it has made this many attempts."""
 _LOSSES = 3
 """A slow transaction takes a ticket after this many conflicts, and a fast one after twice as many."""
 
@@ -148,9 +149,9 @@ class _Round(Step):
         written = {*(put.key for put in part.puts), *part.deletes, *(fence.name for fence in part.fences)}
         # The Store checks before it writes, so it would miss a condition that an earlier member breaks.
         clashes = not self._written.isdisjoint((*written, *(check.key for check in part.checks)))
-        beside = sum(map(size_of, self._parts)) + size_of(part)
-        size = sum(len(put.value) for each in (*self._parts, part) for put in each.puts)
-        self.is_full = bool(self.members) and (clashes or not self.group.fits(draft, beside, size))
+        step_keys = sum(map(size_of, self._parts)) + size_of(part)
+        step_bytes = sum(len(put.value) for each in (*self._parts, part) for put in each.puts)
+        self.is_full = bool(self.members) and (clashes or not self.group.fits(draft, step_keys, step_bytes))
         if self.is_full or not self.group.add(draft):
             return False
         self.members.append(turn.retry_state)
@@ -360,6 +361,7 @@ class _WaitQueue:
         if current.hot and self._is_quick:
             self._queues.merge(self)
         if has_won and self._contending_processes:
+            # Decay the estimate, and pause so that the other processes can commit.
             self._contending_processes = (
                 self._contending_processes * 0.8 if self._contending_processes > 0.2 else 0.0
             )

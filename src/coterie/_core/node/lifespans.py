@@ -55,9 +55,8 @@ async def _on_threads(generator: Callable[[], Iterator[object]]) -> AsyncIterato
     try:
         yield
     finally:
-        await run_in_own_thread(
-            manager.__exit__, None, None, None
-        )  # The node's own threads may all be stuck.
+        # The threads that run user code may all be stuck.
+        await run_in_own_thread(manager.__exit__, None, None, None)
 
 
 class LifespanBlock(Block):

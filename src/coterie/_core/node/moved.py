@@ -77,7 +77,7 @@ def _rebased(commit: Commit, base: int) -> Commit:
     if not base or not (commit.checks or commit.ranges):
         return commit
     for check in commit.checks:
-        if ABSENT != check.version <= base:
+        if check.version != ABSENT and check.version <= base:
             raise Conflict(f"{check.key!r} has another version: {check.version} {_BEFORE}")
     checks = (Check(each.key, max(each.version - base, ABSENT)) for each in commit.checks)
     ranges = (replace(each, revision=max(each.revision - base, 0)) for each in commit.ranges)
@@ -129,7 +129,7 @@ class MovedStore:
             raise
 
     async def hosts(self, branch: Branch) -> bool:
-        """Implement `Host.hosts` by asking the wrapped Store."""
+        """Implement `HostingStore.hosts` by asking the wrapped Store."""
         return await is_host(self._inner, branch)
 
     def watch(self, prefix: str) -> Watch:

@@ -97,7 +97,8 @@ async def _open_ports(
     opening: OpenEngines = connect
     for extension in app.extensions if node else ():
         opening = extension.opening(app, config, entropy, opening)
-    return build(**(await opening(stack))._asdict())
+    engines = await opening(stack)
+    return build(**engines._asdict())
 
 
 def _open_network(app: Extensible, config: NodeConfig, clock: Clock, entropy: Entropy) -> Network:

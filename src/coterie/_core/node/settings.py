@@ -74,7 +74,7 @@ def configured(app: Extensible, config: NodeConfig) -> NodeConfig:
 
 
 def resolve(
-    command_line: Mapping[str, Any],
+    command_line: Mapping[str, object],
     environ: Mapping[str, str],
     directory: Path | None = None,
     *,
@@ -110,9 +110,9 @@ def resolve(
 
 def _find(
     option: Option,
-    command_line: Mapping[str, Any],
+    command_line: Mapping[str, object],
     environ: Mapping[str, str],
-    file: Mapping[str, Any],
+    file: Mapping[str, object],
     path: Path,
 ) -> Setting:
     if command_line.get(option.name) is not None:
@@ -134,7 +134,7 @@ def _find(
 
 
 def _build(
-    kind: type[Settings], settings: Mapping[str, Setting], file: Mapping[str, Any], path: Path
+    kind: type[Settings], settings: Mapping[str, Setting], file: Mapping[str, object], path: Path
 ) -> Settings:
     """Return the settings of an extension. Fields without an option come from the file alone."""
     values = {name: settings[name].value for name in options_of(kind)}
@@ -156,13 +156,15 @@ def _with_sources(error: InvalidConfiguration, settings: Mapping[str, Setting]) 
 
 
 def _secret_file(
-    option: Option, environ: Mapping[str, str], file: Mapping[str, Any], path: Path
+    option: Option, environ: Mapping[str, str], file: Mapping[str, object], path: Path
 ) -> Path | None:
     """Return the path of the file that holds a setting's value, or None if no such file is configured."""
     if not option.file_key:
         return None
     keys = (option.name, option.file_key)
-    given = {key: environ[variable] for key in keys if (variable := f"COTERIE_{key.upper()}") in environ}
+    given: dict[str, object] = {
+        key: environ[variable] for key in keys if (variable := f"COTERIE_{key.upper()}") in environ
+    }
     given = given or {key: file[key] for key in keys if key in file}
     if len(given) > 1:
         raise InvalidConfiguration(f"{' and '.join(given)} are both set", hint="keep one")
@@ -193,7 +195,7 @@ def _parsed(option: Option, value: object, source: str) -> object:
     return value
 
 
-def _table(file: Mapping[str, Any], name: str, path: Path) -> Mapping[str, Any]:
+def _table(file: Mapping[str, object], name: str, path: Path) -> Mapping[str, object]:
     table = file.get(name, {})
     if not isinstance(table, Mapping):
         raise InvalidConfiguration(f"{path}: {name} must be a table, not {table!r}", hint=f"[{name}]")
@@ -202,10 +204,10 @@ def _table(file: Mapping[str, Any], name: str, path: Path) -> Mapping[str, Any]:
 
 def read_file(
     path: Path, extensions: Sequence[type[Extension]] = (), *, strict: bool = True
-) -> Mapping[str, Any]:
+) -> Mapping[str, object]:
     """Read `coterie.toml` into a flat mapping. The gateway's remaining keys stay under `"gateway"`."""
     try:
-        content: dict[str, Any] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))
+        content: dict[str, object] = msgspec.toml.decode(path.read_bytes().removeprefix(codecs.BOM_UTF8))
     except FileNotFoundError:
         return {}
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:

@@ -339,7 +339,8 @@ def validate_prefix(prefix: str) -> None:
     if type(prefix) is not str:
         raise InvalidArgument(f"a prefix must be a str, not {prefix!r}")
     try:
-        prefix.isascii() or prefix.encode()
+        if not prefix.isascii():
+            prefix.encode()
     except UnicodeEncodeError as error:
         raise InvalidArgument(f"the prefix {prefix!r} is not valid Unicode: {error.reason}") from None
 

@@ -12,7 +12,7 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from contextvars import Context
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -142,7 +142,7 @@ class Workers:
         self._idle: list[_Worker] = []
         self._template: _Template | None = None
         self._template_lock = asyncio.Lock()
-        self._template_tasks: set[asyncio.Task[Any]] = set()
+        self._template_tasks: set[asyncio.Task[object]] = set()
         self._last_used = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -187,8 +187,9 @@ class Workers:
             self._kill(worker)
             raise
         if reply is None:
+            exit_code = await self._kill(worker)
             raise RemoteError(
-                f"the worker process of {job.declared.name} {_describe_exit(await self._kill(worker))}",
+                f"the worker process of {job.declared.name} {_describe_exit(exit_code)}",
                 outcome=Outcome.UNKNOWN,
             )
         if reply.is_last:
@@ -199,7 +200,10 @@ class Workers:
 
     async def _free_worker(self, job: Job) -> _Worker:
         while not self._idle or not self._idle[-1].can_take(job):
-            await (self._kill(self._idle.pop()) if self._idle else self._exclusively(self._fork()))
+            if self._idle:
+                await self._kill(self._idle.pop())
+            else:
+                await self._exclusively(self._fork())
         return self._idle.pop()
 
     def _exclusively(self, work: Awaitable[T]) -> asyncio.Future[T]:

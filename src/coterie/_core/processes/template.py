@@ -66,12 +66,16 @@ def main() -> None:
     control.sendall(framed(""))
     workers: set[int] = set()
     try:
-        while (received := socket.recv_fds(control, NUMBER.size, 1))[0]:
-            if pid := NUMBER.unpack(received[0])[0]:
+        while True:
+            command, descriptors, _, _ = socket.recv_fds(control, NUMBER.size, 1)
+            if not command:
+                break
+            pid = NUMBER.unpack(command)[0]
+            if pid:
                 workers.remove(pid)
                 control.sendall(NUMBER.pack(_kill(pid)))
             else:
-                pid = _fork(control, received[1][0])
+                pid = _fork(control, descriptors[0])
                 workers.add(pid)
                 control.sendall(NUMBER.pack(pid))
     finally:

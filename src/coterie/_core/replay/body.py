@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, NoReturn, TypeVar, cast
@@ -52,7 +52,7 @@ class Continue(BaseException):
 class Ended(msgspec.Struct, frozen=True):
     """The outcome of a body: a `value` or an `error`. After `continue_as_new`, the value is a `Continue`."""
 
-    value: Any = None
+    value: object = None
     error: BaseException | None = None
     raised: BaseException | None = None
     """What the body has raised. If that is an exception group, `error` is its first error."""
@@ -81,7 +81,7 @@ class Body:
 
     def __init__(
         self,
-        function: Callable[[], Coro[Any]],
+        function: Callable[[], Coro[object]],
         *,
         node: str,
         run: RunRecord,
@@ -119,8 +119,8 @@ class Body:
         self.positions: Positions = positions
         self._turn = 0  # How many records the body has received.
         self._waiters: dict[str, asyncio.Future[Any] | Timer] = {}
-        self._must_await: list[tuple[str, Coro[Any]]] = []
-        self._leftovers: list[asyncio.Task[Any]] = []
+        self._must_await: list[tuple[str, Coro[object]]] = []
+        self._leftovers: list[asyncio.Task[object]] = []
         context = copy_context()
         context.run(CURRENT.set, Call(node, _NoHandles(self.logs), execution=self))
         with self.loop.advance(run.progress.began):
@@ -143,7 +143,7 @@ class Body:
         """Return the steps to undo, most recent first."""
         return list(reversed(self.undoable.values()))
 
-    def answer(self, call: Recorded, at: float, value: Any, error: BaseException | None) -> None:
+    def answer(self, call: Recorded, at: float, value: object, error: BaseException | None) -> None:
         """Complete an open call at the time `at`, and run the body until it waits again."""
         del self.open[call.position]
         self._changed.pop(call.position, None)
@@ -190,7 +190,7 @@ class Body:
             self.failures.add_cleanup(passing)
         return coroutine
 
-    def refuse(self, why: str) -> Coro[Any]:
+    def refuse(self, why: str) -> Coro[object]:
         """Park the run, and return a coroutine that never finishes."""
         never = self.loop.fail(why)
         return self.expect_await("", _call(lambda: never))
@@ -225,7 +225,7 @@ class Body:
         if call.position in self.undoable and call.position not in self.open:
             await self._wait_for(UndoCall(call.position, f"undo {call.name}", call))
 
-    async def receive(self, signal: SignalType, timeout_s: float | None) -> Any:
+    async def receive(self, signal: SignalType, timeout_s: float | None) -> object:
         """Wait for a signal."""
         position = self.positions.of_wait(signal.name)
         return await self._wait_for(WaitCall(position, f"signal {signal.name}", signal, timeout_s))
@@ -391,11 +391,11 @@ def body_here(what: str) -> Body:
     return body
 
 
-async def _call(function: Callable[[], Any]) -> Any:
+async def _call(function: Callable[[], Awaitable[R]]) -> R:
     return await function()
 
 
-def _is_unstarted(coroutine: Coro[Any]) -> bool:
+def _is_unstarted(coroutine: Coro[object]) -> bool:
     return inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
 
 

@@ -35,7 +35,7 @@ Coro: TypeAlias = Coroutine[Any, Any, R]
 class Arguments(msgspec.Struct, frozen=True):
     """The arguments for a step or for its undo."""
 
-    positional: tuple[Any, ...]
+    positional: tuple[object, ...]
     keywords: dict[str, Any]
     clients: tuple[object, ...] = ()
     """The arguments bound by a `partial` that are not plain values. They cannot be copied or encoded."""
@@ -54,7 +54,7 @@ class ResultCodec(Protocol):
     @property
     def type(self) -> object: ...
     def encode(self, value: Any, /) -> bytes: ...
-    def decode(self, encoded: bytes, /) -> Any: ...
+    def decode(self, encoded: bytes, /) -> object: ...
 
 
 class StepCall(msgspec.Struct, kw_only=True, eq=False):
@@ -63,7 +63,7 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     position: str = ""
     """The step's key in the journal, assigned when the body awaits the step. See `Positions`."""
     name: str
-    function: Callable[..., Any]
+    function: Callable[..., object]
     arguments: Arguments
     digests: tuple[bytes, ...]
     """Digests of the step's name, key and arguments. A replay must match the first or the last digest."""
@@ -130,7 +130,7 @@ Recorded: TypeAlias = StepCall | SleepCall | WaitCall | UndoCall
 """Any call that ends with a record in the journal."""
 
 
-def digest(what: str, arguments: Any) -> bytes:
+def digest(what: str, arguments: object) -> bytes:
     """Return a digest of arguments; raise `InvalidArgument` if they cannot be encoded."""
     try:
         return canonical_digest(arguments)

@@ -181,11 +181,11 @@ class WorkflowDefinition(Generic[P, R]):
         """Return how many inputs have failed, if `value` is the result of a chunk of a batch."""
         return 0
 
-    def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    def encode_call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
         """Encode the arguments of a call for storage; raise `InvalidArgument` if they do not fit."""
         return self._encode(self._bind(args, kwargs))
 
-    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def _bind(self, args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, object]:
         # A fast path for the usual case.
         if not kwargs and len(args) == self._positional == len(self._defaults):
             return dict(zip(self._defaults, args, strict=True))
@@ -200,7 +200,7 @@ class WorkflowDefinition(Generic[P, R]):
             )
             raise InvalidArgument(f"the {self.kind} {self.name}: {error}", hint=hint) from None
 
-    def _encode(self, given: dict[str, Any]) -> bytes:
+    def _encode(self, given: dict[str, object]) -> bytes:
         try:
             encoded = self.arguments.encode(self.arguments.type(**given))
         except UNENCODABLE as error:

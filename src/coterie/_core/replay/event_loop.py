@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from concurrent.futures import Executor
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, Never, TypeVar, TypeVarTuple
 
 from ..concurrency.patches import freeze_garbage_at_exit
 from ..runs.exceptions import MustPark
@@ -112,10 +112,10 @@ class _Handle:
     """A scheduled callback. asyncio's own handles would hide the callback's errors from the loop."""
 
     def __init__(
-        self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
+        self, callback: Callable[..., object], args: tuple[object, ...], context: Context | None
     ) -> None:
         self.callback: Callable[..., object] | None = callback
-        self.args: tuple[Any, ...] = args
+        self.args: tuple[object, ...] = args
         self.context: Context = copy_context() if context is None else context
         self.repeats = 0
 
@@ -170,10 +170,10 @@ class DeterministicLoop(_WithoutIO):
     def __init__(self, now: float) -> None:
         self.programming_error: MustPark | None = None
         """The first programming error in the workflow's code. Once it is set, the loop runs nothing more."""
-        self.tasks: dict[asyncio.Task[Any], Context] = {}
+        self.tasks: dict[asyncio.Task[object], Context] = {}
         """The unfinished tasks. Strong references keep garbage collection from affecting the outcome."""
         self.has_cancelled_a_task: bool = False
-        self.last_finished: asyncio.Task[Any] | None = None
+        self.last_finished: asyncio.Task[object] | None = None
         """The task that has returned or raised most recently."""
         self.new_timers: list[Timer] = []
         """The timers that the loop's owner has not collected yet."""
@@ -182,7 +182,7 @@ class DeterministicLoop(_WithoutIO):
         self.outer: asyncio.AbstractEventLoop | None = None
         """The loop from which `advance` was last called. The simulator uses it to find the current host."""
         self._now = now
-        self._generators: list[tuple[AsyncGenerator[Any, Any], Context]] = []
+        self._generators: list[tuple[AsyncGenerator[object, Never], Context]] = []
         self._closing: list[object] = []
         """The generators that were asked to close. A generator that ignores this must never be resumed."""
         self._ready: deque[_Handle] = deque()
@@ -242,14 +242,17 @@ class DeterministicLoop(_WithoutIO):
         if not (self.tasks or self._generators or self._closing):
             return
         with self.advance(self._now):
-            ended: list[asyncio.Task[Any]] = []
-            stubborn: list[asyncio.Task[Any]] = []
+            ended: list[asyncio.Task[object]] = []
+            stubborn: list[asyncio.Task[object]] = []
             for _ in range(len(self.tasks) + len(self._generators) + _MAX_NEW_TASKS):
                 is_generator = not self.tasks
                 if is_generator and not self.close_next_generator():
                     break
                 task, context = self.tasks.popitem()
-                (ended if self._unwind(task, context, start=is_generator) else stubborn).append(task)
+                if self._unwind(task, context, start=is_generator):
+                    ended.append(task)
+                else:
+                    stubborn.append(task)
             if alive := [*stubborn, *self.tasks, *filter(_is_unfinished, self._closing)]:
                 _abandon(alive)
                 self._ready.clear()  # Any callback might resume an abandoned coroutine.
@@ -258,7 +261,7 @@ class DeterministicLoop(_WithoutIO):
             for task in ended:  # anyio refers to a task until the task's done callbacks have run.
                 task.cancel()
 
-    def _unwind(self, task: asyncio.Task[Any], context: Context, *, start: bool) -> bool:
+    def _unwind(self, task: asyncio.Task[object], context: Context, *, start: bool) -> bool:
         """Raise `Unloaded` at each `await` of a task until it ends. Return False if it does not."""
         coroutine: Any = task.get_coro()
         _enter_task(self, task)
@@ -292,7 +295,7 @@ class DeterministicLoop(_WithoutIO):
             waiting = len(ready)
             try:
                 handle.context.run(callback, *handle.args)
-            except (Exception, SystemExit, MustPark) as error:  # noqa: BLE001 - nobody has asked the node to end
+            except (Exception, SystemExit, MustPark) as error:  # noqa: BLE001 - a body must not stop the node
                 self.fail(f"the body raised {type(error).__name__}: {error}", error)
             if len(ready) > waiting and ready[-1].callback == callback:
                 ready[-1].repeats = (handle.repeats + 1) % _MAX_REPEATS
@@ -300,20 +303,20 @@ class DeterministicLoop(_WithoutIO):
                     self._polling.append(ready.pop())
         self.fail("the body spins without waiting for a step, a timer or a signal")
 
-    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[object]) -> None:
         self.tasks.pop(task, None)
         if task.cancelled():
             self.has_cancelled_a_task = True
         else:
             self.last_finished = task
 
-    def _hold_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+    def _hold_generator(self, generator: AsyncGenerator[object, Never]) -> None:
         self._generators.append((generator, copy_context()))
 
     # Methods for asyncio. The signatures are those of `AbstractEventLoop`, with this module's handles.
 
     def call_soon(  # type: ignore[override]
-        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+        self, callback: Callable[..., object], *args: object, context: Context | None = None
     ) -> _Handle:
         handle = _Handle(callback, args, context)
         if _get_running_loop() is self:
@@ -326,7 +329,7 @@ class DeterministicLoop(_WithoutIO):
         return handle
 
     def call_at(  # type: ignore[override]
-        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+        self, when: float, callback: Callable[..., object], *args: object, context: Context | None = None
     ) -> Timer:
         timer = Timer(callback, args, context)
         timer.deadline = when
@@ -334,12 +337,12 @@ class DeterministicLoop(_WithoutIO):
         return timer
 
     def call_later(  # type: ignore[override]
-        self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+        self, delay: float, callback: Callable[..., object], *args: object, context: Context | None = None
     ) -> Timer:
         return self.call_at(self._now + delay, callback, *args, context=context)
 
     def create_task(  # type: ignore[override]
-        self, coro: Coroutine[Any, Any, T], *, context: Context | None = None, **options: Any
+        self, coro: Coroutine[Any, Any, T], *, context: Context | None = None, **options: object
     ) -> asyncio.Task[T]:
         context = copy_context() if context is None else context
         task = _Task(coro, self, context=context, **options)
@@ -383,7 +386,7 @@ class DeterministicLoop(_WithoutIO):
             )
 
 
-async def _close(generator: AsyncGenerator[Any, Any]) -> None:
+async def _close(generator: AsyncGenerator[object, Never]) -> None:
     await generator.aclose()
 
 

@@ -61,9 +61,8 @@ class Positions:
             (self._recorded[at].delay_s, n, at) for n, at in enumerate(positions) if at in self._recorded
         )
         if [delay for delay, _, _ in recorded] == sorted(delays):
-            for index, (_, _, at) in zip(
-                sorted(range(len(delays)), key=delays.__getitem__), recorded, strict=True
-            ):
+            indexes_by_delay = sorted(range(len(delays)), key=delays.__getitem__)
+            for index, (_, _, at) in zip(indexes_by_delay, recorded, strict=True):
                 positions[index] = at
         return positions
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
 
 from ..effects import StepRecord, deserialize_error
 from ..effects.error_registry import ErrorRegistry
@@ -187,7 +186,7 @@ class Replayer:
             self.mismatch = position if detail.is_start and self.body.programming_error is None else ""
 
 
-def _result(call: Recorded, record: StepRecord) -> Any:
+def _result(call: Recorded, record: StepRecord) -> object:
     try:
         if isinstance(call, StepCall):
             return call.result.decode(record.result)

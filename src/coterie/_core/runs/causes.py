@@ -27,7 +27,7 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     traceback: str = ""
     """The end of the traceback. Empty if nothing was raised, as for a cancellation or a crashed worker."""
     preserved: bytes = b""
-    """The result of `preserve_error`, for a body. In a run's outcome, the payload codec has encoded it."""
+    """The serialized exception, to raise in a body. In a run's outcome, the payload codec has encoded it."""
 
     @classmethod
     def of(cls, failure: Failure) -> Cause:

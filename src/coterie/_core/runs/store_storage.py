@@ -62,7 +62,7 @@ def after_all_under(prefix: str, segment: str) -> str:
 
 
 class StoreStorage:
-    """A `RunStorage`, which documents the methods."""
+    """Implements `RunStorage`, which documents the methods."""
 
     def __init__(self, store: Store, keys: RunKeys) -> None:
         self._store = store

@@ -32,7 +32,7 @@ def open_storage(engine: object, store: Store, app: str) -> RunStorage:
 
 
 class TableStorage:
-    """A `RunStorage`, which documents the methods."""
+    """Implements `RunStorage`, which documents the methods."""
 
     def __init__(self, table: RunTable, app: str) -> None:
         self.table: RunTable = table

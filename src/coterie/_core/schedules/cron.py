@@ -160,7 +160,9 @@ class Cron(msgspec.Struct, frozen=True):
         last = LAST in days and day.day == calendar.monthrange(day.year, day.month)[1]
         by_date = day.day in days or last
         by_weekday = day.isoweekday() % 7 in weekdays
-        return by_date or by_weekday if self.either_day else by_date and by_weekday
+        if self.either_day:
+            return by_date or by_weekday
+        return by_date and by_weekday
 
     def _moment(self, local: datetime) -> float:
         """Return the timestamp at which the local time first equals `local`, or the clock jumps past it."""
@@ -168,12 +170,16 @@ class Cron(msgspec.Struct, frozen=True):
         moment = first.timestamp()
         if self.at(moment).replace(tzinfo=None) == local:
             return moment
+        # The clock skips this time. Find the moment of the jump by binary search.
         before = first.replace(fold=1).timestamp()
         after = moment
         old = self.at(before).utcoffset()
         while after - before > 1:
             middle = (before + after) // 2
-            before, after = (middle, after) if self.at(middle).utcoffset() == old else (before, middle)
+            if self.at(middle).utcoffset() == old:
+                before = middle
+            else:
+                after = middle
         return after
 
     def _no_such_day(self) -> InvalidConfiguration:

@@ -257,7 +257,7 @@ class Schedule(Synchronous):
         """Return the initial record, to be used when the Store has none yet."""
         return ScheduleRecord(tick=now)
 
-    def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[Any, ...], dict[str, Any]]:
+    def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[object, ...], dict[str, object]]:
         """Return the `Starter` of a tick's run, with the positional and keyword arguments to pass."""
         workflow = self.workflow
         time = time_of(tick)
@@ -265,7 +265,8 @@ class Schedule(Synchronous):
             key = hashlib.blake2b(self.name.encode(), digest_size=8).hexdigest() if workflow.queue else ""
             return workflow.options(id=time, key=key), (tick,), {}
         starter = workflow.options(id=time if self.name == workflow.base else f"{self.name}:{time}")
-        return starter, (datetime.fromtimestamp(tick, UTC),) if self._takes_tick else (), {}
+        args = (datetime.fromtimestamp(tick, UTC),) if self._takes_tick else ()
+        return starter, args, {}
 
     async def draft_tick(self, draft: Draft, tick: float) -> TickRecord:
         """Add the start of a tick's run to `draft`. If the start is refused, return a failed tick."""

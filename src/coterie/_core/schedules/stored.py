@@ -118,7 +118,7 @@ class StoredSchedule(Schedule):
     def first_record(self, now: float) -> ScheduleRecord:
         raise NotFound(f"the schedule {self.name!r} was removed")
 
-    def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[Any, ...], dict[str, Any]]:
+    def call_for(self, tick: float) -> tuple[Starter[..., Any], tuple[object, ...], dict[str, object]]:
         return self.workflow.options(id=f"{self.id}@{time_of(tick)}"), (), self.arguments
 
     def _check_parameters(self) -> bool:
@@ -341,7 +341,8 @@ class StoredRunners:
         try:
             definition = b"" if record is None else read_record(record).definition
             if definition and running is not None and running.definition == definition:
-                self._running[id_], running = running, None
+                self._running[id_] = running
+                running = None  # The definition is unchanged, so its runner must not be cancelled below.
             elif definition:
                 schedule = StoredSchedule(self._workflow, id_, definition)
                 schedule.arguments  # noqa: B018 - it raises if they are for another version of the program

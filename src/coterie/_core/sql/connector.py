@@ -70,7 +70,7 @@ class OwnSql(Sql, Protocol):
         """Return a context manager for a transaction, which commits unless the `with` block raises."""
         ...
 
-    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    def call(self, function: Callable[..., object], args: Sequence[object], kwargs: dict[str, object]) -> Any:
         """Call the application's function inside the transaction, then flush its pending changes."""
         ...
 

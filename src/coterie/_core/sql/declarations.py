@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, overload
 
 from ..kernel.declarations import Declarations
 
@@ -27,7 +27,9 @@ class TablesDeclarations(Declarations):
     def sqlalchemy(
         self, engine: AsyncEngine, metadata: MetaData | None = None, *, name: str = "main"
     ) -> AsyncTables[AsyncSession]: ...
-    def sqlalchemy(self, engine: Any, metadata: Any = None, *, name: str = "main") -> Any:
+    def sqlalchemy(
+        self, engine: Engine | AsyncEngine, metadata: MetaData | None = None, *, name: str = "main"
+    ) -> Tables[Session] | AsyncTables[AsyncSession]:
         """Declare the database behind a SQLAlchemy engine: PostgreSQL, MySQL, MariaDB or SQLite.
 
             db = app.sqlalchemy(engine, Base.metadata)
@@ -43,4 +45,6 @@ class TablesDeclarations(Declarations):
         if metadata is not None:
             add_tables(metadata)
         connector = Alchemy(engine)
-        return (AsyncTables if connector.is_async else Tables)(self, name, connector)
+        if connector.is_async:
+            return AsyncTables(self, name, connector)
+        return Tables(self, name, connector)

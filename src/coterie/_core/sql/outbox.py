@@ -103,7 +103,7 @@ def lane_of(name: str) -> str:
 
 
 def checked_start(
-    authorize: Authorize, starter: Starter[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    authorize: Authorize, starter: Starter[..., Any], args: tuple[object, ...], kwargs: dict[str, object]
 ) -> Start:
     """Authorize and encode a start without the engine. Raises the same errors as `task.start`."""
     workflow = starter.workflow
@@ -160,8 +160,8 @@ def of_message(hook: PayloadHook, message: Serialized) -> OutboxRow:
 
 def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str) -> OutboxRow:
     token = _entropy().secret(16).hex()
-    letter = _RowBody(name, hook.encode(_encode(content)), forwarded_metadata().context)
-    return OutboxRow(token, lane_of(ordered_by or token), subject, _encode(letter))
+    envelope = _RowBody(name, hook.encode(_encode(content)), forwarded_metadata().context)
+    return OutboxRow(token, lane_of(ordered_by or token), subject, _encode(envelope))
 
 
 def _entropy() -> Entropy:
@@ -184,20 +184,20 @@ def is_plain_start(hook: PayloadHook, body: bytes) -> bool:
 
 def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
     """Add a row's action to `draft`, on behalf of the sender. Return the path of the row's run, if any."""
-    letter = _read_body(body)
-    content = _read_content(runtime.app.payload_hook.decode(letter.content))
-    before = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(letter.context)))
+    envelope = _read_body(body)
+    content = _read_content(runtime.app.payload_hook.decode(envelope.content))
+    before = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(envelope.context)))
     try:
-        with resumed(letter.context):
+        with resumed(envelope.context):
             if isinstance(content, _Message):
-                destination = runtime.app.state(Destinations).get(letter.name)
+                destination = runtime.app.state(Destinations).get(envelope.name)
                 if destination is None:
-                    raise NotFound(f"this version of the program declares no {letter.name}")
+                    raise NotFound(f"this version of the program declares no {envelope.name}")
                 destination.restore(content.payload).stage(draft)
                 return ""
-            workflow = runtime.app.declared(Workflow).get(letter.name)
+            workflow = runtime.app.declared(Workflow).get(envelope.name)
             if workflow is None:
-                raise NotFound(f"this version of the program declares no workflow {letter.name!r}")
+                raise NotFound(f"this version of the program declares no workflow {envelope.name!r}")
             if isinstance(content, _Start):
                 return _stage_start(draft, workflow, content).path
             run = Handle(workflow, content.id)

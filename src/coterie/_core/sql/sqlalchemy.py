@@ -127,7 +127,7 @@ class _Connection:
             )
         return connection.begin()
 
-    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: dict[str, object]) -> Any:
         if self._is_async:
             outer = _asyncio().AsyncSession(sync_session_class=lambda **_: _StepSession(self._connection))
             session: Session = outer.sync_session

@@ -88,7 +88,7 @@ class ResultFormat(Protocol):
 
     def encode(self, result: Any, /) -> bytes: ...
 
-    def decode(self, encoded: bytes, /) -> Any: ...
+    def decode(self, encoded: bytes, /) -> object: ...
 
 
 @dataclass
@@ -139,7 +139,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         app: Declarations,
         source: str,
         connector: Connector,
-        function: Callable[..., Any],
+        function: Callable[..., object],
         *,
         isolation: Isolation | None,
         idle_s: float,
@@ -153,9 +153,11 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
             wanted = "`async def`" if connector.is_async else "a plain `def`"
             raise InvalidConfiguration(f"on this database's engine, {self.__name__} must be {wanted}")
         signature = signature_of(function)
-        parameters = [*signature.parameters.values()][connector.takes_session :]
-        if len(parameters) == len(signature.parameters) and connector.takes_session:
-            raise InvalidConfiguration(f"{self.__name__} must take the session as its first argument")
+        parameters = list(signature.parameters.values())
+        if connector.takes_session:
+            if not parameters:
+                raise InvalidConfiguration(f"{self.__name__} must take the session as its first argument")
+            del parameters[0]
         self.__signature__: inspect.Signature = signature.replace(parameters=parameters)
         typed = [each.name for each in parameters if each.annotation is not each.empty]
         self.__annotations__: dict[str, Any] = {name: type_of(function, name) for name in (*typed, "return")}
@@ -374,9 +376,10 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
             if record is not None:
                 found = self._claim(sql, record, None)
                 if found is not None:
-                    if found == (None, None):
+                    result, failure = found
+                    if result is None and failure is None:
                         raise Diverged(f"{self.__name__} has committed by itself, and was then interrupted")
-                    return _read_cause(found[1]) if found[0] is None else hook.decode_result(found[0])
+                    return _read_cause(failure) if result is None else hook.decode_result(result)
             if record is None and self._connector.dialect is Dialect.POSTGRESQL:
                 sql.execute(f"SELECT {_LIMIT_IDLING}", idle_ms=self._idle_ms)
             with self._detect_idle_abort(time):
@@ -430,7 +433,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
                 ) from error
             raise
 
-    def _encoded(self, result: Any) -> bytes:
+    def _encoded(self, result: R) -> bytes:
         try:
             encoded = self._result.encode(result)
             copy = self._result.decode(encoded)

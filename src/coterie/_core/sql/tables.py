@@ -89,12 +89,14 @@ class BaseTables:
     async def _relay(self, _lease: object) -> NoReturn:
         await Relay(bound(TablesBinding, self.connector), self._wakers).run()
 
-    def _transaction(self, function: Any, isolation: Isolation | None, idle_s: float) -> Any:
+    def _transaction(
+        self, function: Callable[..., object] | None, isolation: Isolation | None, idle_s: float
+    ) -> Any:
         if isolation not in {None, *get_args(Isolation)}:
             raise InvalidConfiguration(f"isolation must be one of {get_args(Isolation)}, not {isolation!r}")
         Range(1, 86_400).number("idle_s of a transaction", idle_s)
 
-        def declare(function: Callable[..., Any]) -> SqlStep[..., Any]:
+        def declare(function: Callable[..., object]) -> SqlStep[..., Any]:
             step = SqlStep[..., Any](
                 self._app, self.source, self.connector, function, isolation=isolation, idle_s=idle_s
             )
@@ -102,7 +104,9 @@ class BaseTables:
 
         return declare if function is None else declare(function)
 
-    def _start(self, session: Any, run: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[Any]:
+    def _start(
+        self, session: object, run: object, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> Handle[Any]:
         starter = self._starter_of(run)
         start = checked_start(self._app.authorizer.enforce, starter, args, kwargs)
         self._insert_starts(session, [start])
@@ -110,12 +114,12 @@ class BaseTables:
             return DebouncedHandle(starter.workflow, start.id)
         return Handle(starter.workflow, start.id)
 
-    def start_with_new_id(self, session: Any, run: object, *args: object) -> None:
+    def start_with_new_id(self, session: object, run: object, *args: object) -> None:
         """Like `start`, for an id that the caller has just generated, and that needs no deduplication."""
         start = checked_start(self._app.authorizer.enforce, self._starter_of(run), args, {})
         self._insert_starts(session, [replace(start, is_unique=True)])
 
-    def _start_many(self, session: Any, run: object, many: Iterable[object]) -> list[Handle[Any]]:
+    def _start_many(self, session: object, run: object, many: Iterable[object]) -> list[Handle[Any]]:
         starter = self._starter_of(run)
         if starter.chosen.id:
             raise InvalidArgument("start_many generates an id for each run", hint="to choose ids, call start")
@@ -149,7 +153,7 @@ class BaseTables:
         if workflow.presence is not self._app.presence:
             raise InvalidArgument(f"{workflow!r} is not declared by the app {self._app.name!r}")
 
-    def _insert_starts(self, session: Any, starts: Sequence[Start]) -> None:
+    def _insert_starts(self, session: object, starts: Sequence[Start]) -> None:
         if all(can_insert(start) for start in starts) and self._insert_runs(session, starts):
             return
         rows = [of_start(self._app.payload_hook, start) for start in starts]
@@ -159,7 +163,7 @@ class BaseTables:
         for row in rows:  # Together they may exceed the size limit of a statement.
             self._insert(session, [row])
 
-    def _insert_runs(self, session: Any, starts: Sequence[Start]) -> bool:
+    def _insert_runs(self, session: object, starts: Sequence[Start]) -> bool:
         """Insert runs into the engine's own table. Return False if this database is not the engine."""
         insertion = Insertion.REFUSED
 
@@ -172,18 +176,18 @@ class BaseTables:
                 insertion = self._direct.insert(self.connector.joined(session, after_commit), starts)
         return insertion is not Insertion.REFUSED
 
-    def _signal(self, session: Any, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
+    def _signal(self, session: object, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
         handle: Handle[Any] = unwrapped(run)
         self._check_declared(handle.workflow)
         self._insert(session, [of_signal(handle, message_of(signal, value, id_))])
 
-    def _add(self, session: Any, message: Staged) -> None:
+    def _add(self, session: object, message: Staged) -> None:
         serialized = message.serialize(self._app.authorizer.enforce)
         if self._app.state(Destinations).get(serialized.destination.address) is not serialized.destination:
             raise InvalidArgument(f"{serialized.destination!r} is not declared by the app {self._app.name!r}")
         self._insert(session, [of_message(self._app.payload_hook, serialized)])
 
-    def _insert(self, session: Any, rows: Sequence[OutboxRow]) -> None:
+    def _insert(self, session: object, rows: Sequence[OutboxRow]) -> None:
         values = ", ".join(_ROW.format(number) for number in range(len(rows)))
         parameters = {}
         for number, row in enumerate(rows):
@@ -230,7 +234,11 @@ class Tables(BaseTables, Generic[S]):
     @overload
     def transaction(self, *, isolation: Isolation | None = None, idle_s: float = 30.0) -> _Declaring[S]: ...
     def transaction(
-        self, function: Any = None, *, isolation: Isolation | None = None, idle_s: float = 30.0
+        self,
+        function: Callable[..., object] | None = None,
+        *,
+        isolation: Isolation | None = None,
+        idle_s: float = 30.0,
     ) -> Any:
         """Declare a function that takes a session, and whose changes to the tables commit exactly once.
 
@@ -289,7 +297,11 @@ class AsyncTables(BaseTables, Generic[S]):
         self, *, isolation: Isolation | None = None, idle_s: float = 30.0
     ) -> _DeclaringAsync[S]: ...
     def transaction(
-        self, function: Any = None, *, isolation: Isolation | None = None, idle_s: float = 30.0
+        self,
+        function: Callable[..., object] | None = None,
+        *,
+        isolation: Isolation | None = None,
+        idle_s: float = 30.0,
     ) -> Any:
         """Declare an `async def` that takes a session, and whose table changes commit exactly once."""
         return self._transaction(function, isolation, idle_s)

@@ -76,7 +76,9 @@ class Table(Generic[T]):
         `Store.commit`.
         """
         async for _ in Attempts(entropy):
-            _, before, version = await self.get(key) or (key, None, ABSENT)
+            row = await self.get(key)
+            before = None if row is None else row.value
+            version = ABSENT if row is None else row.version
             commit = self.put(key, change(before), expect=version)
             with suppress(Conflict):
                 await (send or self._store.commit)(commit)

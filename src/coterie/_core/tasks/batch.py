@@ -154,7 +154,9 @@ class Batch(Synchronous, Generic[R]):
         return initial
 
     async def _outcomes(self, *, strict: bool = False) -> AsyncIterator[list[Any]]:
-        runs, record, first = self._task.runs(), await self._record(), 0
+        runs = self._task.runs()
+        record = await self._record()
+        first = 0
         for number in itertools.count():
             if record.links <= number:
                 late = f"not all inputs of the batch {self._path} are stored; if their sender died, map again"
@@ -187,7 +189,8 @@ class Batch(Synchronous, Generic[R]):
         while (record := await self._record()).links <= links:
             if record.is_cancelled:
                 raise Cancelled(f"the batch {self._path} was cancelled")
-            await asyncio.sleep(backoff_s(polls := polls + 1, first_s=0.01, longest_s=1.0))
+            polls += 1
+            await asyncio.sleep(backoff_s(polls, first_s=0.01, longest_s=1.0))
         return record
 
     async def cancel(self) -> None:
@@ -198,7 +201,8 @@ class Batch(Synchronous, Generic[R]):
         runs = self._task.runs()
         async for _ in Attempts(runs.entropy):
             draft = Draft(runs.store)
-            record = self._accessible(runs, await draft.read(key := self._key(runs)))
+            key = self._key(runs)
+            record = self._accessible(runs, await draft.read(key))
             await draft.retain(key, encode(replace(record, is_cancelled=True)), runs.retention)
             if await runs.commit(draft, PLAIN) is not None:
                 break
@@ -215,20 +219,21 @@ class Batch(Synchronous, Generic[R]):
             await asyncio.gather(*map(cancel, part))
 
     async def submit(
-        self, chunks: Chunks, codec: Codec[Any], inputs: Iterable[Any], size: int | None, *, is_replay: bool
+        self, chunks: Chunks, codec: Codec[A], inputs: Iterable[A], size: int | None, *, is_replay: bool
     ) -> None:
         """Implement `Task.map`. `codec` encodes one input. A replay only compares the inputs."""
         task, runs = self._task, self._task.runs()
         authorize = functools.partial(runs.operations.authorize, "start", task.name, self.id)
         authorize(None)  # The arguments of each input are checked below.
-        asks_of_each = runs.operations.is_restricted and current().principal is not None
+        authorizes_each_input = runs.operations.is_restricted and current().principal is not None
         if is_replay:
             await self._record()  # Raises if the batch has expired, because it must not run again.
         if size is None:
             size = math.ceil(len(inputs) / _DEFAULT_CHUNKS) if isinstance(inputs, Sized) else 0
         stored = None
         if (entry := await runs.store.get(self._key(runs))) is not None:
-            if not runs.may_access(task.name, self.id, (stored := read_batch(entry.value)).principal):
+            stored = read_batch(entry.value)
+            if not runs.may_access(task.name, self.id, stored.principal):
                 hint = "put the user into the id"
                 raise KeyReused(f"the id of the batch {self._path} is taken", hint=hint)
             size = stored.size
@@ -236,16 +241,19 @@ class Batch(Synchronous, Generic[R]):
         options = task.options(key=self.id if task.queue and task.queue.per_key else "").chosen
         for arguments in _split_into_chunks(inputs, codec, size):
             given = _validated_inputs(chunks, arguments, mine.inputs)
-            for value in given if asks_of_each else ():
-                task.authorize_start(runs.operations.authorize, self.id, (value,), {})
-            id_, recognized = self._chunk_id(mine.chunks), digest(f"the task {task.name}", given)
-            chunk, before = Chunk(self._path, mine.inputs, len(given)), mine
-            start = Start(chunks, id_, arguments, recognized, options, awaited=True, chunk=chunk)
-            mine = _with_link(mine, recognized, chunks=mine.chunks + 1, inputs=mine.inputs + len(given))
+            if authorizes_each_input:
+                for value in given:
+                    task.authorize_start(runs.operations.authorize, self.id, (value,), {})
+            id_ = self._chunk_id(mine.chunks)
+            chunk_digest = digest(f"the task {task.name}", given)
+            chunk = Chunk(self._path, mine.inputs, len(given))
+            before = mine
+            start = Start(chunks, id_, arguments, chunk_digest, options, awaited=True, chunk=chunk)
+            mine = _with_link(mine, chunk_digest, chunks=mine.chunks + 1, inputs=mine.inputs + len(given))
             if stored is None or stored.links <= mine.links:
                 stored = await self._extend(runs, before, mine, start)
             await asyncio.sleep(0)
-        if asks_of_each and not mine.inputs:
+        if authorizes_each_input and not mine.inputs:
             authorize()
         await self._extend(runs, mine, _with_link(mine, b"", is_whole=True), None)
 
@@ -286,21 +294,27 @@ async def progress_of(runs: Runs, path: str, record: BatchRecord) -> Progress:
     return Progress(tally.inputs - tally.failed, tally.failed, record.inputs if record.is_whole else None)
 
 
-def _with_link(record: BatchRecord, link: bytes, **changes: Any) -> BatchRecord:
+def _with_link(record: BatchRecord, link: bytes, **changes: object) -> BatchRecord:
     return replace(record, digest=hashlib.blake2b(record.digest + link, digest_size=16).digest(), **changes)
 
 
-def _split_into_chunks(inputs: Iterable[Any], codec: Codec[Any], size: int) -> Iterator[bytes]:
+def _split_into_chunks(inputs: Iterable[A], codec: Codec[A], size: int) -> Iterator[bytes]:
     """Yield the arguments of each chunk. Each input is encoded immediately, as a generator may mutate it."""
-    rest, count, encode_input = iter(inputs), 0, codec.encode
+    rest = iter(inputs)
+    count = 0
+    encode_input = codec.encode
     while True:
-        part, room = list[msgspec.Raw](), INLINE_BYTES - 1024
+        part: list[msgspec.Raw] = []
+        room = INLINE_BYTES - 1024
+        # Without a `size`, the chunks grow: each takes about 2% as many inputs as came before it.
         for value in itertools.islice(rest, min(MAX_CHUNK, size or 1 + count // 50)):
             try:
-                part.append(msgspec.Raw(encoded := encode_input(value)))
+                encoded = encode_input(value)
+                part.append(msgspec.Raw(encoded))
             except UNENCODABLE as error:
                 raise InvalidArgument(f"input {count + len(part)} cannot be stored: {error}") from error
-            if (room := room - len(encoded)) < 0:
+            room -= len(encoded)
+            if room < 0:
                 break
         if not part:
             return
@@ -308,7 +322,7 @@ def _split_into_chunks(inputs: Iterable[Any], codec: Codec[Any], size: int) -> I
         yield ENCODER.encode({"inputs": part})
 
 
-def _validated_inputs(chunks: Chunks, arguments: bytes, first: int) -> tuple[Any, ...]:
+def _validated_inputs(chunks: Chunks, arguments: bytes, first: int) -> tuple[object, ...]:
     try:
         return tuple(chunks.arguments.decode(arguments).inputs)
     except InvalidArgument as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextvars import Context, copy_context
 from itertools import islice
 from typing import Any, Literal, TypeVar, overload
@@ -36,7 +36,7 @@ def gather(
 ) -> Coro[tuple[A, B, C, D]]: ...
 @overload
 def gather(many: Iterable[Coro[R]], /, *, limit: int = ...) -> Coro[list[R]]: ...
-def gather(*branches: Any, limit: int = _MAX_BRANCHES) -> Coro[Any]:
+def gather(*branches: object, limit: int = _MAX_BRANCHES) -> Coro[object]:
     """Run steps, or coroutines that call steps, concurrently, and return their results in order.
 
     Takes up to four arguments, or one iterable of any length. At most `limit` branches (1 to 1,000) run at a
@@ -51,8 +51,10 @@ def gather(*branches: Any, limit: int = _MAX_BRANCHES) -> Coro[Any]:
     return body.expect_await("gather", _gather(body, given, limit, tuple if given is branches else list))
 
 
-async def _gather(body: Body, branches: Iterable[Coro[Any]], limit: int, result: type[Any]) -> Any:
-    tasks: list[asyncio.Task[Any]] = []
+async def _gather(
+    body: Body, branches: Iterable[Coro[object]], limit: int, result: Callable[[Iterable[object]], object]
+) -> object:
+    tasks: list[asyncio.Task[object]] = []
     slots, failure = asyncio.Semaphore(limit), None
     try:
         try:
@@ -94,7 +96,7 @@ def first(
 ) -> Coro[tuple[Literal[0], A] | tuple[Literal[1], B] | tuple[Literal[2], C] | tuple[Literal[3], D]]: ...
 @overload
 def first(many: Iterable[Coro[R]], /) -> Coro[tuple[int, R]]: ...
-def first(*branches: Any) -> Coro[Any]:
+def first(*branches: object) -> Coro[object]:
     """Run steps, waits, sleeps or coroutines concurrently; return the index and result of the first to end.
 
         match await first(receive(approved), sleep(86400)):
@@ -116,8 +118,8 @@ def first(*branches: Any) -> Coro[Any]:
     return body.expect_await("first", _first(body, given))
 
 
-async def _first(body: Body, branches: Sequence[Coro[Any]]) -> tuple[int, Any]:
-    tasks: list[asyncio.Task[Any]] = []
+async def _first(body: Body, branches: Sequence[Coro[object]]) -> tuple[int, object]:
+    tasks: list[asyncio.Task[object]] = []
     steps: list[set[str]] = [set() for _ in branches]
     for branch, scope in zip(branches, steps, strict=True):
         context = copy_context()
@@ -154,7 +156,7 @@ def uninterrupted(coroutine: Coro[R], /) -> Coro[R]:
     return body.expect_await("uninterrupted", body.shield(coroutine))
 
 
-def _branches_of(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
+def _branches_of(arguments: tuple[Any, ...]) -> Iterable[Coro[object]]:
     """Return the branches of `gather` or `first`: the arguments, or the single iterable argument."""
     if len(arguments) != 1 or inspect.isawaitable(arguments[0]):
         return arguments
@@ -163,7 +165,7 @@ def _branches_of(arguments: tuple[Any, ...]) -> Iterable[Coro[Any]]:
     return arguments[0]
 
 
-def _start(body: Body, branch: Any, context: Context) -> asyncio.Task[Any]:
+def _start(body: Body, branch: object, context: Context) -> asyncio.Task[object]:
     """Run a branch in a task. A bug in the branch parks the run before other branches can react to it."""
     if not asyncio.iscoroutine(branch):
         branch = body.refuse(f"{_BRANCH}, not {branch!r:.100}")
@@ -172,7 +174,7 @@ def _start(body: Body, branch: Any, context: Context) -> asyncio.Task[Any]:
     return task
 
 
-async def _cancel(tasks: Sequence[asyncio.Task[Any]]) -> None:
+async def _cancel(tasks: Sequence[asyncio.Task[object]]) -> None:
     """Cancel tasks, and wait until they have ended."""
     if running := [task for task in tasks if task.cancel()]:
         await asyncio.wait(running)

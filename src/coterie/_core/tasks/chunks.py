@@ -65,8 +65,8 @@ class _Task(Protocol):
 
     @property
     def inputs(self) -> Codec[list[Any]]: ...
-    def call(self, arguments: dict[str, Any], key: str = "") -> Coro[Any]: ...
-    def as_step(self, function: Callable[..., Any], given: Arguments) -> StepCall: ...
+    def call(self, arguments: dict[str, object], key: str = "") -> Coro[object]: ...
+    def as_step(self, function: Callable[..., object], given: Arguments) -> StepCall: ...
 
 
 class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
@@ -88,8 +88,10 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
     def failed_inputs(self, value: Outcomes[Any]) -> int:
         return len(value.failures)
 
-    async def _work(self, inputs: list[Any]) -> Outcomes[Any]:
-        task, done, size = self._task, Outcomes[Any]([], {}), 0
+    async def _work(self, inputs: list[object]) -> Outcomes[Any]:
+        task = self._task
+        done = Outcomes[Any]([], {})
+        size = 0
         in_slices = task.job is not None
         while (at := len(done.results) + len(done.failures)) < len(inputs):
             if size > _MAX_BYTES:
@@ -100,7 +102,8 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
                 done.results += results
                 size += len(encoded)
             else:
-                one, given = partial(self._call, at), Arguments((inputs[at],), {})
+                one = partial(self._call, at)
+                given = Arguments((inputs[at],), {})
                 try:
                     done.results.append(
                         await self._step(f"input {at}", one, given, retry=task.retry or _RETRY)
@@ -108,22 +111,26 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
                     size += len(task.result.encode(done.results[-1]))
                 except Exception as error:  # noqa: BLE001 - it is the outcome of this input
                     cause = Cause.of(task.errors.to_failure_with_traceback(error))
-                    is_early = len(done.failures) < _MAX_TRACEBACKS
-                    done.failures[at] = cause if is_early else msgspec.structs.replace(cause, traceback="")
+                    if len(done.failures) >= _MAX_TRACEBACKS:
+                        cause = msgspec.structs.replace(cause, traceback="")
+                    done.failures[at] = cause
                     in_slices = task.job is not None
         return done
 
-    def _step(self, key: str, function: Callable[..., Any], given: Arguments, **changes: Any) -> Coro[Any]:
+    def _step(
+        self, key: str, function: Callable[..., object], given: Arguments, **changes: object
+    ) -> Coro[Any]:
         """Return a step that has the options of the task, with `changes` to them."""
         call = msgspec.structs.replace(
             self._task.as_step(function, given), digests=(key.encode(),), **changes
         )
         return body_here("a chunk").perform(call)
 
-    async def _try_slice(self, inputs: list[Any], first: int) -> bytes:
+    async def _try_slice(self, inputs: list[object], first: int) -> bytes:
         """Run the inputs from index `first` on as a slice. Return the worker's reply, or `b""` on failure."""
         task = self._task
-        given, timeout_s = Arguments((task.inputs.encode(inputs[first:]), first), {}), task.timeout_s
+        given = Arguments((task.inputs.encode(inputs[first:]), first), {})
+        timeout_s = task.timeout_s
         try:
             encoded: bytes = await self._step(
                 f"slice {first}",
@@ -139,10 +146,13 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         return encoded
 
     async def _slice(self, inputs: bytes, first: int) -> bytes:
-        workers, job = current().bindings[Workers], self._task.job
-        return await workers.run(job, inputs, worker_step(_key()), first) if job and workers.size else b""
+        workers = current().bindings[Workers]
+        job = self._task.job
+        if job and workers.size:
+            return await workers.run(job, inputs, worker_step(_key()), first)
+        return b""
 
-    async def _call(self, at: int, value: Any) -> Any:
+    async def _call(self, at: int, value: object) -> object:
         result = await self._task.call({self._parameter: value}, f"{_key()}-{at}")
         try:
             encode_result(self._task.result, result)  # Otherwise the step would park the whole chunk.

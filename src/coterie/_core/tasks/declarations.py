@@ -89,7 +89,7 @@ class WorkflowDeclarations(Declarations):
     ) -> Callable[[Callable[P, Coro[R]]], Workflow[P, R]]: ...
     def workflow(
         self,
-        function: Any = None,
+        function: Callable[..., Coro[object]] | None = None,
         *,
         name: str = "",
         version: int = 1,
@@ -108,7 +108,7 @@ class WorkflowDeclarations(Declarations):
         `queue` is the default queue for the workflow's runs.
         """
 
-        def declare(function: Any) -> Workflow[..., Any]:
+        def declare(function: Callable[..., Coro[object]]) -> Workflow[..., Any]:
             called = name or getattr(function, "__name__", "")
             workflow = Workflow(
                 called, function, version, patches, payload_hook=self.payload_hook, queue=queue
@@ -132,7 +132,7 @@ class WorkflowDeclarations(Declarations):
     ) -> TaskDecorator: ...
     def task(
         self,
-        function: Any = None,
+        function: Callable[..., object] | None = None,
         *,
         name: str = "",
         version: int = 1,
@@ -159,7 +159,7 @@ class WorkflowDeclarations(Declarations):
                 hint=f"there are: {', '.join(TaskOptions.__annotations__)}",
             )
 
-        def declare(function: Any) -> Workflow[..., Any]:
+        def declare(function: Callable[..., object]) -> Workflow[..., Any]:
             if not (called := name or getattr(function, "__name__", "")):
                 raise InvalidConfiguration(
                     f"{function!r} has no name for a task",
@@ -170,7 +170,7 @@ class WorkflowDeclarations(Declarations):
                 declare_as(former, function)
             return task
 
-        def declare_as(called: str, function: Any) -> Workflow[..., Any]:
+        def declare_as(called: str, function: Callable[..., object]) -> Workflow[..., Any]:
             task: Task[..., Any] = Task(called, function, version, payload_hook=self.payload_hook, **options)
             task.errors = self.errors
             if task.job is not None:
@@ -196,7 +196,9 @@ class WorkflowDeclarations(Declarations):
         self.state(FailureHooks).append(as_async(hook))
         return hook
 
-    def _declare_workflow(self, workflow: Workflow[..., Any], function: Any) -> Workflow[..., Any]:
+    def _declare_workflow(
+        self, workflow: Workflow[..., Any], function: Callable[..., object]
+    ) -> Workflow[..., Any]:
         update_wrapper(workflow, function, updated=() if isinstance(workflow, Task) else ("__dict__",))
         if (first := self.declared(Workflow).get(workflow.name)) is not None:
             raise InvalidConfiguration(

@@ -189,7 +189,8 @@ class Handle(RefersToRun, Synchronous, Generic[R]):
         signal an `id`. Sending the same `id` again then does nothing, for a week by default, even if the run
         has ended meanwhile. The same `id` with another value raises `KeyReused`.
         """
-        runs, message = await self._runs(), message_of(signal, value, id)
+        runs = await self._runs()
+        message = message_of(signal, value, id)
         name = f"signal {signal.name} to {self.path}"
         async with begin_messages(name, [id or message.digest]) as step:
             if step.record is None:
@@ -204,8 +205,10 @@ class Handle(RefersToRun, Synchronous, Generic[R]):
         """
         if not isinstance(cast("object", update), Update):
             raise InvalidArgument(f"{update!r:.60} is no update", hint="pass what app.update() has returned")
-        runs, id_ = await self._runs(), id
-        name, request = f"update {update.name} to {self.path}", update.request(value, id)
+        runs = await self._runs()
+        id_ = id
+        name = f"update {update.name} to {self.path}"
+        request = update.request(value, id)
         async with begin_step(name, request) as step:
             if isinstance(step, RecordedStep) and step.record is not None:
                 id_ = step.answer.decode()
@@ -362,7 +365,8 @@ async def in_several_commits(name: str, change: Callable[[str, bool], Coro[objec
     if isinstance(scope := current_scope(), NoEffects):
         raise scope.refusal()
     if (execution := recording()) is None:
-        await acting(change(key := current().bindings[Entropy].identifier(), False))
+        key = current().bindings[Entropy].identifier()
+        await acting(change(key, False))
         return key
     async with Intent(execution, OperationId(name), is_effect=True) as intent:
         if intent.record is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -39,7 +39,7 @@ class StepKind(ABC):
     """Whether the step is a plain `def`, which needs a thread."""
 
     @abstractmethod
-    def attempt(self, step: RunningStep, given: Arguments) -> Coro[Any]:
+    def attempt(self, step: RunningStep, given: Arguments) -> Coro[object]:
         """Make one attempt, and return the result."""
 
     async def settle(self, step: RunningStep, cause: Cause) -> bool:

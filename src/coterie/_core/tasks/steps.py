@@ -92,19 +92,19 @@ def step(
 @overload
 def step(fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Coro[R]: ...
 def step(  # type: ignore[misc] # it takes them all
-    fn: Any,
+    fn: Callable[..., object],
     /,
-    *args: Any,
+    *args: object,
     key: Key | None = None,
-    undo: Any = None,
+    undo: Callable[..., object] | None = None,
     retry: Retry | None = None,
     timeout_s: float | None = None,
     interruptible: bool | None = None,
     pivot: bool = False,
     repeatable: bool = False,
     name: str = "",
-    **kwargs: Any,
-) -> Coro[Any]:
+    **kwargs: object,
+) -> Coro[object]:
     """Call `fn(*args, **kwargs)` and record the result. A replay of the body returns the recorded result.
 
     A step is identified by its name, its arguments, its `key`, and how often the body has made that same
@@ -164,7 +164,8 @@ def step(  # type: ignore[misc] # it takes them all
         )
     if described.is_run and isinstance(fn, StartsRuns):
         fn.template.check_as_child(has_attempt_options=retry is not None or repeatable, timeout_s=timeout_s)
-    if key is None and (hidden := "holds a client" if given.clients else described.hidden_state):
+    hidden = "holds a client" if given.clients else described.hidden_state
+    if key is None and hidden:
         return body.refuse(
             f"the step {name!r} {hidden}, so a replay cannot tell which item it is for. Give it a key that "
             "names the item, as in step(..., key=order.id). Or pass plain values to a module-level function"
@@ -188,7 +189,7 @@ def step(  # type: ignore[misc] # it takes them all
         timeout_s=timeout_s,
         pivot=pivot,
         repeatable=repeatable,
-        interruptible=described.is_run and not pivot if interruptible is None else interruptible,
+        interruptible=(described.is_run and not pivot) if interruptible is None else interruptible,
     )
     return body.expect_await(name, body.perform(call))
 
@@ -223,7 +224,7 @@ def _check_sleep(seconds: float) -> None:
 def receive(signal: Signal[R]) -> Coro[R]: ...
 @overload
 def receive(signal: Signal[R], *, timeout_s: float) -> Coro[R | None]: ...
-def receive(signal: Signal[Any], *, timeout_s: float | None = None) -> Coro[Any]:
+def receive(signal: Signal[R], *, timeout_s: float | None = None) -> Coro[object]:
     """Wait until the run receives `signal`, and return its value, or None after `timeout_s`.
 
     Signals that arrived earlier are returned first, in order. A long wait uses no memory. A wait that is
@@ -308,14 +309,15 @@ def step_here(what: str) -> RunningStep:
 
 def encode_result(codec: ResultCodec, result: object) -> bytes:
     """Encode a step's result. Raises `InvalidArgument` if the body would decode a different value."""
-    copy = codec.decode(encoded := codec.encode(result))
+    encoded = codec.encode(result)
+    copy = codec.decode(encoded)
     if codec.type is Any and _with_lists(result) != copy:
         kind = type(result).__name__
         raise InvalidArgument(f"its {kind} would come back changed. Annotate what the function returns")
     return encoded
 
 
-def _with_lists(value: Any) -> Any:
+def _with_lists(value: Any) -> object:
     if type(value) in {list, tuple}:
         return [*map(_with_lists, value)]
     return {key: _with_lists(each) for key, each in value.items()} if type(value) is dict else value
@@ -345,11 +347,13 @@ def _nameless(fn: object) -> InvalidArgument:
     return InvalidArgument(f"the step {fn!r} has no name", hint='give it one: step(..., name="...")')
 
 
-def _name_of(function: Any) -> str:
+def _name_of(function: object) -> str:
     return str(getattr(function, "__qualname__", "")).rpartition("<locals>.")[2]
 
 
-def _unwrapped(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Arguments]:
+def _unwrapped(
+    function: object, args: tuple[object, ...], kwargs: dict[str, object]
+) -> tuple[Any, Arguments]:
     """Unwrap a `functools.partial`. Return the function and all its arguments, bound and given."""
     if type(function) is CoroutineType:
         function.close()
@@ -371,7 +375,7 @@ def _is_value(argument: object) -> bool:
     return True
 
 
-def _as_method(function: Any) -> Any:
+def _as_method(function: object) -> Any:
     """Replace a callable object with its `__call__` method, which has a name, annotations and a hash."""
     if hasattr(function, "__qualname__") or hasattr(function, "__wrapped__") or _is_mock(function):
         return function
@@ -463,7 +467,7 @@ def _describe(function: Any, count: int, keywords: tuple[str, ...]) -> _Descript
     return _Description(name, result, clashes, (), _hidden_state(function), isinstance(function, StartsRuns))
 
 
-def _hidden_state(function: Any) -> str:
+def _hidden_state(function: object) -> str:
     """Return why a function may depend on data that is not among its arguments, or an empty string."""
     if not isinstance(getattr(function, "__self__", None), ModuleType | None):
         return "is a bound method"

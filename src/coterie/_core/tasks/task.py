@@ -104,8 +104,10 @@ class Task(Workflow[P, R]):
         """The description of the task for worker processes. None unless the task has `process=True`."""
         if isinstance(function, StepKind):
             self.pool = THREADS if function.is_plain else ASYNC
+        elif process:
+            self.pool = WORKERS
         else:
-            self.pool = WORKERS if process else THREADS if is_plain(function) else ASYNC
+            self.pool = THREADS if is_plain(function) else ASYNC
         self._async_function: Callable[..., Any] = as_async(function)
 
     @property
@@ -143,7 +145,7 @@ class Task(Workflow[P, R]):
         function = self._async_function if self.job is None else self._with_keywords
         return self.as_step(function, Arguments((), self._decode(arguments)))
 
-    def as_step(self, function: Callable[..., Any], given: Arguments) -> StepCall:
+    def as_step(self, function: Callable[..., object], given: Arguments) -> StepCall:
         """Return a step that has the options of the task."""
         return StepCall(
             position=TASK_STEP,
@@ -177,10 +179,10 @@ class Task(Workflow[P, R]):
         result: R = await working
         return result
 
-    async def _with_keywords(self, /, **arguments: Any) -> R:
+    async def _with_keywords(self, /, **arguments: object) -> R:
         return await self.call(arguments)
 
-    async def call(self, arguments: dict[str, Any], key: str = "") -> R:
+    async def call(self, arguments: dict[str, object], key: str = "") -> R:
         """Call the function in this process, or in a worker process, where `key` replaces the step key."""
         if self.job is None or not (workers := current().bindings[Workers]).size:
             result: R = await self._async_function(**arguments)
@@ -211,7 +213,7 @@ class Task(Workflow[P, R]):
         task = cast("Task[..., B]", self)
         return await task._map(inputs, id if id is None else checked_id("a batch", id), chunk)  # noqa: SLF001
 
-    async def _map(self, inputs: Iterable[Any], id_: str | None, size: int | None) -> Batch[R]:
+    async def _map(self, inputs: Iterable[object], id_: str | None, size: int | None) -> Batch[R]:
         if isinstance(inputs, str | bytes) or not isinstance(cast("object", inputs), Iterable):
             raise InvalidArgument(f"map takes a list or a generator of inputs, not {inputs!r:.60}")
         if size is not None and (type(size) is not int or not 1 <= size <= MAX_CHUNK):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from functools import cached_property, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, Unpack, cast
+from typing import TYPE_CHECKING, Generic, NoReturn, ParamSpec, TypeVar, TypeVarTuple, Unpack, cast
 
 from msgspec.structs import asdict
 
@@ -106,7 +106,7 @@ class Starter(StartsRuns, Synchronous, Generic[P, R]):
         """Start a run, or find the existing run with this id, and return its handle."""
         return self._start_with(args, kwargs)
 
-    async def _start_with(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Handle[R]:
+    async def _start_with(self, args: tuple[object, ...], kwargs: dict[str, object]) -> Handle[R]:
         return await self._start(
             self.workflow.to_start(args, kwargs, self.chosen, self.message, self.chosen.id)
         )
@@ -143,7 +143,8 @@ class Starter(StartsRuns, Synchronous, Generic[P, R]):
     async def run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Start a run, or find the existing run with this id, and wait for its result."""
         start = self.workflow.to_start(args, kwargs, self.chosen, self.message, self.chosen.id, awaited=True)
-        return await (await self._start(start)).result_for(start.digest if self.chosen.unique else b"")
+        handle = await self._start(start)
+        return await handle.result_for(start.digest if self.chosen.unique else b"")
 
     def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Implement `Transaction.start`."""
@@ -309,8 +310,8 @@ class Workflow(WorkflowDefinition[P, R], StartsRuns, Synchronous):
 
     def to_start(
         self,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
         options: RunOptions,
         message: SignalMessage | None,
         id_: str,
@@ -340,8 +341,8 @@ class Workflow(WorkflowDefinition[P, R], StartsRuns, Synchronous):
         return digest(f"the workflow {self.name}", changed)
 
     def authorize_start(
-        self, authorize: Authorize, id_: str, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> dict[str, Any]:
+        self, authorize: Authorize, id_: str, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> dict[str, object]:
         """Raise unless the caller may start a run with these arguments; return them by name."""
         given = self._bind(args, kwargs)
         authorize("start", self.name, id_, lambda: self._defaults | given)

@@ -60,10 +60,10 @@ class LogFormatter(logging.Formatter):
             return f"\x1b[{colour}m{_escaped(text)}\x1b[0m"
         return _escaped(text)
 
-    def _fields(self, record: logging.LogRecord) -> dict[str, Any]:
+    def _fields(self, record: logging.LogRecord) -> dict[str, object]:
         second = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         message = record.getMessage()
-        fields: dict[str, Any] = {
+        fields: dict[str, object] = {
             "time": f"{second}.{int(record.created % 1 * 1000):03}Z",
             "level": record.levelname.lower(),
             "node": self._node,
@@ -81,7 +81,7 @@ class LogFormatter(logging.Formatter):
         return fields
 
 
-def _extra(record: logging.LogRecord) -> dict[str, Any]:
+def _extra(record: logging.LogRecord) -> dict[str, object]:
     return {k: v for k, v in vars(record).items() if k not in _STANDARD and not k.startswith("coterie_")}
 
 
@@ -174,15 +174,17 @@ class LogHandler(logging.Handler):
 
     def _summarize(self, now: float) -> None:
         """Report the repeat counts that are due. A line that keeps recurring is reported once per window."""
-        while self._repeated and (first := next(iter(self._repeated.items())))[1].until <= now:
-            key, seen = first
+        while self._repeated:
+            key, seen = next(iter(self._repeated.items()))
+            if seen.until > now:
+                break
             del self._repeated[key]
             if seen.count:
                 requests = {"request_ids": ",".join(seen.requests)} if seen.requests else {}
                 self._log_notice(**seen.fields, repeated=seen.count, **requests)
                 self._repeated[key] = _Repeated(now + self._window_s, seen.fields)
 
-    def _log_notice(self, **fields: Any) -> None:
+    def _log_notice(self, **fields: object) -> None:
         own = {"name": "coterie.logs", "levelname": "WARNING", "levelno": logging.WARNING}
         self._enqueue(logging.makeLogRecord(own | fields))
 

@@ -10,7 +10,6 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
 import msgspec
 
@@ -247,7 +246,7 @@ class _RecordFactory:
     def __init__(self, inner: Callable[..., logging.LogRecord]) -> None:
         self._inner = inner
 
-    def __call__(self, *arguments: Any, **options: Any) -> logging.LogRecord:
+    def __call__(self, *arguments: object, **options: object) -> logging.LogRecord:
         record = self._inner(*arguments, **options)
         # The application's own factory sits between two of these factories.
         if hasattr(record, "coterie_node"):

@@ -10,7 +10,7 @@ __all__ = ["ActiveRuns"]
 
 
 class ActiveRuns:
-    """Only the `Claimer` adds and removes runs."""
+    """The runs that this node is executing or claiming. Only the `Claimer` adds and removes them."""
 
     def __init__(self) -> None:
         self.executors: dict[str, RunExecutor] = {}

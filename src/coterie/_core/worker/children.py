@@ -45,7 +45,7 @@ class ChildStep(StepKind):
     def __init__(self, starter: Starter[..., Any]) -> None:
         self._starter = starter
 
-    async def attempt(self, step: RunningStep, given: Arguments) -> Any:
+    async def attempt(self, step: RunningStep, given: Arguments) -> object:
         """Start the child unless it has already started, and return its result."""
         workflow = self._starter.workflow
         parent = step.run.writer

@@ -18,7 +18,7 @@ _log = logging.getLogger("coterie.workflows")
 
 
 class Router:
-    """The part that both fetchers share."""
+    """Checks for both fetchers whether this node has a run's code, and moves the unroutable runs."""
 
     def __init__(self, runs: Runs, capacity: Capacity) -> None:
         self._runs = runs

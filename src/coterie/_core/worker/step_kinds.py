@@ -22,11 +22,11 @@ __all__ = ["kind_of"]
 class _Function(StepKind):
     """An ordinary function as a step. It runs at least once, and its calls through handles are journaled."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., object]) -> None:
         self._function = function
         self.is_plain: bool = is_plain(function)
 
-    def attempt(self, step: RunningStep, given: Arguments) -> Coro[Any]:
+    def attempt(self, step: RunningStep, given: Arguments) -> Coro[object]:
         if self.is_plain:
             return in_thread(self._function, *given.positional, **given.keywords)
         working = self._function(*given.positional, **given.keywords)

@@ -88,9 +88,9 @@ class TableFetcher:
         self._pools: dict[ReadyQueue, dict[str, str]] = {}
         """The groups that this node can take, with their pools. The queue served longest ago comes first."""
         self._waiting: set[ReadyQueue] = set()
-        """Those of the ready queues that had runs when this node last heard."""
+        """The ready queues that had runs for this node in the latest poll, claim result or local offer."""
         self._unclaimed: set[ReadyQueue] = set()
-        """All ready queues that had runs then, also for other nodes."""
+        """Like `_waiting`, but including the ready queues whose runs this node cannot claim."""
         self._misplaced: set[str] = set()
         """The groups whose runs this node may have to move, rather than claim."""
         self._sent: _SentClaim | None = None

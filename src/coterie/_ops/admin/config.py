@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
 from coterie._core.kernel.runtime import Runtime
@@ -22,12 +20,13 @@ class NodeSetting(msgspec.Struct, frozen=True):
     value: str
 
 
-def masked(option: Option, value: Any) -> Any:
+def masked(option: Option, value: object) -> object:
     """Return the value of a setting without its secrets."""
     if option.secret and value:
         return "(secret)"
-    is_url = isinstance(value, str) and (":" in value or option.url)
-    return mask_url(value) if is_url else value
+    if isinstance(value, str) and (":" in value or option.url):
+        return mask_url(value)
+    return value
 
 
 @query("config list")

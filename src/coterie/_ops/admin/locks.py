@@ -73,7 +73,10 @@ def _summary(queue: LockQueueState, now: float) -> LockSummary:
         ahead = [other.version for other in queue.ahead(each)[:20]]
         age_s = round(max(0.0, now - request.since), 3)
         claim = LockRequestInfo(request.node, request.task, each.version, request.mode.value, age_s, ahead)
-        (summary.holders if each.id in holders else summary.waiters).append(claim)
+        if each.id in holders:
+            summary.holders.append(claim)
+        else:
+            summary.waiters.append(claim)
     return summary
 
 

@@ -36,7 +36,7 @@ _All = Annotated[bool, Cli(help="All queues, and the schedules too.", audited=Tr
 _Slots = Annotated[int | None, Cli(metavar="N", audited=True)]
 
 _FRONT = 1000
-"""Among how many runs at the front of a queue the oldest is looked for."""
+"""How many runs at the front of a queue are read to find the longest wait."""
 
 
 class QueueSummary(msgspec.Struct, frozen=True):
@@ -229,7 +229,8 @@ async def set_queue(
     """
     runs = runs_of(runtime)
     changes = Limits(concurrency, per_key, per_node, per_s)
-    if reset == (changes != Limits()):
+    has_limits = changes != Limits()
+    if reset == has_limits:  # Both or neither.
         raise InvalidArgument("give either limits, such as --concurrency 2, or --reset")
     await _check_name(runs, name)
     _check_limits(runtime, name, changes)

@@ -51,7 +51,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+F = TypeVar("F", bound=Callable[..., Awaitable[object]])
 
 
 PROGRESS: ContextVar[Callable[[str], None]] = ContextVar("coterie.admin.progress", default=lambda _: None)
@@ -60,7 +60,7 @@ PROGRESS: ContextVar[Callable[[str], None]] = ContextVar("coterie.admin.progress
 
 @dataclass
 class Trail:
-    """What an action on many runs leaves for its caller, even if it fails or is interrupted."""
+    """The progress of a bulk action, which its caller can read even after a failure or an interruption."""
 
     count: int | None = None
     """How many runs it has changed, for the audit line."""
@@ -168,7 +168,7 @@ class Preview(msgspec.Struct, frozen=True):
 class Endpoint:
     """A query or an action. Its messages are format strings over the function's arguments."""
 
-    function: Callable[..., Awaitable[Any]]
+    function: Callable[..., Awaitable[object]]
     command: str
     """The command, such as `locks list`, with any options needed to match the console's behavior."""
     data: bool = False
@@ -217,7 +217,7 @@ class Endpoint:
         """The type that the function returns."""
         return get_type_hints(self.function)["return"]
 
-    def reveals_data(self, arguments: Mapping[str, Any]) -> bool:
+    def reveals_data(self, arguments: Mapping[str, object]) -> bool:
         """Return whether a call with these arguments, or its preview, needs permission to see app data."""
         return self.data or any(each.cli.data and arguments.get(each.name) for each in self._parameters)
 
@@ -225,12 +225,12 @@ class Endpoint:
     def _parameters(self) -> list[Parameter]:
         return parameters_of(self.function)
 
-    def preview(self, target: str, arguments: Mapping[str, Any]) -> Preview:
+    def preview(self, target: str, arguments: Mapping[str, object]) -> Preview:
         """Describe the action, and give the equivalent command line for the application `target`."""
         line = self.command_line(target, arguments, self.command.removeprefix(self.words).split())
         return Preview(_fill(self.title, arguments), _fill(self.consequence, arguments), line)
 
-    def command_line(self, target: str, arguments: Mapping[str, Any], flags: Iterable[str] = ()) -> str:
+    def command_line(self, target: str, arguments: Mapping[str, object], flags: Iterable[str] = ()) -> str:
         """Return the command with these arguments and further `flags`, quoted for a shell."""
         options = list(flags)
         positional: list[str] = []
@@ -249,7 +249,7 @@ class Endpoint:
         words = [*options, "--", *positional] if like_option else [*positional, *options]
         return shlex.join(["coterie", *self.words.split(), target, *words])
 
-    def report(self, arguments: Mapping[str, Any], result: object) -> str:
+    def report(self, arguments: Mapping[str, object], result: object) -> str:
         """Return a sentence that says what the action did."""
         return _fill(self.done, {**arguments, "result": result})
 
@@ -263,7 +263,7 @@ def _words(value: object) -> Iterator[str]:
         yield str(value).removesuffix(".0") if isinstance(value, float) else str(value)
 
 
-def _fill(template: str, values: Mapping[str, Any]) -> str:
+def _fill(template: str, values: Mapping[str, object]) -> str:
     shown = dict(values)
     for name, value in values.items():
         if isinstance(value, tuple):

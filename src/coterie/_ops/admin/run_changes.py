@@ -37,7 +37,7 @@ __all__ = [
     "terminate_runs",
 ]
 
-F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+F = TypeVar("F", bound=Callable[..., Awaitable[object]])
 
 
 class Selection(FilterOptions, total=False):

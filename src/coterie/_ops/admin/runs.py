@@ -679,5 +679,5 @@ def _plain_arguments(encoded: bytes) -> Any:
     return msgspec.to_builtins(visible_arguments(encoded), str_keys=True)
 
 
-def _plain(encoded: bytes) -> Any:
+def _plain(encoded: bytes) -> object:
     return msgspec.to_builtins(msgspec.msgpack.decode(encoded), str_keys=True)

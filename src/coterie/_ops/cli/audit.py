@@ -8,7 +8,6 @@ import pwd
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
 
 from coterie._core.telemetry.audit import AUDIT_LOGGER, log_line, outcome_of
 from coterie._core.telemetry.log_output import LogFormatter
@@ -27,7 +26,7 @@ _SHOWN = {
 
 @contextmanager
 def audited(
-    words: str, app: str, arguments: Mapping[str, Any], log_format: str, also: Collection[str] = ()
+    words: str, app: str, arguments: Mapping[str, object], log_format: str, also: Collection[str] = ()
 ) -> Iterator[None]:
     """Log the command `words` and its outcome when the block exits. `also` names extra arguments to show."""
     failure: BaseException | None = None
@@ -49,7 +48,7 @@ def audited(
                     shown.append(f"{name.rstrip('_')}={redact(_text(value))}")
                 elif value and name in _SHOWN:
                     shown.append(f"{name}={_text(value)}")
-            if isinstance(failure, SystemExit) and trail.count:  # It has refused only some of the runs.
+            if isinstance(failure, SystemExit) and trail.count:  # A partial success: some runs were changed.
                 failure = None
             log_line(_logger(log_format), _operator(), words, " ".join((app, *shown)), outcome_of(failure))
 

@@ -75,7 +75,7 @@ class Board:
         else:
             echo(prefix + text)
 
-    def tell(self, event: str, text: str, **facts: Any) -> None:
+    def tell(self, event: str, text: str, **facts: object) -> None:
         """Report an event that concerns no single node: as `text`, or as `event` and `facts` in JSON."""
         if self._as_json:
             echo(json_line({"event": event, **facts}))

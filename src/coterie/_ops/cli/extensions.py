@@ -50,10 +50,10 @@ def load_program(target: str) -> App:
             hint='keep what runs it under: if __name__ == "__main__":',
         ) from error
     except Exception as error:
-        told = program_error(error, f"{where} cannot be loaded", loading=True)
-        if told is None:
+        converted = program_error(error, f"{where} cannot be loaded", loading=True)
+        if converted is None:
             raise
-        raise told from error
+        raise converted from error
     SUGGEST.set(app.presence.suggest)
     return app
 

@@ -61,7 +61,7 @@ __all__ = [
 ]
 
 T = TypeVar("T")
-_Decorator = Callable[[Any], Any]
+_Decorator = Callable[[Callable[..., None]], object]
 
 File = Annotated[Path, click.Path(dir_okay=False, path_type=Path)]
 """A path that is not a folder."""
@@ -70,7 +70,7 @@ Length = Annotated[float, Cli("--time", time=("1s", "24h"))]
 _SECTION = re.compile(r"^(Options|Examples):\n", re.MULTILINE)
 _OPTION = re.compile(r"^    (--[\w-]+) ?(\S*): (.+(?:\n {8}.+)*)", re.MULTILINE)
 _PROGRESS_S = 5.0
-_TYPES: dict[object, click.ParamType[Any]] = {
+_TYPES: dict[object, click.ParamType[object]] = {
     str: click.STRING,
     int: click.INT,
     float: click.FLOAT,
@@ -221,7 +221,7 @@ def _announce(program: CliProgram, endpoint: Endpoint, given: SimpleNamespace, *
         confirm(program, asked)
 
 
-def _run_resumable(program: CliProgram, endpoint: Endpoint, arguments: dict[str, Any]) -> object:
+def _run_resumable(program: CliProgram, endpoint: Endpoint, arguments: dict[str, object]) -> object:
     """Run an action on many runs. If it stops before the last one, print the command that continues it."""
 
     async def act(runtime: Runtime) -> object:
@@ -277,15 +277,15 @@ def comma_separated(text: str) -> tuple[str, ...]:
 
 def _progress() -> Callable[[str], None]:
     """Return a function that prints progress messages, but at most one every few seconds."""
-    told_s = time.monotonic()
+    printed_at = time.monotonic()
 
-    def tell(text: str) -> None:
-        nonlocal told_s
-        if time.monotonic() > told_s + _PROGRESS_S:
-            told_s = time.monotonic()
+    def report(text: str) -> None:
+        nonlocal printed_at
+        if time.monotonic() > printed_at + _PROGRESS_S:
+            printed_at = time.monotonic()
             echo(text, err=True)
 
-    return tell
+    return report
 
 
 def _build(
@@ -367,7 +367,10 @@ def _parameter(parameter: Parameter, metavar: str, help_: str) -> click.Paramete
         settings["default"] = default
     if not parameter.flag:
         name = cli.metavar or "|".join(cli.choices) or parameter.name.rstrip("_").upper()
-        name = (name if required else f"[{name}]") + "..." * many
+        if not required:
+            name = f"[{name}]"
+        if many:
+            name += "..."
         return click.Argument(
             [parameter.name], metavar=name, nargs=-1 if many else 1, envvar=cli.variable, **settings
         )
@@ -395,7 +398,7 @@ def _unwrapped(tp: Any) -> tuple[Any, list[object]]:
     return tp, notes
 
 
-def _type(tp: Any, notes: list[object], most: float | None) -> click.ParamType[Any]:
+def _type(tp: Any, notes: list[object], most: float | None) -> click.ParamType[object]:
     if get_origin(tp) is tuple:
         tp = get_args(tp)[0]
     if get_origin(tp) is Literal:
@@ -407,14 +410,14 @@ def _type(tp: Any, notes: list[object], most: float | None) -> click.ParamType[A
     most = most or bounds.le
     if least is None:
         return next((each for each in notes if isinstance(each, click.ParamType)), _TYPES[tp])
-    limited: Callable[..., click.ParamType[Any]] = click.IntRange if tp is int else _FloatRange
+    limited: Callable[..., click.ParamType[object]] = click.IntRange if tp is int else _FloatRange
     return limited(least, None if most == math.inf else most, min_open=bounds.ge is None)
 
 
 class _FloatRange(click.FloatRange):
     """A `click.FloatRange` that also rejects nan."""
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number = super().convert(value, param, ctx)
         if math.isnan(number):
             self.fail("nan is not a number.", param, ctx)

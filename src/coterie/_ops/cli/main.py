@@ -135,16 +135,16 @@ def run_group(group: click.Group, name: str, words: list[str], target: str = "")
     except CoterieError as error:
         fail(error, as_json=as_json)
         sys.exit(_exit_code(error))
-    except Exception as error:  # noqa: BLE001 - the last one to see it tells whose fault it is
-        told = program_error(error, "the program failed") or _file_error(error)
-        if told is None:
+    except Exception as error:  # noqa: BLE001 - the top-level handler reports every error
+        converted = program_error(error, "the program failed") or _file_error(error)
+        if converted is None:
             if not as_json:
                 click.echo("This is a bug in Coterie; please report it with all that follows.", err=True)
             else:
                 fail(CoterieError(f"a bug in Coterie: {type(error).__name__}: {error}"), as_json=True)
             sys.excepthook(type(error), error, error.__traceback__)
             sys.exit(70)
-        fail(told, as_json=as_json)
+        fail(converted, as_json=as_json)
         sys.exit(1)
 
 

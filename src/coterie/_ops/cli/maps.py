@@ -7,7 +7,7 @@ import sys
 import time
 from contextlib import aclosing
 from types import SimpleNamespace
-from typing import Annotated, Any
+from typing import Annotated
 
 import click
 from msgspec import Meta
@@ -38,7 +38,7 @@ def get(program: CliProgram, name: str, key: str) -> None:
         coterie maps get examples/shop.py stock tea
     """
 
-    async def read(runtime: Runtime) -> Item[Any] | None:
+    async def read(runtime: Runtime) -> Item[object] | None:
         found = find_any_map(runtime, name)
         item = await found.get_item(key)
         if item is None:

@@ -60,7 +60,7 @@ _EXTENSION_OPTIONS = "coterie.options"
 """The key prefix in `ctx.meta` for the options that extensions add to a command."""
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 
 as_json: Callable[[F], F] = click.option("--json", "json_", is_flag=True, help="Print JSON, for scripts.")
 
@@ -206,7 +206,7 @@ class ListGroup(Group):
         return args[0].startswith("-") or is_name or is_target(args[0])
 
 
-def load(target: str, options: dict[str, Any]) -> tuple[App, NodeConfig, list[Setting]]:
+def load(target: str, options: dict[str, object]) -> tuple[App, NodeConfig, list[Setting]]:
     """Return the app, its configuration, and the source of each setting.
 
     Raises `InvalidConfiguration` if the target or a setting is invalid, and `ProgramError` if the application

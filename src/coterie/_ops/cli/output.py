@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from enum import Enum
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import click
 import msgspec
@@ -122,7 +122,7 @@ def _visible_lines(text: str) -> str:
     return "\n".join(visible(line) for line in text.split("\n"))
 
 
-def json_line(value: Any) -> str:
+def json_line(value: object) -> str:
     """Return `value` as one line of JSON, with escapes if standard output is not in UTF-8."""
     return json.dumps(value, ensure_ascii=not prints_unicode(), default=_plain)
 
@@ -148,7 +148,7 @@ def discard_stdout() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def print_json(value: Any) -> None:
+def print_json(value: object) -> None:
     """Print `value` as one line of JSON, and flush."""
     _print(json_line(value))
 
@@ -309,9 +309,9 @@ def fail(error: CoterieError, *, as_json: bool) -> None:
         echo(click.style("It may or may not have had an effect.", dim=True), err=True)
 
 
-def _error_facts(error: CoterieError) -> dict[str, Any]:
+def _error_facts(error: CoterieError) -> dict[str, object]:
     """Return the fields of an error for JSON output."""
-    facts: dict[str, Any] = {
+    facts: dict[str, object] = {
         "code": error.name if isinstance(error, DeclaredFailure) else error.code,
         "message": error.message,
         "hint": error.hint and SUGGEST.get()(error.hint),

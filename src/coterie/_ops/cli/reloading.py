@@ -40,7 +40,8 @@ def run_reloading(
     patience_s = resolve(own, os.environ, strict=False)[0].drain_s + _GRACE_S
     folder = folder_of(target)
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items() if value is not None]
-    flags += ["--json"] * terminal.json + ["--console"] * console
+    switches = {"--json": terminal.json, "--console": console}
+    flags += [flag for flag, is_on in switches.items() if is_on]
     command = [sys.executable, "-m", "coterie", "run", "--until-eof", *flags, "--", target]
     node: subprocess.Popen[bytes] | None = None
     is_stopping = is_waiting = False

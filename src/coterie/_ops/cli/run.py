@@ -10,7 +10,6 @@ import socket
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any
 
 import click
 
@@ -88,7 +87,10 @@ async def serve(app: App, config: NodeConfig, *, until_eof: bool, as_json: bool)
     hurry = asyncio.Event()
 
     def stop() -> None:
-        (hurry if drain.is_set() else drain).set()
+        if drain.is_set():
+            hurry.set()
+        else:
+            drain.set()
 
     loop = asyncio.get_running_loop()
     keep_signals_from_children(STOP_SIGNALS)
@@ -169,7 +171,7 @@ def _watch_input(loop: asyncio.AbstractEventLoop, ended: Callable[[], None]) -> 
         ) from error
 
 
-def _report(node: Node, event: str, *, as_json: bool, **facts: Any) -> None:
+def _report(node: Node, event: str, *, as_json: bool, **facts: object) -> None:
     try:
         if as_json:
             echo(json_line({"event": event, "node": node.name, "id": node.id, "pid": os.getpid(), **facts}))
@@ -180,7 +182,7 @@ def _report(node: Node, event: str, *, as_json: bool, **facts: Any) -> None:
         discard_stdout()
 
 
-def _event_message(node: Node, event: str, facts: dict[str, Any]) -> str:
+def _event_message(node: Node, event: str, facts: dict[str, object]) -> str:
     if event == "ready":
         name = click.style(node.name, bold=True)
         where = click.style(facts["http"], fg="cyan") if facts["http"] else "no HTTP"

@@ -34,9 +34,9 @@ def show_status(program: CliProgram) -> None:
         for line in block_lines(statuses):
             echo(line)
     else:
-        told = no_node(program.app, program.config)
-        echo(told.message)
-        advise(str(told.hint))
+        error = no_node(program.app, program.config)
+        echo(error.message)
+        advise(str(error.hint))
 
 
 async def _ask(app: App, config: NodeConfig) -> list[NodeStatus]:
@@ -88,19 +88,21 @@ def _suspicion(status: NodeStatus, statuses: Sequence[NodeStatus]) -> tuple[str,
     The cell also shows the highest φ (how unusual the node's silence is) if that is at least 1, and the
     node's own health score if that is not 0.
     """
-    told = [other.facts.detection for other in statuses if other.facts is not None and other is not status]
-    others = [detection for detection in told if detection is not None]
+    detections = [
+        other.facts.detection for other in statuses if other.facts is not None and other is not status
+    ]
+    others = [detection for detection in detections if detection is not None]
     id_ = status.member.id
-    said = [each.suspects[id_] for each in others if id_ in each.suspects]
+    verdicts = [each.suspects[id_] for each in others if id_ in each.suspects]
     phis = [each.phis[id_] for each in others if id_ in each.phis]
     own = None if status.facts is None else status.facts.detection
     health = 0 if own is None else own.health
-    text = f"{max(said, key=said.count)} to {len(said)} of {len(others)}" if said else "none"
+    text = f"{max(verdicts, key=verdicts.count)} to {len(verdicts)} of {len(others)}" if verdicts else "none"
     if max(phis, default=0.0) >= 1:
         text += f", φ {max(phis):.1f}"
     if health:
         text += f", health {health}"
-    if said:
+    if verdicts:
         return text, "red"
     if health:
         return text, "yellow"

@@ -167,7 +167,7 @@ class ProcessSupervisor:
             self._kill()
 
     def _stop_on_closed_output(self, tell: Callable[..., None]) -> Callable[..., None]:
-        def told(*arguments: Any, **facts: Any) -> None:
+        def guarded(*arguments: object, **facts: object) -> None:
             try:
                 tell(*arguments, **facts)
             except OSError:
@@ -175,7 +175,7 @@ class ProcessSupervisor:
                 if not self._stop_requests:
                     self.stop()
 
-        return told
+        return guarded
 
     async def _keep_running(self, child: NodeProcess) -> None:
         loop = asyncio.get_running_loop()

@@ -7,7 +7,6 @@ import tomllib
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -36,7 +35,7 @@ def named_program() -> str | None:
     raise InvalidConfiguration(f"{file}: {program!r} names no program", hint='program = "shop.py"')
 
 
-def _read(file: str, *tables: str) -> dict[str, Any]:
+def _read(file: str, *tables: str) -> dict[str, object]:
     try:
         found = tomllib.loads(Path(file).read_text("utf-8-sig"))
     except FileNotFoundError:

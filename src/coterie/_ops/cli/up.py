@@ -189,7 +189,7 @@ class Up:
             board.close()
 
     async def _supervise(self, supervisor: ProcessSupervisor, board: Board) -> list[NodeProcess]:
-        def tell(event: str, text: str, **facts: Any) -> None:
+        def tell(event: str, text: str, **facts: object) -> None:
             # The output has no reader. The supervisor will notice when a node next reports something.
             with suppress(OSError):
                 board.tell(event, text, **facts)

@@ -40,25 +40,25 @@ def lines(steps: Sequence[TimelineStep], width: int) -> Iterator[str]:
     timed = [(step.began, step.began + (step.took_s or 0.0)) for step in steps if step.began is not None]
     first = min((began for began, _ in timed), default=0.0)
     last = max((end for _, end in timed), default=0.0)
-    numbers = max(len(step.number) for step in steps)
-    names = [f"{step.number:{numbers}}  {visible(step.step)}" for step in steps]
+    number_width = max(len(step.number) for step in steps)
+    names = [f"{step.number:{number_width}}  {visible(step.step)}" for step in steps]
     longest = max(map(len, names))
-    times = len("00:00:00") if moment(first)[:10] == moment(last)[:10] else len(moment(first))
-    bar = min(_MAX_BAR, max(_MIN_BAR, width - longest - times - _OTHER_COLUMNS))
-    title = f"{'step':{longest}}  {'began':{times}}  {'took':>7}  {span(last - first)} in all"
+    time_width = len("00:00:00") if moment(first)[:10] == moment(last)[:10] else len(moment(first))
+    bar = min(_MAX_BAR, max(_MIN_BAR, width - longest - time_width - _OTHER_COLUMNS))
+    title = f"{'step':{longest}}  {'began':{time_width}}  {'took':>7}  {span(last - first)} in all"
     yield click.style(title, dim=True)
     for name, step in zip(names, steps, strict=True):
         colour = _STYLES[step.state][2]
-        began = "" if step.began is None else moment(step.began)[-times:]
+        began = "" if step.began is None else moment(step.began)[-time_width:]
         took = span(step.took_s) if step.took_s and step.took_s >= _MIN_S else ""
-        told = [] if step.state == "done" else [step.state]
+        labels = [] if step.state == "done" else [step.state]
         if step.attempts > 1:
-            told.append(f"{step.attempts} tries")
-        drawn = f"{_bar(step, first, (last - first) / bar):{bar if told else 0}}"
-        times_told = f"{name:{longest}}  {began:{times}}  {took:>7}"
-        yield f"{times_told}  {click.style(drawn, fg=colour)}  {', '.join(told)}".rstrip()
+            labels.append(f"{step.attempts} tries")
+        drawn = f"{_bar(step, first, (last - first) / bar):{bar if labels else 0}}"
+        columns = f"{name:{longest}}  {began:{time_width}}  {took:>7}"
+        yield f"{columns}  {click.style(drawn, fg=colour)}  {', '.join(labels)}".rstrip()
         if step.error:
-            yield click.style(f"{'':{numbers}}  {visible(step.error)}", fg=colour)
+            yield click.style(f"{'':{number_width}}  {visible(step.error)}", fg=colour)
 
 
 def _bar(step: TimelineStep, first: float, scale_s: float) -> str:

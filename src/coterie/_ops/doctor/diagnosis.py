@@ -134,7 +134,8 @@ def _rank(each: Finding) -> int:
 
 
 def _capped(alike: list[Finding]) -> list[Finding]:
-    if not (more := len(alike[_MAX_ALIKE:])):
+    more = len(alike) - _MAX_ALIKE
+    if more <= 0:
         return alike
     *first, last = alike[:_MAX_ALIKE]
     return [
@@ -158,9 +159,8 @@ def _with_symptoms(cause: Finding, found: defaultdict[str, list[Finding]], facts
 
 
 def _explains(cause: Finding, symptom: Finding, facts: Facts) -> bool:
-    if (
-        cause.check not in CAUSES
-    ):  # An extension's finding explains only findings about its subject or that subject's owner.
+    # An extension's finding explains only findings about its subject or that subject's owner.
+    if cause.check not in CAUSES:
         return f"{cause.subjects[0]}.".startswith(f"{symptom.subjects[0]}.")
     if symptom.check == "node_flapping":  # The cause must affect the same node at the same time.
         is_same = not cause.subjects or symptom.subjects[0] in cause.subjects
@@ -206,7 +206,7 @@ def _outcomes(facts: Facts) -> Iterator[Finding]:
         if not facts.checks[check].is_noisy or failed >= max(_FEWEST_CALLS, len(facts.health) / 4):
             summary = f"{failed:,} of the last {count:,} {what} {name} failed on {listed(by_node)}"
             last = f"The latest, {span(parts[0].ago_s)} ago: {parts[0].error}"
-            if "" in by_node:
+            if "" in by_node:  # These failures come from the stored runs, not from a node.
                 summary = f"{failed:,} of {count:,} {what} {name} failed in the last {span(RECENT_S)}"
                 last = f"For example: {parts[0].error}"
             found = facts.checks.finding(check, f"{summary}. {last}", name, name=name)
@@ -215,14 +215,14 @@ def _outcomes(facts: Facts) -> Iterator[Finding]:
 
 
 def _engine_blockers(facts: Facts) -> Iterator[Finding]:
-    said = [facts.unreachable, facts.unwritable, *(health.probe.engine for health in facts.health.values())]
-    said += [each.absence.error for each in facts.health.values() if each.absence and each.probe.engine]
-    said += [each.error for _, each in facts.failing if each.outage]
-    said += [each.refused for each in facts.health.values()]
-    for lack, words in _ENGINE_FULL_PATTERNS.items():
-        if error := next((each for each in said if re.search(words, each, re.IGNORECASE)), ""):
+    errors = [facts.unreachable, facts.unwritable, *(health.probe.engine for health in facts.health.values())]
+    errors += [each.absence.error for each in facts.health.values() if each.absence and each.probe.engine]
+    errors += [each.error for _, each in facts.failing if each.outage]
+    errors += [each.refused for each in facts.health.values()]
+    for lack, pattern in _ENGINE_FULL_PATTERNS.items():
+        if error := next((each for each in errors if re.search(pattern, each, re.IGNORECASE)), ""):
             yield finding("engine_full", f"The engine {lack}: {error}")
-    if locked := re.search(r"the table \S+ is locked by the process \d+", "\n".join(said)):
+    if locked := re.search(r"the table \S+ is locked by the process \d+", "\n".join(errors)):
         yield finding("engine_locked", f"The engine waits: {locked[0]}")
 
 
@@ -236,7 +236,10 @@ def _slowness(facts: Facts) -> Iterator[Finding]:
     # and gets the symptoms.
     for id_ in sorted(filter(took.__contains__, names), key=lambda each: -len(took[each])):
         summary = f"{names[id_]} takes {span(max(took[id_].values()))} to answer {listed(took[id_])}"
-        yield finding("node_slow", summary, names[id_]) if id_ else finding("engine_slow", summary)
+        if id_:
+            yield finding("node_slow", summary, names[id_])
+        else:
+            yield finding("engine_slow", summary)
 
 
 def _engine(facts: Facts) -> Iterator[Finding]:
@@ -502,15 +505,16 @@ def _logs(facts: Facts) -> Iterator[Finding]:
     # Skip errors of work that is retried: such work gets its own finding if the retries do not help.
     covered = {check.logger for check in facts.checks.values() if check.logger}
     named = {each.subjects[0] for each in _outcomes(facts)}
-    told = tuple(f"{f.name} failed: {f.error.partition(':')[0]}" for _, f in facts.failing if f.name in named)
+    reported = tuple(
+        f"{f.name} failed: {f.error.partition(':')[0]}" for _, f in facts.failing if f.name in named
+    )
     groups = [each for each in facts.errors if each.logger not in covered or not each.type]
-    if groups := [each for each in groups if not each.message.startswith(told)]:
+    if groups := [each for each in groups if not each.message.startswith(reported)]:
         worst = max(groups, key=lambda each: each.count)
         summary = f"{counted(len(groups), 'kind')} of error occurred in the last {span(RECENT_S)}"
         yield finding("errors", f"{summary}. The most frequent: {worst.message}", worst.id)
-    if dropped := {
-        m.name: health.dropped_lines for m, health in facts.health.items() if health.dropped_lines
-    }:
+    dropped = {m.name: health.dropped_lines for m, health in facts.health.items() if health.dropped_lines}
+    if dropped:
         summary = f"{listed(dropped)} dropped {counted(sum(dropped.values()), 'log line')}"
         yield finding("logs_dropped", summary, *sorted(dropped))
 

@@ -223,4 +223,6 @@ async def _failed_runs(runtime: Runtime, facts: Facts) -> None:
 
 async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:
     binding: TablesBinding = runtime.bindings[TablesBinding, tables.connector]
-    facts.outboxes[tables.source] = await binding.stuck(MAX_COUNTED), await binding.stalled(TIMEOUT_S.get())
+    stuck = await binding.stuck(MAX_COUNTED)
+    stalled = await binding.stalled(TIMEOUT_S.get())
+    facts.outboxes[tables.source] = stuck, stalled

@@ -166,7 +166,7 @@ class Gateway:
             await _lifespan(receive, send)
             return
         started = self.monotonic()
-        around = CURRENT.get(None)
+        outer_call = CURRENT.get(None)
         guard = RequestGuard(receive, body_timeout_s=self.config.body_timeout_s)
         exchange = (Exchange if scope["type"] == "http" else WebSocketExchange)(scope, receive, send, guard)
         if exchange.websocket:
@@ -187,8 +187,8 @@ class Gateway:
             if exchange.span is not None:
                 end_span(exchange.span, exchange.status)
             # Middleware or a test client must not continue with the caller's identity.
-            if around is not None:
-                CURRENT.set(around)
+            if outer_call is not None:
+                CURRENT.set(outer_call)
         label = "" if key == "/*" else key
         self._requests.add((label, str(exchange.status)))
         if not exchange.websocket:  # How long a WebSocket is open is not latency.
@@ -207,7 +207,10 @@ class Gateway:
         elif await self.access.check(exchange):
             if exchange.websocket and not is_websocket:
                 raise NotFound("there is no WebSocket at this path")
-            await (self._not_found if route is None else route.answer)(exchange)
+            if route is None:
+                await self._not_found(exchange)
+            else:
+                await route.answer(exchange)
 
     async def _not_found(self, exchange: Exchange) -> None:
         # Anonymous callers get a 401 for every path, so that they cannot probe for names.
@@ -299,9 +302,8 @@ def _why_no_console(config: GatewayConfig, runtime: Runtime, *, mounted: bool) -
     if config.has_principals:
         return ""
     login = "set login = true in [gateway], and use `coterie security login`"
-    if config.token or (
-        mounted and runtime.operations.is_restricted
-    ):  # Holding the token does not make a caller an operator.
+    # Holding the token does not make a caller an operator.
+    if config.token or (mounted and runtime.operations.is_restricted):
         return login
     # A proxy on loopback can look exactly like a local browser, so the operator must confirm that there is no
     # proxy.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
@@ -144,7 +144,9 @@ class GatewayConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         return f"GatewayConfig({self.address!r})"  # Without the token, which must not get into a log.
 
     @classmethod
-    def from_table(cls, table: Mapping[str, Any], *, token: str, address: str | None = None) -> GatewayConfig:
+    def from_table(
+        cls, table: Mapping[str, object], *, token: str, address: str | None = None
+    ) -> GatewayConfig:
         """Build the configuration from the `[gateway]` table of `coterie.toml` and the node's settings.
 
         Raises `InvalidConfiguration` for an unknown name or an invalid value.

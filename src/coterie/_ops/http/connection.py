@@ -67,7 +67,10 @@ class HttpConnection(AcceptedClient):
         before = body.total_bytes, body.is_eof()
         handler.data_received(bytes(self._read[:nbytes]))
         if self._call is None or self._call.status != HTTPStatus.SWITCHING_PROTOCOLS:
-            self._buffered = self._buffered + nbytes if (body.total_bytes, body.is_eof()) == before else 0
+            if (body.total_bytes, body.is_eof()) == before:
+                self._buffered += nbytes
+            else:  # The body has advanced.
+                self._buffered = 0
             self._check()
 
     def _check(self) -> None:

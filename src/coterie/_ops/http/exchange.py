@@ -123,8 +123,9 @@ class Exchange:
 
     async def start_stream(self, stream: StreamFormat) -> None:
         """Send the head of a streamed response, unless that was done before."""
-        lock = self._lock = self._lock or asyncio.Lock()
-        async with lock:
+        if self._lock is None:
+            self._lock = asyncio.Lock()
+        async with self._lock:
             if self.status:
                 return
             headers = [

@@ -58,7 +58,7 @@ class Issuer:
         self._keys = KeySet([])
         self._fetched = self._next_fetch = -math.inf
         self._fetching = asyncio.Lock()
-        self._metadata: dict[str, Any] = {}
+        self._metadata: dict[str, object] = {}
         self._tls = strict_tls(ssl.create_default_context())
         self._verified: dict[bytes, tuple[Principal, float]] = {}
 
@@ -77,6 +77,7 @@ class Issuer:
         return found
 
     async def _verify(self, token: str) -> tuple[Principal, float]:
+        # While another request is fetching the keys, wait for it only if the cached keys are too old to use.
         if self._age_s > (_STALE_S if self._fetching.locked() else _FRESH_S):
             await self._refresh()
         if self._age_s > _STALE_S:
@@ -120,7 +121,7 @@ class Issuer:
         if is_id and client != self.config.audience:
             raise PermissionDenied("the token is an ID token of another client")
 
-    def _principal(self, claims: dict[str, Any]) -> Principal:
+    def _principal(self, claims: dict[str, object]) -> Principal:
         config = self.config
         if config.name_claim == "email" and claims.get("email_verified") is not True:
             raise PermissionDenied("the token's email address is not verified")
@@ -138,7 +139,7 @@ class Issuer:
             if self._clock.monotonic() < self._next_fetch:
                 return
             try:
-                published: Any = await self._fetch(self.config.jwks_url or await self._keys_url())
+                published = await self._fetch(self.config.jwks_url or await self._keys_url())
                 if not published["keys"]:
                     raise ValueError("it publishes none")
                 keys = [self._read_key(each) for each in published["keys"]]
@@ -192,14 +193,14 @@ class Issuer:
             raise Unavailable("the identity provider does not answer", outcome=Outcome.NOT_APPLIED) from error
 
 
-def _claim(claims: Any, name: str) -> Any:
+def _claim(claims: Any, name: str) -> object:
     """Return a claim by its name, or by a path such as `realm_access.roles`."""
     for part in [name] if name in claims else name.split("."):
         claims = claims.get(part) if isinstance(claims, dict) else None
     return claims
 
 
-def _text(claims: dict[str, Any], name: str) -> str:
+def _text(claims: dict[str, object], name: str) -> str:
     value = _claim(claims, name)
     if not isinstance(value, str) or not value.isprintable() or not 0 < len(value) <= 255:
         raise PermissionDenied(f"the token has no usable claim {name!r}")

@@ -72,7 +72,7 @@ _HEAVY = frozenset(
 )
 """The queries whose cost grows with the number of stored runs."""
 _HEAVY_FACTOR = 30
-"""Such a result is kept this many times as long as all the kept results took together.
+"""A heavy query's result is cached for this multiple of the total duration of all cached queries.
 
 So polling uses only that fraction of the engine's time, however many queries and browser tabs there are.
 """
@@ -110,8 +110,8 @@ class Console:
         self._runtime = runtime
         self._config = config
         self._access = access
-        self._running: set[asyncio.Task[Any]] = set()
-        self._shared: dict[bytes, asyncio.Task[Any]] = {}
+        self._running: set[asyncio.Task[object]] = set()
+        self._shared: dict[bytes, asyncio.Task[object]] = {}
         self._kept: dict[bytes, _Kept] = {}
         self._reads: dict[tuple[str, bytes], float] = {}
         """When each read of app data may next be audited, so that polling does not flood the audit log."""
@@ -194,7 +194,7 @@ class Console:
         command = self._runtime.app.presence.suggest(preview.command)
         return msgspec.structs.replace(preview, command=command, count=count)
 
-    async def _act(self, endpoint: Endpoint, arguments: dict[str, Any], who: str, reason: str) -> object:
+    async def _act(self, endpoint: Endpoint, arguments: dict[str, object], who: str, reason: str) -> object:
         """Run an action, and audit it with its outcome. The action continues if the browser disconnects."""
         trail = Trail()
 
@@ -220,15 +220,19 @@ class Console:
             raise
         return {"message": endpoint.report(arguments, result), "result": result}
 
-    async def _query(self, endpoint: Endpoint, arguments: dict[str, Any], who: str) -> object:
+    async def _query(self, endpoint: Endpoint, arguments: dict[str, object], who: str) -> object:
         query = functools.partial(endpoint.function, self._runtime, **arguments)
         result = await self._read(endpoint, arguments, who, query)
         if endpoint.function.__name__ == "nodes" and not all(node.answers for node in result):
-            self._kept.pop(_key("doctor", {}), None)  # It says that all nodes answer.
+            self._kept.pop(_key("doctor", {}), None)  # The cached diagnosis misses the silent node.
         return result
 
     async def _read(
-        self, endpoint: Endpoint, arguments: dict[str, Any], who: str, read: Callable[[], Awaitable[object]]
+        self,
+        endpoint: Endpoint,
+        arguments: dict[str, object],
+        who: str,
+        read: Callable[[], Awaitable[object]],
     ) -> Any:
         """Call `read`, sharing one execution among all callers that ask at about the same time."""
         loop = asyncio.get_running_loop()
@@ -267,13 +271,13 @@ class Console:
         if len(self._kept) > _MAX_QUERIES:
             del self._kept[min(self._kept, key=lambda each: self._kept[each].until)]
 
-    def _stop_sharing(self, key: bytes, query: asyncio.Task[Any]) -> None:
+    def _stop_sharing(self, key: bytes, query: asyncio.Task[object]) -> None:
         if self._shared.get(key) is query:
             del self._shared[key]
 
     def _start(
         self, endpoint: Endpoint, work: Callable[[], Awaitable[object]], timeout_s: float
-    ) -> asyncio.Task[Any]:
+    ) -> asyncio.Task[object]:
         """Run `work` as the app itself, in a task that is independent of the request."""
 
         async def run() -> object:
@@ -297,7 +301,7 @@ class Console:
     def _log(
         self,
         endpoint: Endpoint,
-        arguments: dict[str, Any],
+        arguments: dict[str, object],
         who: str,
         outcome: str,
         *,
@@ -312,11 +316,11 @@ class Console:
         self._access.audit.action(who, endpoint.words, target, outcome, reason)
 
 
-def _key(name: str, arguments: dict[str, Any]) -> bytes:
+def _key(name: str, arguments: dict[str, object]) -> bytes:
     return hashlib.sha256(msgspec.json.encode((name, arguments))).digest()
 
 
-def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, Any], str]:
+def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, object], str]:
     """Return the arguments in a request body, and the reason that the operator gave for an action."""
     try:
         given = msgspec.json.decode(body or b"{}", type=dict[str, Any])

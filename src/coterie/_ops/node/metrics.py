@@ -124,6 +124,7 @@ class NodeMetrics:
     def _queues(self) -> list[Usage]:
         engines = [part for each in self._runtime.ports.engines for part in (each, each.store, each.log)]
         queues = queues_of(*self._runtime.blocks, *engines, self._gateway, self._server)
+        # Among queues with the same labels, the dict keeps the last one, which is the fullest.
         emptiest_first = sorted(queues, key=attrgetter("ratio"))
         return list({(each.queue, each.name): each for each in emptiest_first}.values())
 

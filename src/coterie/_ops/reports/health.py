@@ -111,14 +111,14 @@ class HealthBlock(Block):
     def _suspect(self, id_: str) -> None:
         """Record the suspicion of a node if that node is still suspected after `_SILENCE_S`."""
 
-        def look_again() -> None:
+        def recheck() -> None:
             del self._rechecks[id_]
             if id_ in self._membership.suspected:
                 self._silences.append((id_, self._clock.monotonic()))
 
         if id_ in self._rechecks:  # The node has responded since the previous suspicion.
             self._rechecks[id_].cancel()
-        self._rechecks[id_] = asyncio.get_running_loop().call_later(_SILENCE_S, look_again)
+        self._rechecks[id_] = asyncio.get_running_loop().call_later(_SILENCE_S, recheck)
 
     async def _health(self, wait_s: float) -> Health:
         """Return the health report within `wait_s`. A probe that takes longer appears in a later report.
@@ -192,6 +192,6 @@ class HealthBlock(Block):
         return ""
 
     async def close(self) -> None:
-        for look in self._rechecks.values():
-            look.cancel()
+        for timer in self._rechecks.values():
+            timer.cancel()
         await self._background.stop()

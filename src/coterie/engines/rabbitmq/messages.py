@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import hashlib
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from aiormq import spec
 
 from coterie.engines.api import QueueMessage, Record, as_bytes, as_text
+
+if TYPE_CHECKING:
+    from pamqp.common import FieldTable
 
 __all__ = ["incoming", "outgoing", "shortened"]
 
@@ -36,7 +39,7 @@ def shortened(text: str) -> str:
 
 def outgoing(message: QueueMessage, key_header: str) -> spec.Basic.Properties:
     """Return the properties with which a message is published."""
-    headers: dict[str, Any] = {}
+    headers: FieldTable = {}
     properties: dict[str, Any] = {}
     for name, text in message.record.headers:
         data = as_bytes(text)

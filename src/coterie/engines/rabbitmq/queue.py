@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import aiormq
@@ -29,6 +29,9 @@ from coterie.errors import (
 
 from .config import RabbitConfig
 from .messages import incoming, outgoing, shortened
+
+if TYPE_CHECKING:
+    from yarl import URL
 
 __all__ = ["AmqpQueue", "open_topic"]
 
@@ -54,7 +57,7 @@ class _Connection(TransportFactory):
         self._transport: asyncio.WriteTransport | None = None
         self._lock = asyncio.Lock()
 
-    async def create(self, url: Any, **kwargs: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def create(self, url: URL, **kwargs: object) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Open the socket for aiormq, so that we can abort it and keep it from forked children."""
         reader, writer = await asyncio.open_connection(url.host, url.port, ssl=self._tls)
         self._transport = writer.transport
@@ -255,7 +258,7 @@ class AmqpQueue:
         self._was_cancelled = True
         self._changed.set()
 
-    def _on_closed(self, closing: asyncio.Future[Any]) -> None:
+    def _on_closed(self, closing: asyncio.Future[object]) -> None:
         if not closing.cancelled() and isinstance(closing.exception(), exceptions.InvalidFrameError):
             self._unreadable = str(closing.exception())
         self._changed.set()

@@ -98,5 +98,5 @@ class Requests:
             raise Unavailable(f"{self._name} is unavailable: {why}", outcome=outcome) from None
 
 
-async def _run(jobs: list[_Job], deadline: float) -> list[Any]:
+async def _run(jobs: list[_Job], deadline: float) -> list[object]:
     return [await jobs[0](deadline)]

@@ -227,7 +227,7 @@ class RedisClient:
 
     async def _read(self, connection: Connection) -> None:
         while True:
-            result: Any
+            result: object
             try:
                 result = await connection.read_response(disable_decoding=True, timeout=math.inf)
             except ResponseError as error:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import google.auth
 import grpc
@@ -29,6 +29,9 @@ from coterie.errors import (
 
 from ..records import ConditionFailed
 from .config import SpannerConfig
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
 
 __all__ = ["MissingTable", "Row", "SpannerClient"]
 
@@ -103,7 +106,7 @@ class SpannerClient:
         name: str = types.Session.pb().FromString(await self.call("CreateSession", request)).name
         return name
 
-    async def call(self, method: str, request: Any, *, service: str = _SPANNER) -> bytes:
+    async def call(self, method: str, request: Message, *, service: str = _SPANNER) -> bytes:
         """Call a unary gRPC method once, and return the serialized response."""
         send = self._channel.unary_unary(service + method)
         try:

@@ -33,7 +33,7 @@ _GRACE_S = 1.0
 """How long a transaction may go on when nobody waits for it any more."""
 _NOW = "spanner.commit_timestamp()"
 _STRONG = {"single_use": {"read_only": {"strong": True, "return_read_timestamp": True}}}
-_LOCKING: dict[str, Any] = {"begin": {"read_write": {}}}
+_LOCKING: dict[str, object] = {"begin": {"read_write": {}}}
 _COLUMNS = ("Name", "Value", "Version", "Lease")
 _CHANGE_COLUMNS = ("Shard", "Version", "Name", "Value")
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -153,9 +153,9 @@ class Spanner:
             await self.client.call("Rollback", request)
         raise ConditionFailed(failed)
 
-    def _mutations(self, writes: Mapping[bytes, RecordWrite | None]) -> list[dict[str, Any]]:
+    def _mutations(self, writes: Mapping[bytes, RecordWrite | None]) -> list[dict[str, object]]:
         shard = self._entropy.randbelow(SHARDS)
-        mutations: list[dict[str, Any]] = []
+        mutations: list[dict[str, object]] = []
         for key, write in writes.items():
             if write is None:
                 mutations.append({"delete": {"table": RECORDS, "key_set": {"keys": [self._row(key)]}}})
@@ -166,14 +166,14 @@ class Spanner:
                 mutations.append(self._put(CHANGES, _CHANGE_COLUMNS, shard, _NOW, key, value))
         return mutations
 
-    async def _read(self, table: str, columns: Sequence[str], **fields: Any) -> tuple[list[Row], int]:
+    async def _read(self, table: str, columns: Sequence[str], **fields: object) -> tuple[list[Row], int]:
         async with self.client.session() as session:
             rows, transaction = await self.client.read(
                 session=session, transaction=_STRONG, table=table, columns=columns, **fields
             )
         return rows, transaction.read_timestamp.ToMicroseconds()
 
-    def _put(self, table: str, columns: Sequence[str], *cells: _Cell) -> dict[str, Any]:
+    def _put(self, table: str, columns: Sequence[str], *cells: _Cell) -> dict[str, object]:
         write = {"table": table, "columns": ("Prefix", *columns), "values": [self._row(*cells)]}
         return {"insert_or_update": write}
 

@@ -142,7 +142,7 @@ class EventExecution(msgspec.Struct):
         """Return the object that records the handler's next effect in the journal."""
         return done_step(self.journal, self.events) if self.commits else self.open().scope()
 
-    def forked(self, task: asyncio.Future[Any]) -> None:
+    def forked(self, task: asyncio.Future[object]) -> None:
         """Record that the handler has created an asyncio task."""
         self.open().forked(task)
 

@@ -7,11 +7,12 @@ import importlib
 import json
 from abc import abstractmethod
 from base64 import b64decode, b64encode
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
 from io import BytesIO
-from typing import Any, Self, TypeVar
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import msgspec
 
@@ -22,6 +23,10 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import Format, Headers, when_ready
 from .registry import Registry, prefix_of, split_prefix, versions_path
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import FileDescriptor
+    from google.protobuf.descriptor_pb2 import DescriptorProto
 
 __all__ = ["Avro", "Protobuf"]
 
@@ -56,7 +61,7 @@ class _SchemaFormat(Format):
         return self._registry.cached(versions_path(self.subject), self._load_writer)
 
     @abstractmethod
-    def _load_writer(self, versions: str) -> Any:
+    def _load_writer(self, versions: str) -> object:
         """Fetch the schema data that `encode` needs. `versions` is the path of the subject's versions."""
 
 
@@ -73,7 +78,7 @@ class Avro(_SchemaFormat):
         schema: an Avro schema, as a JSON string or already parsed.
     """
 
-    def __init__(self, registry: str, *, subject: str = "", schema: str | Mapping[str, Any] = "") -> None:
+    def __init__(self, registry: str, *, subject: str = "", schema: str | Mapping[str, object] = "") -> None:
         super().__init__(registry, subject)
         self._avro = _import_extra("fastavro", "avro")
         self._schema = schema if isinstance(schema, str) else json.dumps(dict(schema))
@@ -107,7 +112,7 @@ class Avro(_SchemaFormat):
             raise InvalidArgument(f"it is not valid Avro for {path}: {error!r}") from error
         return _converted(codec, plain)
 
-    def _load_writer(self, versions: str) -> tuple[bytes, Any]:
+    def _load_writer(self, versions: str) -> tuple[bytes, object]:
         own = {"schema": self._schema}
         if self._schema:
             found = self._registry.request(versions, own) | own
@@ -115,7 +120,7 @@ class Avro(_SchemaFormat):
             found = self._registry.request(f"{versions}/latest")
         return prefix_of(found["id"]), self._parse(found, {})
 
-    def _parse(self, found: Mapping[str, Any], named: dict[str, Any]) -> Any:
+    def _parse(self, found: Mapping[str, Any], named: dict[str, object]) -> object:
         """Parse a schema from the registry, adding its types and those of its references to `named`."""
         _check_kind(found, "AVRO")
         for each in found.get("references") or ():
@@ -190,7 +195,7 @@ class Protobuf(_SchemaFormat):
         found, indexes = self._locate(f"{versions}/latest")
         return prefix_of(found["id"]) + indexes
 
-    def _register_file(self, file: Any, versions: str) -> dict[str, Any]:
+    def _register_file(self, file: FileDescriptor, versions: str) -> dict[str, Any]:
         """Register a `.proto` file after the files that it imports. Return its `id` and `version`."""
         references = []
         for imported in file.dependencies:
@@ -219,7 +224,9 @@ class Protobuf(_SchemaFormat):
         raise InvalidArgument(f"the schema {path} has no message {self._name}")
 
 
-def _messages(types: Any, scope: str, above: tuple[int, ...]) -> Iterator[tuple[str, tuple[int, ...]]]:
+def _messages(
+    types: Iterable[DescriptorProto], scope: str, above: tuple[int, ...]
+) -> Iterator[tuple[str, tuple[int, ...]]]:
     """Yield the full name and the indexes of each message type, including nested ones."""
     for index, each in enumerate(types):
         name = f"{scope}.{each.name}".removeprefix(".")
@@ -237,7 +244,7 @@ def _zigzag(number: int) -> bytes:
     return bytes([*digits, rest])
 
 
-def _check_kind(found: Mapping[str, Any], expected: str) -> None:
+def _check_kind(found: Mapping[str, object], expected: str) -> None:
     kind = found.get("schemaType") or "AVRO"
     if kind != expected:
         raise InvalidArgument(f"the schema in the registry is {kind}, not {expected}")
@@ -254,7 +261,7 @@ def _converted(codec: Codec[E], plain: object) -> E:
     return event
 
 
-def _import_extra(module: str, extra: str) -> Any:
+def _import_extra(module: str, extra: str) -> ModuleType:
     try:
         return importlib.import_module(module)
     except ImportError as error:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 
@@ -90,7 +89,7 @@ class DetectionBlock(Block):
     def collect(self) -> Iterable[Family]:
         return () if self.detector is None else self.detector.collect()
 
-    def status(self) -> Mapping[str, Any]:
+    def status(self) -> Mapping[str, object]:
         """Return the fields of `DetectionStatus`, or an empty mapping if gossip is turned off."""
         if self.detector is None:
             return {}

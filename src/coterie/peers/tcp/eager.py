@@ -111,7 +111,7 @@ class EagerStarter:
             await asyncio.wait([spare.task])
 
 
-class _Spare(Coroutine[Any, Any, Any]):
+class _Spare(Coroutine[Any, Any, object]):
     """The spare task's coroutine, which waits to take over another coroutine after its first step.
 
     This is a class and not an `async def` because of cancellation. A task that is cancelled before its own
@@ -123,7 +123,7 @@ class _Spare(Coroutine[Any, Any, Any]):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._work: Coroutine[Any, Any, Any] | None = None
+        self._work: Coroutine[Any, Any, object] | None = None
         self._context: Context | None = None
         self._awaited: Any = None
         self._blocking = False
@@ -131,7 +131,7 @@ class _Spare(Coroutine[Any, Any, Any]):
         self._wake: asyncio.Future[None] | None = None
         self.task: asyncio.Task[Any] = loop.create_task(self)
 
-    def take_over(self, work: Coroutine[Any, Any, Any], context: Context, awaited: Any) -> None:
+    def take_over(self, work: Coroutine[Any, Any, object], context: Context, awaited: Any) -> None:
         """Continue running `work`, which suspended on `awaited` in its first step."""
         self._work = work
         self._context = context
@@ -144,7 +144,7 @@ class _Spare(Coroutine[Any, Any, Any]):
         if self._wake is not None and not self._wake.done():
             self._wake.set_result(None)
 
-    def send(self, value: Any) -> Any:
+    def send(self, value: object) -> object:
         if self._work is None:
             self._wake = self._loop.create_future()
             return self._wait_for(self._wake)
@@ -158,7 +158,7 @@ class _Spare(Coroutine[Any, Any, Any]):
         assert self._context is not None  # noqa: S101 - comes with the work
         return self._context.run(self._work.send, value)
 
-    def throw(self, error: Any, value: Any = None, trace: Any = None, /) -> Any:
+    def throw(self, error: Any, value: Any = None, trace: Any = None, /) -> object:
         if self._work is None:
             raise error if value is None else value
         if self._blocking:
@@ -176,14 +176,14 @@ class _Spare(Coroutine[Any, Any, Any]):
         if self._work is not None:
             self._work.close()
 
-    def __await__(self) -> Generator[Any, Any, Any]:
+    def __await__(self) -> Generator[object, object, object]:
         raise TypeError("a spare is driven by its task only")
 
-    def _wait_for(self, future: Any) -> Any:
+    def _wait_for(self, future: Any) -> object:
         self._awaited = None
         future._asyncio_future_blocking = True  # noqa: SLF001 - as its await does
         return future
 
 
-def _is_cancellation(error: Any) -> bool:
+def _is_cancellation(error: object) -> bool:
     return error is asyncio.CancelledError or isinstance(error, asyncio.CancelledError)

@@ -65,7 +65,7 @@ class ServedCall:
     __slots__ = ("credit", "deadline", "refilled", "stream", "task", "unwanted")
 
     def __init__(self, deadline: float | None, credit: int | None = None) -> None:
-        self.task: asyncio.Task[Any] | None = None
+        self.task: asyncio.Task[object] | None = None
         self.deadline: float = inf if deadline is None else deadline
         self.unwanted: bool = False
         """Whether no reply is needed, because the caller has left or will time out on its own clock."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import cast
 
 from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.kernel.runtime import Block, Runtime
@@ -32,7 +32,7 @@ class TlsBlock(Block):
         members = self.runtime.block(MembershipBlock).members
         return [member.identity for member in members if member.address == address and member.identity]
 
-    def status(self) -> Mapping[str, Any]:
+    def status(self) -> Mapping[str, object]:
         if self.credentials.current is None:
             return {}
         return {"certificate": "from the cluster key, whose holders can take any name"}

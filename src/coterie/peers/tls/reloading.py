@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
 
 from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.concurrency.background import Background
@@ -102,7 +101,7 @@ class CertificateBlock(TlsBlock):
         except PermissionDenied as error:
             yield error.message
 
-    def status(self) -> Mapping[str, Any]:
+    def status(self) -> Mapping[str, object]:
         contexts = self.credentials.contexts()
         status = {
             "identity": self.credentials.identity,

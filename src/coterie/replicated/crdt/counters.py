@@ -94,10 +94,10 @@ class PNCounter(Mergeable):
                 draft.put(tombstone(path, writer, first), ENCODER.encode((number, total)))
 
     @classmethod
-    def _plain_type(cls, kind: Kind[Any]) -> Any:
+    def _plain_type(cls, kind: Kind[Any]) -> type[int]:
         return int
 
-    def _assign(self, plain: Any) -> None:
+    def _assign(self, plain: int) -> None:
         self.reset()
         self.add(plain)
 

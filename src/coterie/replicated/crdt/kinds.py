@@ -100,7 +100,7 @@ class Mergeable(Portable):  # noqa: PLW1641 - drafts change, so values are not h
             source.copies.setdefault(kind.path, []).append(functools.partial(kind.differs, element, data))
         return element
 
-    def _plain(self) -> Any:
+    def _plain(self) -> object:
         """Return the value in plain form: built-in types and decoded elements."""
         raise NotImplementedError
 
@@ -192,14 +192,14 @@ class Record(Mergeable):
         fields = {name: field.cls._plain_type(field) for name, field in kind.fields.items()}
         return _typed_dict(cls.__name__, fields, total=False)
 
-    def _assign(self, plain: Any) -> None:
+    def _assign(self, plain: object) -> None:
         fields = self._kind.fields
         if not isinstance(plain, Mapping) or not plain.keys() <= fields.keys():
             raise InvalidArgument(f"a {self._kind.name} takes a dict with keys among: {', '.join(fields)}")
         for name, value in plain.items():
             fields[name].assign(getattr(self, name), value)
 
-    def _restore(self, plain: Any) -> None:
+    def _restore(self, plain: Mapping[str, object]) -> None:
         for name, value in plain.items():
             getattr(self, name)._restore(value)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Generic, TypeVar
 
 from coterie.errors import InvalidArgument
@@ -45,7 +46,7 @@ class Register(Mergeable, Generic[T]):
     def _plain_type(cls, kind: Kind[Any]) -> Any:
         return kind.codec.type | None
 
-    def _assign(self, plain: Any) -> None:
+    def _assign(self, plain: T | None) -> None:
         if plain is None:
             self.clear()
         else:
@@ -78,10 +79,10 @@ class MultiValue(Mergeable, Generic[T]):
         """Remove all values that this node has seen."""
         self._draft().put(self._kind.path, None)
 
-    def _assign(self, plain: Any) -> None:
+    def _assign(self, plain: T) -> None:
         self.set(plain)
 
-    def _copy(self, other: Any) -> None:
+    def _copy(self, other: MultiValue[T]) -> None:
         if len(other.values) > 1:
             raise InvalidArgument(
                 "a MultiValue with a conflict cannot be copied", hint="choose one of its values"
@@ -90,7 +91,7 @@ class MultiValue(Mergeable, Generic[T]):
         content = self._kind.encode(other.values[0]) if other else None
         draft.put(self._kind.path, content)
 
-    def _restore(self, plain: Any) -> None:
+    def _restore(self, plain: Iterable[T]) -> None:
         for at, value in enumerate(plain):
             self._draft().put(self._kind.path + b"%d" % at, self._kind.encode(value))
 
@@ -118,10 +119,10 @@ class Flag(Mergeable):
         self._draft().put(self._kind.path, None)
 
     @classmethod
-    def _plain_type(cls, kind: Kind[Any]) -> Any:
+    def _plain_type(cls, kind: Kind[Any]) -> type[bool]:
         return bool
 
-    def _assign(self, plain: Any) -> None:
+    def _assign(self, plain: object) -> None:
         if not isinstance(plain, bool):
             raise InvalidArgument(f"a Flag is True or False, not {plain!r}")
         self._draft().put(self._kind.path, b"" if plain else None)

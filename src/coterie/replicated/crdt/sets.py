@@ -147,7 +147,7 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
     def _from_iterable(cls, elements: Iterable[Any], /) -> frozenset[Any]:
         return frozenset(elements)  # The result of `|`, `&`, `-` and `^`.
 
-    def _assign(self, plain: Any) -> None:
+    def _assign(self, plain: object) -> None:
         if not isinstance(plain, Iterable) or isinstance(plain, str | bytes | Mapping):
             raise InvalidArgument(
                 f"{self._kind.name} takes a set or list of elements, not {type(plain).__name__}"

@@ -43,7 +43,7 @@ def with_fields_of(shape: Shape, other: Shape) -> Shape:
     return Shape(_RECORD, inside=other.inside | own)
 
 
-def _of_element(info: Any, above: tuple[int, ...], *, required: bool = False) -> Shape:
+def _of_element(info: inspect.Type, above: tuple[int, ...], *, required: bool = False) -> Shape:
     if isinstance(info, inspect.Metadata):
         info = info.type
     if isinstance(info, inspect.AnyType) or id(info) in above or len(above) == _MAX_DEPTH:

@@ -88,7 +88,7 @@ def conflicts(entries: CrdtEntries) -> int:
     return found
 
 
-def render(entries: CrdtEntries) -> Any:
+def render(entries: CrdtEntries) -> object:
     """Return the value of a key as JSON data. Nested fields have names such as `stats.likes`."""
     fields = {}
     for kind in _kinds(entries):

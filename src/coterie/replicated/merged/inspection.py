@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 import msgspec
 
@@ -127,7 +126,7 @@ class Inspector:
         if took_s > _CENSUS_WAIT_S / 2:
             self._rest_until = began + _CENSUS_REST * took_s
 
-    def status(self) -> Mapping[str, Any]:
+    def status(self) -> Mapping[str, object]:
         """Return the facts for `coterie status`."""
         replicas = self._storage.logs.values()
         problems = (each.problem for each in self._followers.values())

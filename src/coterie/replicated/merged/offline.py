@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 import msgspec
 
@@ -131,10 +132,10 @@ class _LazyPort:
         self._start = start
         self._port = port
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[object]]:
         return partial(self._call, name)
 
-    async def _call(self, name: str, /, *args: Any, **options: Any) -> Any:
+    async def _call(self, name: str, /, *args: object, **options: object) -> object:
         if self._start.opened is None:
             message = f"this node has not reached its engine since it started: {self._start.failure.message}"
             raise Unavailable(message, outcome=Outcome.NOT_APPLIED)

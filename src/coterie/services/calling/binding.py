@@ -28,7 +28,7 @@ from .remote import MIN_FAIR_TIMEOUT_S, Directory, PendingCall, Remote
 
 __all__ = ["Send", "ServiceBinding", "callee"]
 
-Send = Callable[[MethodPlan, tuple[Any, ...], dict[str, Any], Call, float], Coroutine[Any, Any, Any]]
+Send = Callable[[MethodPlan, tuple[object, ...], dict[str, object], Call, float], Coroutine[Any, Any, object]]
 """A function that sends a call: `send(plan, args, kwargs, call context, deadline)`."""
 
 
@@ -94,15 +94,17 @@ class ServiceBinding:
         self._dispatcher = dispatcher
 
     def call(
-        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
-    ) -> Coroutine[Any, Any, Any]:
+        self, method: MethodSpec, args: tuple[object, ...], kwargs: dict[str, object], here: Call
+    ) -> Coroutine[Any, Any, object]:
         """Call `method` in the call context `here`, and return its result."""
         plan = self.plans[method.name]
         if plan.has_fast_path and not self.local:
             return self._call_fast_path(plan, args, kwargs, here)
         return self._call(plan, args, kwargs, here)
 
-    async def _call(self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call) -> Any:
+    async def _call(
+        self, plan: MethodPlan, args: tuple[object, ...], kwargs: dict[str, object], here: Call
+    ) -> object:
         send = self._delegate or self._send
         deadline = self._deadline(plan, here)
         if plan.throttle is None:
@@ -111,8 +113,8 @@ class ServiceBinding:
         return await plan.throttle.run(work, priority=plan.method.priority, until=deadline)
 
     async def _call_fast_path(
-        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
-    ) -> Any:
+        self, plan: MethodPlan, args: tuple[object, ...], kwargs: dict[str, object], here: Call
+    ) -> object:
         """Send the first attempt of a remote call directly, and leave any retries to `Remote`.
 
         This is only an optimization. `_call` behaves the same, but needs 75 % more CPU time under load.
@@ -167,8 +169,13 @@ class ServiceBinding:
         return min(here.deadline, now + plan.timeout_s)
 
     async def quorum(
-        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, quorum: Quorum
-    ) -> Any:
+        self,
+        method: MethodSpec,
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
+        here: Call,
+        quorum: Quorum,
+    ) -> object:
         """Call `method` on several nodes over the wire, and return the result that a quorum agrees on."""
         quorum.check(method)
         plan = self.plans[method.name]
@@ -187,7 +194,7 @@ class ServiceBinding:
         sent: tuple[str, bytes],
         metadata: Metadata | None,
         deadline: float,
-        given: tuple[tuple[Any, ...], dict[str, Any]],
+        given: tuple[tuple[object, ...], dict[str, object]],
     ) -> PendingCall:
         until = min(deadline, self._time() + _ENDPOINT_WAIT_S)
         args, kwargs = given
@@ -195,8 +202,13 @@ class ServiceBinding:
         return PendingCall(plan, *sent, metadata, deadline, until, plan.key(args, kwargs), values)
 
     async def _send(
-        self, plan: MethodPlan, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, deadline: float
-    ) -> Any:
+        self,
+        plan: MethodPlan,
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
+        here: Call,
+        deadline: float,
+    ) -> object:
         """Send a call that has passed the client's rate limit and concurrency limit."""
         method = plan.method
         sent = method.encode_call(args, kwargs)
@@ -209,8 +221,8 @@ class ServiceBinding:
         return await self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs)))
 
     async def stream(
-        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
-    ) -> AsyncGenerator[Any, None]:
+        self, method: MethodSpec, args: tuple[object, ...], kwargs: dict[str, object], here: Call
+    ) -> AsyncGenerator[object, None]:
         """Call a streaming method and yield its items. Only the caller's own deadline limits a stream."""
         sent = method.encode_call(args, kwargs)
         if self.local:
@@ -258,7 +270,7 @@ class ServiceBinding:
 
     async def _call_locally(
         self, plan: MethodPlan, sent: tuple[str, bytes], here: Call, deadline: float
-    ) -> Any:
+    ) -> object:
         """Make a call in process. The arguments and the result are still encoded, as for a remote call."""
         method = plan.method
         dispatcher = self._dispatcher
@@ -283,7 +295,7 @@ class ServiceBinding:
 
     async def _stream_locally(
         self, method: MethodSpec, sent: tuple[str, bytes], here: Call
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[object, None]:
         dispatcher = self._dispatcher
         assert dispatcher is not None  # noqa: S101 - the callers have checked
         inner = callee(here, here.deadline, _outgoing(here))

@@ -169,7 +169,7 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
 
     target: ClientMethod
     max_age_s: float = 0.0
-    function: Callable[..., Awaitable[Any]] | None = None
+    function: Callable[..., Awaitable[object]] | None = None
 
     @property
     def name(self) -> str:
@@ -183,7 +183,7 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
     def is_harmless(self) -> bool:
         return self.target.spec.is_harmless
 
-    async def call(self, /, *args: Any, **kwargs: Any) -> Any:
+    async def call(self, /, *args: object, **kwargs: object) -> Any:
         spec = self.target.spec
         given = (*self.target.leading, *args)
         binding, here = self.target.bind()
@@ -204,8 +204,8 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
         return spec.decode_result(await recorded(name, partial(_given, value), bytes))
 
     async def _send(
-        self, binding: ServiceBinding, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
-    ) -> Any:
+        self, binding: ServiceBinding, args: tuple[object, ...], kwargs: dict[str, object], here: Call
+    ) -> object:
         """Return the call's result, or a `UseFallback` if the call failed and may fall back."""
         spec = self.target.spec
         cache = here.bindings[Fallbacks]
@@ -222,7 +222,7 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
     def encode(self, result: object) -> bytes:
         return self.target.spec.result.encode(result)
 
-    def _key(self, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call) -> Hashable:
+    def _key(self, args: tuple[object, ...], kwargs: dict[str, object], here: Call) -> Hashable:
         """Return the cache key for a call's result, or None if the result is not cached."""
         if not self.max_age_s:
             return None
@@ -258,7 +258,7 @@ class _FunctionFallback(msgspec.Struct, frozen=True, eq=False):
     def parameters(self) -> list[str]:
         return [*signature_of(self.target).parameters]
 
-    async def call(self, /, *args: Any, **kwargs: Any) -> Any:
+    async def call(self, /, *args: object, **kwargs: object) -> Any:
         here = CURRENT.get(None)
         cache = None if here is None else here.bindings.get(Fallbacks)
         if cache is None:

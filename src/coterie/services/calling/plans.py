@@ -72,7 +72,7 @@ class MethodPlan:
         self.key_at: tuple[int, str] | None = None
         """The position and name of the parameter whose value is the load balancer's routing key."""
 
-    def key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
+    def key(self, args: tuple[object, ...], kwargs: dict[str, object]) -> str | None:
         """Return the key of a call, for balancers that send equal keys to one endpoint."""
         if self.key_at is None:
             return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 import msgspec
 
@@ -79,7 +79,7 @@ class _Vote(NamedTuple):
     """One node's response, or the error that prevented a response. Equal responses have equal keys."""
 
     key: object = None
-    value: Any = None
+    value: object = None
     error: Exception | None = None
     """The declared error that the node responded with, or the reason why the node did not respond."""
 
@@ -98,7 +98,7 @@ class _Vote(NamedTuple):
         return text[: _MAX_SHOWN_CHARS - 3] + "..."
 
 
-async def call_quorum(remote: Remote, call: PendingCall, quorum: Quorum) -> Any:
+async def call_quorum(remote: Remote, call: PendingCall, quorum: Quorum) -> object:
     """Call `quorum.of` nodes once each; return or raise the first response that `quorum.agreeing` share.
 
     Requests that are still in flight at that point are cancelled. Without such an agreement, this raises an
@@ -148,7 +148,7 @@ async def _vote(remote: Remote, call: PendingCall, peer: Peer) -> _Vote:
     return _Vote(canonical(value), value)
 
 
-def _decided(vote: _Vote) -> Any:
+def _decided(vote: _Vote) -> object:
     if vote.error is not None:
         raise vote.error
     return vote.value

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -59,10 +58,10 @@ async def call_in_scope(
     method: MethodSpec,
     arguments: object,
     here: Call,
-    send: Callable[[Call], Awaitable[Any]],
+    send: Callable[[Call], Awaitable[object]],
     *,
     by_quorum: bool = False,
-) -> Any:
+) -> object:
     """Make a call with `send`, and journal it if the calling code is a durable execution.
 
     If the calling code may have no side effects, the callee may have none either. `send` may return a
@@ -92,9 +91,9 @@ async def _call_recorded(
     arguments: object,
     here: Call,
     *,
-    send: Callable[[Call], Awaitable[Any]],
+    send: Callable[[Call], Awaitable[object]],
     by_quorum: bool,
-) -> Any:
+) -> object:
     key = here.key if method.keeps_replies or binding.deduplicates else None
     ask = OperationId(f"call {method.target}", digest_of((arguments, key)))
     # Another app's writes are invisible here, and a method that stores replies may have external effects.
@@ -151,8 +150,8 @@ async def stream_in_scope(
     method: MethodSpec,
     arguments: object,
     here: Call,
-    stream: Callable[[Call], AsyncGenerator[Any, None]],
-) -> AsyncGenerator[Any, None]:
+    stream: Callable[[Call], AsyncGenerator[object, None]],
+) -> AsyncGenerator[object, None]:
     """Yield the items of `stream`. Within a durable execution, record each item in the journal.
 
     If the journal ends partway through the stream, the stream is reopened, and must begin with the same
@@ -179,7 +178,7 @@ async def stream_in_scope(
             yield item
 
 
-async def _skip(items: AsyncGenerator[Any, None], replayed: deque[bytes], method: MethodSpec) -> None:
+async def _skip(items: AsyncGenerator[object, None], replayed: deque[bytes], method: MethodSpec) -> None:
     """Skip the items of a reopened stream that were already replayed. Raises `Diverged` if they differ."""
     while replayed:
         item = await anext(items, _END)
@@ -191,9 +190,9 @@ async def _next_item(
     binding: ServiceBinding,
     method: MethodSpec,
     step: RecordedStep,
-    items: AsyncGenerator[Any, None],
+    items: AsyncGenerator[object, None],
     replayed: deque[bytes],
-) -> Any:
+) -> object:
     try:
         await _skip(items, replayed, method)
         item = await anext(items, _END)
@@ -241,7 +240,7 @@ async def _record_error(binding: ServiceBinding, step: RecordedStep, error: Exce
             await step.record_read(reply)
 
 
-def _replayed(binding: ServiceBinding, method: MethodSpec, reply: _Reply) -> Any:
+def _replayed(binding: ServiceBinding, method: MethodSpec, reply: _Reply) -> object:
     if reply.is_fallback:
         return UseFallback(reply.value)
     if reply.error is None:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -76,7 +76,7 @@ class PendingCall(msgspec.Struct, eq=False):
     """When the call stops waiting for a reachable endpoint, on the event loop's clock."""
     key: str | None = None
     """The routing key for the load balancer."""
-    values: tuple[Any, ...] = ()
+    values: tuple[object, ...] = ()
     """The original arguments, kept in case the call must be resent to an older version of the app."""
     unreachable: str = ""
     """Why the last attempt reached no node."""
@@ -112,7 +112,7 @@ class PendingCall(msgspec.Struct, eq=False):
         return True
 
 
-def with_defaults(target: str, values: tuple[Any, ...]) -> str:
+def with_defaults(target: str, values: tuple[object, ...]) -> str:
     """Append the names of default-valued argument fields to `target`, so older nodes may ignore them."""
     with suppress(*UNENCODABLE):  # A value is not of its declared type, so there is no description of it.
         names = fields_with_defaults(values) if values else None
@@ -121,7 +121,7 @@ def with_defaults(target: str, values: tuple[Any, ...]) -> str:
     return target
 
 
-def stored_call(spec: MethodSpec, args: tuple[Any, ...]) -> tuple[str, bytes]:
+def stored_call(spec: MethodSpec, args: tuple[object, ...]) -> tuple[str, bytes]:
     """Encode a call that is stored now and run later, possibly by another version of the app.
 
     Defaults are filled in, because that version's defaults may differ. In the returned target, `=` marks each
@@ -156,7 +156,7 @@ class Remote:
         self._entropy = entropy
         self._time = asyncio.get_running_loop().time
 
-    async def run(self, call: PendingCall) -> Any:
+    async def run(self, call: PendingCall) -> object:
         """Make attempts until one succeeds or the call has failed; return its result or raise its error.
 
         The outcome of the error is `not_applied` only if that is true of all attempts.
@@ -168,7 +168,7 @@ class Remote:
                 error.outcome = Outcome.UNKNOWN
             raise
 
-    async def _run(self, call: PendingCall) -> Any:
+    async def _run(self, call: PendingCall) -> object:
         plan = call.plan
         while True:
             peer = await self.find(call)
@@ -181,7 +181,7 @@ class Remote:
             if pause_s:
                 await asyncio.sleep(pause_s)
 
-    async def attempt(self, call: PendingCall, peer: Peer) -> Any:
+    async def attempt(self, call: PendingCall, peer: Peer) -> bytes:
         """Send one request to `peer`, record the outcome in the router, and return the encoded reply."""
         plan = call.plan
         load = peer.load
@@ -204,8 +204,8 @@ class Remote:
         return reply
 
     def hedged(
-        self, attempt: Awaitable[Any], plan: MethodPlan, peer: Peer, call: Callable[[], PendingCall]
-    ) -> Awaitable[Any]:
+        self, attempt: Awaitable[bytes], plan: MethodPlan, peer: Peer, call: Callable[[], PendingCall]
+    ) -> Awaitable[bytes]:
         """Wrap an idempotent attempt, so that a second node is called if `peer` is suspected to be dead."""
         if not plan.idempotent or len(plan.router.endpoints) < 2:
             return attempt
@@ -213,7 +213,7 @@ class Remote:
             attempt, lambda: self._send_hedge(call(), peer), self._channels.alarms, peer.address, is_answer
         )
 
-    async def _send_hedge(self, call: PendingCall, suspected: Peer) -> Any:
+    async def _send_hedge(self, call: PendingCall, suspected: Peer) -> bytes:
         plan = call.plan
         now = self._time()
         self.refresh(plan.router, now)

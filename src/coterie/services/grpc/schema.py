@@ -48,7 +48,7 @@ class Rpc(NamedTuple):
     response: Callable[[bytes], bytes]
 
 
-def _same(value: Any) -> Any:
+def _same(value: object) -> object:
     return value
 
 

@@ -70,7 +70,7 @@ class _RefusedJson(Exception):
     """Valid JSON that the gateway does not accept."""
 
 
-def _pairs(pairs: list[tuple[str, Any]]) -> None:
+def _pairs(pairs: list[tuple[str, object]]) -> None:
     if len({name for name, _ in pairs}) != len(pairs):
         seen = set()
         for name, _ in pairs:

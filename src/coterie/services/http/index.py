@@ -67,7 +67,7 @@ document.addEventListener("submit", async (event) => {
 TEMPLATE = Template(_STYLE, _SCRIPT)
 
 
-def json_index(runtime: Runtime, services: Mapping[str, ServiceSpec], root: str) -> dict[str, Any]:
+def json_index(runtime: Runtime, services: Mapping[str, ServiceSpec], root: str) -> dict[str, object]:
     """Return the JSON listing of all services and methods. `root` is the gateway's mount path."""
     return {
         "app": runtime.app.name,
@@ -124,7 +124,7 @@ def _method(method: MethodSpec, document: dict[str, Any], root: str) -> Markup:
     return element("details", element("summary", signature), element("p", method.doc), call)
 
 
-def _example(schema: Any, document: dict[str, Any], depth: int = 0) -> Any:
+def _example(schema: object, document: dict[str, Any], depth: int = 0) -> object:
     """Return a sample value for a JSON schema, to prefill a form. The value is not always valid."""
     if depth > _MAX_DEPTH or not isinstance(schema, dict):
         return None

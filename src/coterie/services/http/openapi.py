@@ -76,7 +76,9 @@ def _as_json(value: object) -> object:
     return msgspec.json.decode(msgspec.json.encode(value, enc_hook=encode_hook))
 
 
-def _operations(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[str, Any]) -> dict[str, Any]:
+def _operations(
+    method: MethodSpec, schemas: MethodSchemas, responses: Mapping[str, object]
+) -> dict[str, object]:
     post = _operation(method, schemas, responses)
     if not method.max_age_s:
         return {"post": post}
@@ -91,7 +93,7 @@ def _operations(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[s
     return {"post": post, "get": get}
 
 
-def _operation(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[str, Any]) -> dict[str, Any]:
+def _operation(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[str, object]) -> dict[str, Any]:
     summary, _, description = method.doc.partition("\n")
     operation: dict[str, Any] = {
         "operationId": method.target.replace("/", "."),
@@ -110,7 +112,7 @@ def _operation(method: MethodSpec, schemas: MethodSchemas, responses: Mapping[st
     return operation
 
 
-def _result(method: MethodSpec, schemas: MethodSchemas) -> dict[str, Any]:
+def _result(method: MethodSpec, schemas: MethodSchemas) -> dict[str, object]:
     schema = schemas.of(method.returns)
     if not method.streaming:
         return {"description": "The result.", "content": {"application/json": {"schema": schema}}}
@@ -125,7 +127,7 @@ def _result(method: MethodSpec, schemas: MethodSchemas) -> dict[str, Any]:
     }
 
 
-def _error_responses(errors: ErrorRegistry, *, secured: bool) -> dict[str, Any]:
+def _error_responses(errors: ErrorRegistry, *, secured: bool) -> dict[str, object]:
     texts = dict(_STATUSES)
     if secured:
         texts[401] = "The token is missing or wrong."
@@ -137,7 +139,7 @@ def _error_responses(errors: ErrorRegistry, *, secured: bool) -> dict[str, Any]:
     for status, lines in declared.items():
         texts[status] = "\n\n".join([texts.get(status, _phrase(status)), *lines])
     content = {"application/problem+json": {"schema": {"$ref": REF.format(name="Problem")}}}
-    responses: dict[str, Any] = {
+    responses: dict[str, object] = {
         str(status): {"description": text, "content": content} for status, text in sorted(texts.items())
     }
     responses["default"] = {"description": "Any other error.", "content": content}
@@ -151,7 +153,7 @@ def _phrase(status: int) -> str:
         return "A declared error."
 
 
-def _parameters(config: GatewayConfig) -> dict[str, Any]:
+def _parameters(config: GatewayConfig) -> dict[str, object]:
     longest_s = max(config.max_timeout_s, config.stream_timeout_s)
     return {
         "Timeout": {
@@ -205,7 +207,7 @@ class MethodSchemas(Schemas):
             return schema  # The default cannot be written as JSON.
 
 
-def _probe(summary: str, content_type: str, more: dict[str, Any] | None = None) -> dict[str, Any]:
+def _probe(summary: str, content_type: str, more: dict[str, object] | None = None) -> dict[str, object]:
     schema = {"type": "object"} if content_type == "application/json" else {"type": "string"}
     content = {content_type: {"schema": schema}}
     return {
@@ -217,7 +219,7 @@ def _probe(summary: str, content_type: str, more: dict[str, Any] | None = None) 
     }
 
 
-_PROBES: dict[str, Any] = {
+_PROBES: dict[str, object] = {
     "/healthz": _probe("The process is alive", "application/json"),
     "/readyz": _probe(
         "The node takes traffic",

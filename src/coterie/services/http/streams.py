@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
 
 from coterie._ops.http.exchange import NDJSON, Exchange, StreamFormat
 from coterie._ops.http.request import Headers
@@ -25,7 +24,7 @@ _HEAD_AFTER_S = 0.25
 """How long response headers wait for the first item, so that an early error can set the HTTP status."""
 
 
-async def send_stream(exchange: Exchange, method: MethodSpec, items: AsyncIterator[Any]) -> None:
+async def send_stream(exchange: Exchange, method: MethodSpec, items: AsyncIterator[object]) -> None:
     """Send `items`, each as soon as it exists, and close the iterator in any case.
 
     Raises the errors of the stream. `exchange.status` tells whether the response has begun.

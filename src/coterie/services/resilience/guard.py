@@ -97,10 +97,10 @@ class Guard:
         self,
         function: Callable[..., Awaitable[T]],
         /,
-        *args: Any,
+        *args: object,
         idempotent: bool = False,
         priority: Priority = 1,
-        **kwargs: Any,
+        **kwargs: object,
     ) -> T:
         """Call `function(*args, **kwargs)` under the policy and return its result.
 

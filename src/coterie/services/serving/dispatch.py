@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import astuple, replace
 
@@ -58,6 +58,8 @@ from .shedding import LoopTurn, Shedder
 
 __all__ = ["CallDispatcher", "HostedMethod", "Receiver"]
 
+T = TypeVar("T")
+
 _RETRY_AFTER_S = 0.01
 """The `retry_after_s` of an `Overloaded` error. It is short, because another node may have capacity."""
 _MAX_TARGETS = 10_000
@@ -76,7 +78,7 @@ class Receiver(NamedTuple):
 
     receive: Callable[..., Awaitable[bytes]]
     """Takes the arguments by position, and returns the encoded reply."""
-    forward: Callable[[MethodSpec, tuple[Any, ...], Call], Coroutine[Any, Any, Any]]
+    forward: Callable[[MethodSpec, tuple[object, ...], Call], Coroutine[Any, Any, object]]
     """Sends a call that came from the HTTP gateway to the node that is responsible for it."""
 
 
@@ -107,7 +109,7 @@ class HostedMethod:
         self.statistics: MethodStatistics = MethodStatistics()
 
 
-Accepted = tuple[HostedMethod, Callable[[Buffer], tuple[Any, ...]]]
+Accepted = tuple[HostedMethod, Callable[[Buffer], tuple[object, ...]]]
 """A hosted method, and the function that decodes a request body into its arguments."""
 
 
@@ -188,12 +190,12 @@ class CallDispatcher:
     async def run(
         self,
         hosted: HostedMethod,
-        arguments: tuple[Any, ...],
+        arguments: tuple[object, ...],
         here: Call,
-        finish: Callable[[Any], Any],
+        finish: Callable[[Any], T],
         *,
         limited: bool = True,
-    ) -> Any:
+    ) -> T:
         """Run a method in the call context `here`, and return `finish(result)`.
 
         The caller must enforce the deadline. Concurrency limits and load shedding apply only if `limited`,
@@ -246,8 +248,8 @@ class CallDispatcher:
                 shedder.ended(now, now - began, budget_s, in_progress, failed=failed)
 
     async def _run_limited(
-        self, hosted: HostedMethod, arguments: tuple[Any, ...], here: Call, finish: Callable[[Any], Any]
-    ) -> Any:
+        self, hosted: HostedMethod, arguments: tuple[object, ...], here: Call, finish: Callable[[Any], T]
+    ) -> T:
         """Run a method as soon as its limiters admit the call."""
         try:
             await self._enter(hosted, here.deadline)
@@ -300,12 +302,12 @@ class CallDispatcher:
     async def iterate(
         self,
         hosted: HostedMethod,
-        arguments: tuple[Any, ...],
+        arguments: tuple[object, ...],
         here: Call,
-        finish: Callable[[Any], Any],
+        finish: Callable[[Any], T],
         *,
         until: float | None,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[T, None]:
         """Run a streaming method in the call context `here`, and yield `finish(item)` for each item.
 
         Raises what the method raises, and `DeadlineExceeded` at `until`, a time of the loop's clock.
@@ -359,7 +361,7 @@ class CallDispatcher:
         *,
         timeout_s: float,
         metadata: Metadata | None,
-    ) -> Any:
+    ) -> object:
         """Call a hosted method for the HTTP gateway. `arguments` is a Struct with a field per parameter.
 
         Raises what the method raises, and `DeadlineExceeded` after `timeout_s`.
@@ -380,7 +382,7 @@ class CallDispatcher:
         *,
         timeout_s: float,
         metadata: Metadata | None,
-    ) -> AsyncIterator[Any]:
+    ) -> AsyncIterator[object]:
         """Call a hosted streaming method with typed arguments and iterate over its items."""
         until = self._loop_time() + timeout_s
         here = Call(self._node, self._bindings, until, metadata)
@@ -410,7 +412,7 @@ class CallDispatcher:
 
     def accept(
         self, target: str, body: bytes, *, streaming: bool = False
-    ) -> tuple[HostedMethod, tuple[Any, ...]]:
+    ) -> tuple[HostedMethod, tuple[object, ...]]:
         """Decode a request into its method and arguments. Raises `Failure` if either is not understood."""
         known = self._streams if streaming else self._unary
         accepted = known.get(target) or self._resolve(target, streaming=streaming)
@@ -471,8 +473,8 @@ class CallDispatcher:
             raise
 
     async def _run_once(
-        self, hosted: HostedMethod, arguments: tuple[Any, ...], here: Call, sent: Metadata
-    ) -> Any:
+        self, hosted: HostedMethod, arguments: tuple[object, ...], here: Call, sent: Metadata
+    ) -> object:
         """Run a method without repeating its effects, using the caller's journal or a stored reply."""
         key = sent.idempotency_key
         caller = sent.caller

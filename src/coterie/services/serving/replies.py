@@ -147,7 +147,7 @@ class Replies:
         self,
         method: MethodSpec,
         key: str,
-        arguments: tuple[Any, ...],
+        arguments: tuple[object, ...],
         work: Callable[[Execution], Coroutine[Any, Any, bytes]],
         caller: Caller | None = None,
     ) -> bytes:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Any
+from typing import Any, TypeVar
 
 from coterie._core.kernel.operations import Operations
 from coterie._core.ports.context import CURRENT, Call
@@ -19,6 +19,8 @@ from ..spec import MethodSpec
 
 __all__ = ["ObservedBinding", "ObservedDispatcher"]
 
+T = TypeVar("T")
+
 
 class ObservedBinding(ServiceBinding):
     """A client binding that reports each outgoing call to the node's observers."""
@@ -28,22 +30,27 @@ class ObservedBinding(ServiceBinding):
         self._operations = operations
 
     async def call(
-        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
-    ) -> Any:
+        self, method: MethodSpec, args: tuple[object, ...], kwargs: dict[str, object], here: Call
+    ) -> object:
         with self._operations.begin("call", method.target, method) as operation:
             operation.result = result = await super().call(method, args, kwargs, here)
         return result
 
     async def quorum(
-        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call, quorum: Quorum
-    ) -> Any:
+        self,
+        method: MethodSpec,
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
+        here: Call,
+        quorum: Quorum,
+    ) -> object:
         with self._operations.begin("call", method.target, method) as operation:
             operation.result = result = await super().quorum(method, args, kwargs, here, quorum)
         return result
 
     async def stream(
-        self, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
-    ) -> AsyncGenerator[Any, None]:
+        self, method: MethodSpec, args: tuple[object, ...], kwargs: dict[str, object], here: Call
+    ) -> AsyncGenerator[object, None]:
         with self._operations.begin("call", method.target, method) as operation:
             async with aclosing(super().stream(method, args, kwargs, here)) as items:
                 async for item in items:
@@ -54,8 +61,8 @@ class ObservedBinding(ServiceBinding):
 class ObservedDispatcher(CallDispatcher):
     """A dispatcher that checks access rules, and reports each incoming call to the node's observers."""
 
-    def _authorize(self, method: MethodSpec, arguments: tuple[Any, ...], here: Call) -> None:
-        def by_name() -> dict[str, Any]:
+    def _authorize(self, method: MethodSpec, arguments: tuple[object, ...], here: Call) -> None:
+        def by_name() -> dict[str, object]:
             return {each.name: value for each, value in zip(method.parameters, arguments, strict=True)}
 
         self._operations.authorize("call", method.target, "", by_name, here)
@@ -63,12 +70,12 @@ class ObservedDispatcher(CallDispatcher):
     async def run(
         self,
         hosted: HostedMethod,
-        arguments: tuple[Any, ...],
+        arguments: tuple[object, ...],
         here: Call,
-        finish: Callable[[Any], Any],
+        finish: Callable[[Any], T],
         *,
         limited: bool = True,
-    ) -> Any:
+    ) -> T:
         CURRENT.set(here)  # An operation notes the current call.
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
             self._authorize(hosted.spec, arguments, here)
@@ -78,12 +85,12 @@ class ObservedDispatcher(CallDispatcher):
     async def iterate(
         self,
         hosted: HostedMethod,
-        arguments: tuple[Any, ...],
+        arguments: tuple[object, ...],
         here: Call,
-        finish: Callable[[Any], Any],
+        finish: Callable[[Any], T],
         *,
         until: float | None,
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[T, None]:
         with self._operations.begin("serve", hosted.spec.target, hosted.spec) as operation:
             self._authorize(hosted.spec, arguments, here)
             items = super().iterate(hosted, arguments, here, finish, until=until)

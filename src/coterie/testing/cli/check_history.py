@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import Any
 
 import click
 from rich.text import Text
@@ -29,7 +28,7 @@ def _list_models(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
         ctx.exit()
 
 
-def _options(options: dict[str, Any]) -> str:
+def _options(options: dict[str, object]) -> str:
     return " ".join(f"{name}={json.dumps(value)}" for name, value in options.items())
 
 
@@ -84,7 +83,7 @@ def command(file: str, model: str, pairs: tuple[str, ...], json_: bool) -> None:
     sys.exit(_EXIT[verdict.status])
 
 
-def _parse_option(text: str) -> tuple[str, Any]:
+def _parse_option(text: str) -> tuple[str, object]:
     name, equals, value = text.partition("=")
     if not equals:
         raise InvalidArgument(f"the option {text!r} has no value", hint="write it as NAME=VALUE")

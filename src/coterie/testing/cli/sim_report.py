@@ -123,7 +123,7 @@ class JsonReport:
     def __init__(self, target: str, trial: Trial) -> None:
         self._target = target
         self._trial = trial
-        self._facts: dict[str, Any] = {}
+        self._facts: dict[str, object] = {}
 
     def exploring(self, progress: CampaignProgress) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
@@ -277,7 +277,7 @@ def _runs(result: Result) -> Counter[str]:
     return Counter(label.split("/")[1] for label in runs_of(result))
 
 
-def _writes(result: Result) -> list[dict[str, Any]]:
+def _writes(result: Result) -> list[dict[str, object]]:
     """Return the writes and SQL statements that led up to the failure, in order."""
     events = (event for event in result.record if event.kind == "write")
     return [{"at_s": round(event.time_s, 6), "host": event.host, **event.detail} for event in events]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
 
 from .checkers.common import refuse
 from .checkers.register_operations import DELETES, SWAPS
@@ -44,7 +43,7 @@ class Evidence:
             return f"no {_names(self.reads)} {what}, so nothing can be decided"
         return f"no {_names(self.changes or {'update'})} succeeded, so nothing can be decided"
 
-    def _parts(self, op: Interval) -> Iterator[tuple[str, Any]]:
+    def _parts(self, op: Interval) -> Iterator[tuple[str, object]]:
         if not self.steps:
             yield op.f, op.result
             return

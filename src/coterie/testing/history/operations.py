@@ -131,7 +131,7 @@ def describe(interval: Interval) -> str:
     return f"{what} -> {'failed' if interval.outcome == 'fail' else 'unknown'}"
 
 
-def show(value: Any, limit: int = 80) -> str:
+def show(value: object, limit: int = 80) -> str:
     """Return a value as JSON, cut to about `limit` characters."""
     try:
         text = msgspec.json.encode(value).decode()

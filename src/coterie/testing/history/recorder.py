@@ -36,7 +36,7 @@ class Recorder:
         """A snapshot of the history recorded so far."""
         return History(self._records, source="recorded history")
 
-    def invoke(self, process: int | str, f: str, *, key: Any = None, value: Any = None) -> None:
+    def invoke(self, process: int | str, f: str, *, key: object = None, value: object = None) -> None:
         """Record that `process` begins `f`. Raises `InvalidArgument` if it is busy with another."""
         if process in self._open:
             busy = self._open[process].f
@@ -50,7 +50,7 @@ class Recorder:
         self._open[process] = record
         self._records.append(record)
 
-    def ok(self, process: int | str, value: Any = None) -> None:
+    def ok(self, process: int | str, value: object = None) -> None:
         """Record that the operation of `process` happened; `value` is its result."""
         self._complete(process, "ok", value, None)
 
@@ -64,7 +64,7 @@ class Recorder:
 
     @contextmanager
     def operation(
-        self, process: int | str, f: str, *, key: Any = None, value: Any = None
+        self, process: int | str, f: str, *, key: object = None, value: object = None
     ) -> Iterator[Running]:
         """Record the `with` block as one operation. The block sets `result` on the yielded object.
 
@@ -81,7 +81,7 @@ class Recorder:
             raise
         self.ok(process, running.result)
 
-    def _complete(self, process: int | str, type_: RecordType, value: Any, error: str | None) -> None:
+    def _complete(self, process: int | str, type_: RecordType, value: object, error: str | None) -> None:
         begun = self._open.pop(process, None)
         if begun is None:
             raise InvalidArgument(f"process {process!r} completes an operation that it did not invoke")

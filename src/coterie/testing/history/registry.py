@@ -128,7 +128,7 @@ MODELS: Mapping[str, Model] = MappingProxyType({model.name: model for model in _
 """All the models by name."""
 
 
-def check(history: History | Iterable[HistoryRecord], model: str, **options: Any) -> Verdict:
+def check(history: History | Iterable[HistoryRecord], model: str, **options: object) -> Verdict:
     """Check a history against the consistency model called `model`, and return the verdict.
 
     A history in which nothing was read, or nothing was changed, is inconclusive.

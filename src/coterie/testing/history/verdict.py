@@ -81,7 +81,7 @@ def _line(interval: Interval) -> str:
     return f"[{interval.start}, {end}] {interval}"
 
 
-def _plain(interval: Interval, history: History | None) -> dict[str, Any]:
+def _plain(interval: Interval, history: History | None) -> dict[str, object]:
     line = (lambda position: position) if history is None else history.line
     return {
         "process": interval.process,

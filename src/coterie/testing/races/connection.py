@@ -31,7 +31,7 @@ def redirect_connections(channel: Channel, before_statement: Callable[[Statement
         subclass = type("DatabaseWrapper", (TrialConnection, type(original)), {})
         return subclass(original, channel, before_statement)
 
-    def compile_query(compiler: SQLCompiler, *args: Any, **kwargs: Any) -> object:
+    def compile_query(compiler: SQLCompiler, *args: bool, **kwargs: bool) -> object:
         compiled = as_sql(compiler, *args, **kwargs)
         if compiler.query.select_for_update and isinstance(compiler.connection, TrialConnection):
             compiler.connection.next_read_locks = True
@@ -73,7 +73,7 @@ class TrialConnection(BaseDatabaseWrapper):
         for sql in self._savepoint_statements:
             self.channel.request("execute", sql)
 
-    def run_statement(self, sql: str, parameters: Any) -> Result:
+    def run_statement(self, sql: str, parameters: object) -> Result:
         """Execute a statement, and commit it unless a transaction is open."""
         if self.vendor == "postgresql":  # Not all of psycopg's adapters can be pickled.
             sql = self.ops.compose_sql(sql, parameters)  # type: ignore[attr-defined]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextvars
 import copy
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partialmethod
 from importlib.util import find_spec
@@ -98,7 +98,7 @@ def _with_own_user(handler: Any) -> object:
 
 
 async def _on_async_request(
-    handler: object, session: Session, original: Callable[..., Any], scope: dict[str, Any]
+    handler: object, session: Session, original: Callable[..., Awaitable[object]], scope: dict[str, Any]
 ) -> object:
     body = scope.get("_body_file", FakePayload()).read()
 

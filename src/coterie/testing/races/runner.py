@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from unittest import TestCase
+from unittest import TestCase, TestResult
 from unittest.mock import patch
 
 from django.conf import settings as django_settings
@@ -72,7 +72,7 @@ def _following_tests(session: Session) -> AbstractContextManager[object]:
     """Tell the session which test is running. A result class would not reach the workers of `--parallel`."""
     run = TestCase.run
 
-    def run_in_session(test: TestCase, result: Any = None) -> object:
+    def run_in_session(test: TestCase, result: TestResult | None = None) -> object:
         progress = session.progress()
         if progress:
             print(f"\n{progress}", file=sys.stderr)

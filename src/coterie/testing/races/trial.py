@@ -12,6 +12,7 @@ from typing import Any, ClassVar, NamedTuple, cast
 from unittest.mock import patch
 
 from django.conf import settings as django_settings
+from django.core.mail import EmailMessage
 from django.core.mail.backends.locmem import EmailBackend
 from django.db import DEFAULT_DB_ALIAS, connections
 
@@ -187,7 +188,7 @@ class Trial:
 def _observe_mail(before_message: Callable[[str], None]) -> None:
     send_messages = EmailBackend.send_messages
 
-    def send(backend: EmailBackend, messages: Sequence[Any]) -> int:
+    def send(backend: EmailBackend, messages: Sequence[EmailMessage]) -> int:
         for _ in messages:
             before_message("mail")
         return send_messages(backend, messages)

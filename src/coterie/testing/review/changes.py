@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterator
-from typing import Any
 
 import msgspec
+from msgspec import inspect
 
 from coterie._core.codec import parts
 
@@ -34,7 +34,9 @@ class DeclarationChange(msgspec.Struct, frozen=True):
     reason: str
 
 
-def changes_of_type(what: str, old: Any, new: Any, further: str = "") -> Iterator[DeclarationChange]:
+def changes_of_type(
+    what: str, old: inspect.Type, new: inspect.Type, further: str = ""
+) -> Iterator[DeclarationChange]:
     for problem in unreadable(new, old):
         hint = "declare something new beside it, and copy what is there"
         yield DeclarationChange(
@@ -56,6 +58,6 @@ def changes_of_type(what: str, old: Any, new: Any, further: str = "") -> Iterato
         yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
 
 
-def outline(info: Any) -> list[tuple[str, str]]:
+def outline(info: inspect.Type) -> list[tuple[str, str]]:
     """Return the kind and encoded name of each component of a type, for detecting any change to it."""
     return [(type(part).__name__, getattr(part, "encode_name", "")) for part in parts(info, in_models=True)]

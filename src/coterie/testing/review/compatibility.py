@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from msgspec import inspect
+
 from coterie._core.locks.declarations import NamedLocks
 from coterie._core.locks.leaders import LeaderFunction
 from coterie._core.maps import StrongMap
@@ -66,7 +68,7 @@ def _maps(old: App, new: App) -> Iterator[DeclarationChange]:
 
 
 def _stored(
-    kind: str, old: Mapping[str, Any], new: Mapping[str, Any], further: str = ""
+    kind: str, old: Mapping[str, inspect.Type], new: Mapping[str, inspect.Type], further: str = ""
 ) -> Iterator[DeclarationChange]:
     """Compare the maps, queries or outputs of two versions, given their value types by name."""
     for name in old.keys() | new.keys():

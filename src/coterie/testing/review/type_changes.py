@@ -15,7 +15,9 @@ _TEXT = (inspect.StrType, inspect.DateTimeType, inspect.DateType, inspect.TimeTy
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
 
 
-def unreadable(reader: Any, writer: Any, above: frozenset[tuple[int, int]] = frozenset()) -> Iterator[str]:
+def unreadable(
+    reader: inspect.Type, writer: inspect.Type, above: frozenset[tuple[int, int]] = frozenset()
+) -> Iterator[str]:
     """Yield why a version with the type `reader` may not read a value that is written as `writer`."""
     pair = (id(reader), id(writer))
     if pair in above or isinstance(reader, inspect.AnyType):
@@ -44,7 +46,7 @@ def unreadable(reader: Any, writer: Any, above: frozenset[tuple[int, int]] = fro
 
 
 def removed_fields(
-    reader: Any, writer: Any, above: frozenset[tuple[int, int]] = frozenset()
+    reader: inspect.Type, writer: inspect.Type, above: frozenset[tuple[int, int]] = frozenset()
 ) -> Iterator[str]:
     """Yield the names of the fields, at any depth, that `writer` has and that `reader` does not accept."""
     pair = (id(reader), id(writer))
@@ -69,7 +71,7 @@ def removed_fields(
             yield from removed_fields(inner, written, above)
 
 
-def _rejects_field(info: Any, name: str) -> bool:
+def _rejects_field(info: inspect.Type, name: str) -> bool:
     """Return whether a node refuses to execute a run whose argument has the undeclared field `name`."""
     if _forbids_fields(info) or _by_position(info):
         return True
@@ -77,7 +79,9 @@ def _rejects_field(info: Any, name: str) -> bool:
     return find is not None and find({name: None}) is not None
 
 
-def _unreadable_choices(reader: Any, writer: Any, above: frozenset[tuple[int, int]]) -> Iterator[str]:
+def _unreadable_choices(
+    reader: inspect.Type, writer: inspect.Type, above: frozenset[tuple[int, int]]
+) -> Iterator[str]:
     choices = reader.types if isinstance(reader, inspect.UnionType) else (reader,)
     for part in writer.types if isinstance(writer, inspect.UnionType) else (writer,):
         problems = [next(unreadable(choice, part, above), "") for choice in choices]
@@ -85,7 +89,9 @@ def _unreadable_choices(reader: Any, writer: Any, above: frozenset[tuple[int, in
             yield problems[0] if len(problems) == 1 else f"it may be {_type_label(part)}"
 
 
-def _element_types(reader: Any, writer: Any) -> list[tuple[Any, Any]] | None:
+def _element_types(
+    reader: inspect.Type, writer: inspect.Type
+) -> list[tuple[inspect.Type, inspect.Type]] | None:
     """Pair up the element types of two container types. Return None if they are of different kinds."""
     if isinstance(reader, inspect.CollectionType) and isinstance(writer, inspect.CollectionType):
         return [(reader.item_type, writer.item_type)]
@@ -99,7 +105,9 @@ def _element_types(reader: Any, writer: Any) -> list[tuple[Any, Any]] | None:
     return None
 
 
-def _unreadable_object(reader: Any, writer: Any, above: frozenset[tuple[int, int]]) -> Iterator[str]:
+def _unreadable_object(
+    reader: inspect.Type, writer: inspect.Type, above: frozenset[tuple[int, int]]
+) -> Iterator[str]:
     written = {field.encode_name: field for field in fields_of(writer)}
     known = {field.encode_name: field for field in fields_of(reader)}
     if not written or not known:
@@ -120,19 +128,19 @@ def _unreadable_object(reader: Any, writer: Any, above: frozenset[tuple[int, int
             yield f"`{name}` is missing, and has no default"
 
 
-def _by_position(info: Any) -> bool:
+def _by_position(info: inspect.Type) -> bool:
     """Return whether a type is encoded as an array, without the names of its fields."""
     return getattr(info, "array_like", False) or isinstance(info, inspect.NamedTupleType)
 
 
-def _forbids_fields(info: Any) -> bool:
+def _forbids_fields(info: inspect.Type) -> bool:
     """Return whether decoding a type rejects unknown fields, instead of ignoring them."""
     model_config = getattr(getattr(info, "cls", None), "model_config", {})
     forbids = getattr(info, "forbid_unknown_fields", False) or model_config.get("extra") == "forbid"
     return forbids or isinstance(info, inspect.NamedTupleType)
 
 
-def _values(info: Any) -> set[Any] | None:
+def _values(info: inspect.Type) -> set[object] | None:
     """Return all values of an enum or a literal."""
     if isinstance(info, inspect.EnumType):
         return {member.value for member in info.cls}
@@ -151,7 +159,7 @@ def _same_kind(reader: Any, writer: Any) -> bool:
     return isinstance(reader, inspect.StrType) and isinstance(writer, _TEXT)
 
 
-def _type_label(info: Any) -> str:
+def _type_label(info: inspect.Type) -> str:
     cls = getattr(info, "cls", None)
     if cls is not None:
         return type_name(cls)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from functools import partial
-from typing import Any
 
 import pytest
 
@@ -38,7 +37,7 @@ def _remember(config: pytest.Config, test: str, seed: int, failed: bool) -> None
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, Any]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     """Pass pytest's command-line options to `@universe` tests."""
     config = item.config
     token = OPTIONS.set(
@@ -58,7 +57,9 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, Any]:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, Any, Any]:
+def pytest_runtest_makereport(
+    call: pytest.CallInfo[None],
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Report a failed `@universe` test by its message alone, without the simulator's traceback."""
     report = yield
     if call.excinfo is not None and isinstance(call.excinfo.value, UniverseFailed):

@@ -39,13 +39,13 @@ class Trace:
         self.recording: bool = keep > 0
         self.events: deque[TraceEvent] = deque(maxlen=keep or None)
 
-    def mark(self, time_s: float, host: str, kind: str, **detail: Any) -> None:
+    def mark(self, time_s: float, host: str, kind: str, **detail: object) -> None:
         """Add an event to the hash, without its details, and store the event if recording is on."""
         self.hash = hash((self.hash, time_s, crc32(host.encode()), crc32(kind.encode())))
         if self.recording:
             self.events.append(TraceEvent(time_s, host, kind, detail))
 
-    def note(self, time_s: float, host: str, kind: str, **detail: Any) -> None:
+    def note(self, time_s: float, host: str, kind: str, **detail: object) -> None:
         """Keep an event without mixing it into the hash. On a hot path, check `recording` first."""
         if self.recording:
             self.events.append(TraceEvent(time_s, host, kind, detail))

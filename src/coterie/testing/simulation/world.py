@@ -90,7 +90,7 @@ class World:
         self.strict = True
         """Whether `run` fails if a process's main coroutine raised, or attempted a refused operation."""
         self._processes = 0
-        self._restarts: dict[str, list[tuple[Main | str, tuple[Any, ...]]]] = {}
+        self._restarts: dict[str, list[tuple[Main | str, tuple[object, ...]]]] = {}
         self.loop.on_exit = self._exited
         if conditions is not None:
             self.network.set_conditions(conditions)
@@ -102,7 +102,7 @@ class World:
         """The true virtual time, without clock skew, in seconds since the simulation began."""
         return self.loop.time()
 
-    def note(self, kind: str, host: str = "world", **detail: Any) -> None:
+    def note(self, kind: str, host: str = "world", **detail: object) -> None:
         """Add an event to the trace's hash, and to the recorded events if recording is on."""
         self.trace.mark(self.loop.time(), host, kind, **detail)
 
@@ -125,7 +125,7 @@ class World:
         return self.hosts[name]
 
     async def start(
-        self, name: str, main: Main | str, *args: Any, path: Iterable[str] | None = None
+        self, name: str, main: Main | str, *args: object, path: Iterable[str] | None = None
     ) -> Process:
         """Run `main(*args)` as a process on the host `name`, creating the host if necessary.
 
@@ -141,7 +141,7 @@ class World:
         await asyncio.sleep(0)
         return process
 
-    def launch(self, name: str, main: Main | str, *args: Any) -> Process:
+    def launch(self, name: str, main: Main | str, *args: object) -> Process:
         """Like `start`, but return before the process has run."""
         host = self.add_host(name)
         if not host.stack.up:
@@ -149,11 +149,11 @@ class World:
         self._restarts.setdefault(name, []).append((main, args))
         return self._launch(host, main, args)
 
-    def spawn(self, name: str, main: Main, *args: Any) -> Process:
+    def spawn(self, name: str, main: Main, *args: object) -> Process:
         """Like `launch`, but the process is not started again when its host restarts."""
         return self._launch(self.host(name), main, args)
 
-    def _launch(self, host: Host, main: Main | str, args: tuple[Any, ...]) -> Process:
+    def _launch(self, host: Host, main: Main | str, args: tuple[object, ...]) -> Process:
         self._processes += 1
         process = Process(host, self._processes, _placeholder, args)
         with self.loop.within(process.scope):
@@ -403,7 +403,7 @@ class Members:
     machine. Faults of the class `scale` add and remove the nodes of `world.members`.
     """
 
-    def __init__(self, world: World, count: int, main: Main | str, *args: Any) -> None:
+    def __init__(self, world: World, count: int, main: Main | str, *args: object) -> None:
         self.first: tuple[str, ...] = tuple(f"node-{number + 1}" for number in range(count))
         """The nodes that the cluster begins with."""
         self._world = world

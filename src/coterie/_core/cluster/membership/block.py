@@ -7,7 +7,6 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
 
 from ...kernel.runtime import Block, Runtime
 from ...ports.store import Put
@@ -174,8 +173,8 @@ class MembershipBlock(Block):
         lost = self.membership.leases_lost
         yield counter("coterie_member_leases_lost_total", "How often the node's membership expired.", lost)
 
-    def status(self) -> Mapping[str, Any]:
-        status: dict[str, Any] = {"members": len(self.membership.view.members)}
+    def status(self) -> Mapping[str, object]:
+        status: dict[str, object] = {"members": len(self.membership.view.members)}
         problem = "".join(self._problems())
         if problem and not any(self.not_ready()):
             status["warning"] = problem

@@ -15,7 +15,6 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 
@@ -133,7 +132,7 @@ class Membership:
         """Announce to the other members that this node is now in `state`."""
         await self.update(state=state)
 
-    async def update(self, **fields: Any) -> None:
+    async def update(self, **fields: object) -> None:
         """Change fields of this member's record."""
         if self.me is None:
             raise LeaseLost("this node has not joined")

@@ -41,7 +41,7 @@ class Synchronous:
     presence: Presence = Presence()
     """The `Presence` of the app that declared this handle."""
 
-    def __init_subclass__(cls, **options: Any) -> None:
+    def __init_subclass__(cls, **options: object) -> None:
         """Make the async methods raise an error when synchronous code calls them without `.sync`."""
         super().__init_subclass__(**options)
         for name in (
@@ -63,8 +63,8 @@ class Synchronous:
         Calls block, `async for` becomes `for`, and `async with` becomes `with`. This works on any thread. If
         no node of the app runs in this process, the first use connects to the configured engine.
 
-        Coterie's handles declare exact types for this property, such as `BlockingHandle[int]`, in the `forms`
-        module of their package. A subclass can do the same under `TYPE_CHECKING`, as `Task` does.
+        Coterie's handles declare exact types for this property, such as `BlockingHandle[int]`, in the
+        `sync_types` module of their package. A subclass can do the same under `TYPE_CHECKING`, like `Task`.
         """
         return Blocking(self, self.presence)
 
@@ -123,7 +123,7 @@ class Blocking:
         _ENTERED.set(tuple(outer))
         return innermost.__exit__(exc_type, exc, tb)
 
-    def _manager(self) -> AbstractAsyncContextManager[Any]:
+    def _manager(self) -> AbstractAsyncContextManager[object]:
         if not isinstance(self.__wrapped__, AbstractAsyncContextManager):
             raise InvalidArgument(f"{self.__wrapped__!r} cannot be used in a `with`")
         return self.__wrapped__
@@ -132,11 +132,11 @@ class Blocking:
 class BlockingApp(Blocking):
     """The type of `app.sync`. Inside `with app.sync:`, a thread can use `acting_as`, `deadline` and so on."""
 
-    def __call__(self, function: Any, /) -> Any:
+    def __call__(self, function: Callable[..., object], /) -> Callable[..., Any]:
         """Return a blocking version of any `async def` function or client method."""
         return partial(blocking, self._presence, function)
 
-    def connect(self, *args: Any, **kwargs: Any) -> AbstractContextManager[Any]:
+    def connect(self, *args: object, **kwargs: object) -> AbstractContextManager[Any]:
         """Like `App.connect`, but for a plain `with` statement."""
         return on_own_loop(self.__wrapped__.connect(*args, **kwargs), self._presence)
 
@@ -145,7 +145,9 @@ class BlockingApp(Blocking):
 
 
 @contextmanager
-def on_own_loop(manager: AbstractAsyncContextManager[Any], presence: Presence) -> Generator[Any, None, None]:
+def on_own_loop(
+    manager: AbstractAsyncContextManager[object], presence: Presence
+) -> Generator[Any, None, None]:
     """Run a connection or a cluster on a background loop. Inside the `with`, this thread's handles use it."""
     with own_loop(manager) as (value, call), ExitStack() as stack:
         if call is not None:
@@ -153,12 +155,12 @@ def on_own_loop(manager: AbstractAsyncContextManager[Any], presence: Presence) -
         yield Blocking(value, presence)
 
 
-def blocking(presence: Presence, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def blocking(presence: Presence, function: Callable[..., object], /, *args: object, **kwargs: object) -> Any:
     """Call `function` on the app's event loop, await its result, and adapt that for synchronous code."""
     args = tuple(map(unwrapped, args))
     kwargs = {name: unwrapped(each) for name, each in kwargs.items()}
 
-    async def call() -> Any:
+    async def call() -> object:
         result = function(*args, **kwargs)
         return await result if inspect.isawaitable(result) else result
 
@@ -187,12 +189,12 @@ def _portal_to(presence: Presence) -> Generator[tuple[Portal, Call], None, None]
         yield Portal.to(threads), call
 
 
-def unwrapped(value: Any) -> Any:
+def unwrapped(value: object) -> Any:
     """Return the handle behind a `Blocking` proxy. Any other value is returned unchanged."""
     return value.__wrapped__ if isinstance(value, Blocking) else value
 
 
-def _adapted(result: Any, presence: Presence) -> Any:
+def _adapted(result: object, presence: Presence) -> object:
     if isinstance(result, Synchronous | AbstractAsyncContextManager):
         return Blocking(result, presence)
     if isinstance(result, AsyncIterator):

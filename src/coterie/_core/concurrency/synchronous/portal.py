@@ -60,7 +60,7 @@ def check_may_block() -> None:
 
 
 class _Request(NamedTuple):
-    operation: Callable[[], Awaitable[Any]]
+    operation: Callable[[], Awaitable[object]]
     call: Call | None
     """The thread's current call, in which it may have set a principal or a deadline."""
     reply: Future[tuple[Any, Call | None]]
@@ -80,8 +80,8 @@ class Portal:
         self.loop = loop
         self._threads = threads
         self._requests: asyncio.Queue[_Request | None] = asyncio.Queue()
-        self._held: list[AbstractAsyncContextManager[Any]] = []
-        self._task: asyncio.Task[Any] | None = None
+        self._held: list[AbstractAsyncContextManager[object]] = []
+        self._task: asyncio.Task[object] | None = None
         self._cancelled: asyncio.CancelledError | None = None
         self._is_pooled = False
         self._is_over = False
@@ -123,7 +123,7 @@ class Portal:
 
         return self._ask(enter, call, is_exit=False)
 
-    def exit(self, manager: AbstractAsyncContextManager[Any], error: BaseException | None) -> bool:
+    def exit(self, manager: AbstractAsyncContextManager[object], error: BaseException | None) -> bool:
         """Exit a context manager that was entered with `enter`. Return whether it suppresses `error`."""
 
         async def leave() -> bool:

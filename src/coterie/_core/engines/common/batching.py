@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from ...concurrency.background import cancel_and_wait
 from ...errors import Outcome, Overloaded, Unavailable
@@ -84,7 +84,7 @@ class Batcher(Generic[T, R]):
         self._max_in_flight = max_in_flight
         self._loop = asyncio.get_running_loop()
         self._queue: deque[_Request[T, R]] = deque()
-        self._queued_by_body: dict[Any, _Request[T, R]] | None = {} if merge_equal else None
+        self._queued_by_body: dict[T, _Request[T, R]] | None = {} if merge_equal else None
         """The queued requests, indexed by body. None unless `merge_equal` is set."""
         self._workers: set[asyncio.Task[None]] = set()
         self._name = f"requests to {config.server_name}"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from ...errors import InvalidArgument, LeaseLost
 from ...ports.store import Commit
 
@@ -32,12 +30,12 @@ def validate_numbers(commit: Commit) -> None:
         _validate(fence.token, "a fencing token")
 
 
-def _validate(number: Any, what: str) -> None:
+def _validate(number: object, what: str) -> None:
     if type(number) is not int or not -_INT64_LIMIT <= number < _INT64_LIMIT:
         raise InvalidArgument(f"{what} is an int of 64 bits, not {number!r}")
 
 
-def is_lease(lease: Any) -> bool:
+def is_lease(lease: object) -> bool:
     """Return whether `lease` can be the id of a lease."""
     return type(lease) is int and 0 < lease < _INT64_LIMIT
 

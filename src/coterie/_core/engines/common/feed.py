@@ -125,14 +125,14 @@ class FeedWatch(Watch):
         self._feed.watches[self] = None
         self._needs_snapshot = False
         self._snapshot_position = 0
-        beginning = self._snapshot_task = asyncio.ensure_future(self._fetch_snapshot())
+        fetching = self._snapshot_task = asyncio.ensure_future(self._fetch_snapshot())
         try:
-            await asyncio.wait([beginning])
+            await asyncio.wait([fetching])
             if self._needs_snapshot:
                 return None
-            if beginning.cancelled():
+            if fetching.cancelled():
                 raise Unavailable("something that the snapshot waited for was cancelled")
-            position, snapshot = beginning.result()
+            position, snapshot = fetching.result()
         except Unavailable:
             self.reset_watch()
             self._feed.source.check()
@@ -142,7 +142,7 @@ class FeedWatch(Watch):
             self.reset_watch()  # Cancelled, or a permanent error. The next read starts over.
             raise
         finally:
-            beginning.cancel()
+            fetching.cancel()
             self._snapshot_task = None
         self._snapshot_position = position
         while self._buffer and self._buffer[0][0] <= position:

@@ -103,10 +103,10 @@ def tag_of(config: PostgresConfig) -> str:
     return f"/* Coterie in {config.schema} */ "
 
 
-def connect_options(config: PostgresConfig) -> dict[str, Any]:
+def connect_options(config: PostgresConfig) -> dict[str, object]:
     """Return the keyword arguments for `asyncpg.connect`."""
     several = "," in config.dsn.partition("//")[2].partition("/")[0]
-    options = {
+    options: dict[str, object] = {
         "dsn": config.dsn,
         "connection_class": _Connection,
         "statement_cache_size": 100 if config.prepared else 0,

@@ -66,14 +66,14 @@ class PostgresDatabase:
         self._ended = asyncio.Event()
 
     async def query(
-        self, statement: str, *values: Any, idempotent: bool = True, listener: bool = False
+        self, statement: str, *values: object, idempotent: bool = True, listener: bool = False
     ) -> list[Any]:
         """Like `fetch`, but first replace `@` in the statement with the name of the schema."""
         statement = statement.replace("@", self.config.schema)
         return await self.fetch(statement, *values, idempotent=idempotent, listener=listener)
 
     async def fetch(
-        self, statement: str, *values: Any, idempotent: bool = True, listener: bool = False
+        self, statement: str, *values: object, idempotent: bool = True, listener: bool = False
     ) -> list[Any]:
         """Run `statement` and return its rows, retrying until the operation timeout.
 
@@ -96,7 +96,7 @@ class PostgresDatabase:
     async def fetch_in_turn(
         self,
         statement: str,
-        values: tuple[Any, ...],
+        values: tuple[object, ...],
         deadline: float,
         idempotent: bool = True,
         listener: bool = False,
@@ -114,7 +114,7 @@ class PostgresDatabase:
     async def fetch_now(
         self,
         statement: str,
-        values: tuple[Any, ...],
+        values: tuple[object, ...],
         deadline: float,
         idempotent: bool = True,
         listener: bool = False,
@@ -149,8 +149,8 @@ class PostgresDatabase:
                 trouble = error
                 outcome = Outcome.UNKNOWN
             pause_s = min(pause_s * (1.5 + self._entropy.random()), _BACK_OFF_S[1])
-            gone = outcome is Outcome.UNKNOWN and not idempotent
-            if self.pool.closed or gone or self._loop.time() + pause_s >= deadline:
+            is_unsafe_to_retry = outcome is Outcome.UNKNOWN and not idempotent
+            if self.pool.closed or is_unsafe_to_retry or self._loop.time() + pause_s >= deadline:
                 raise Unavailable(
                     f"{self.config.server_name} does not answer: {self.pool.locked or text_of(trouble)}",
                     hint="is it running, and can this machine reach it?",
@@ -159,7 +159,7 @@ class PostgresDatabase:
             await asyncio.sleep(pause_s)
 
     async def _fetch(
-        self, connection: Any, statement: str, values: tuple[Any, ...], deadline: float, listener: bool
+        self, connection: Any, statement: str, values: tuple[object, ...], deadline: float, listener: bool
     ) -> list[Any]:
         """Run the statement once and return the connection to the pool, closing it first if unusable."""
         pool = self.pool

@@ -149,7 +149,7 @@ class Hints:
             await connection.add_listener(self._database.config.schema, self._on_notification)
             connection.add_termination_listener(lambda _: self.on_hint({EVERYWHERE}))
 
-    def _on_notification(self, _connection: Any, _process: int, _channel: str, hint: str) -> None:
+    def _on_notification(self, _connection: object, _process: int, _channel: str, hint: str) -> None:
         if hint in {"inserted", "inserting"}:  # From `insert_runs`, or from `sql/tables.py`.
             self.on_insert(hint == "inserting")
             return

@@ -38,7 +38,7 @@ class BatchLane(Generic[O]):
         database: PostgresDatabase,
         entropy: Entropy,
         *,
-        pack: Callable[[Sequence[O]], tuple[str, tuple[Any, ...]]],
+        pack: Callable[[Sequence[O]], tuple[str, tuple[object, ...]]],
         unpack: Callable[[Sequence[O], BatchResponse], Sequence[int | Exception]],
     ) -> None:
         self._database = database

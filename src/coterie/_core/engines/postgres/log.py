@@ -10,7 +10,6 @@ import asyncio
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import msgspec
 
@@ -89,7 +88,7 @@ class PendingAppend:
     """The number of records in the batch for this partition, up to and including this append's."""
 
 
-def pack_appends(appends: Sequence[PendingAppend]) -> tuple[Any, ...]:
+def pack_appends(appends: Sequence[PendingAppend]) -> tuple[object, ...]:
     """Return the parameters of the `append` procedure: arrays for the partitions, then for the records.
 
     Partitions are sorted, so that two writers lock them in the same order and cannot deadlock.
@@ -113,7 +112,7 @@ def pack_appends(appends: Sequence[PendingAppend]) -> tuple[Any, ...]:
     return topics, partitions, list(sizes.values()), places, ordinals, records
 
 
-def pack_single_partition(appends: Sequence[PendingAppend]) -> tuple[Any, ...] | None:
+def pack_single_partition(appends: Sequence[PendingAppend]) -> tuple[object, ...] | None:
     """Return the parameters of `append_here` if all appends go to one partition, and otherwise None."""
     topic = appends[0].topic
     partition = appends[0].partition
@@ -191,7 +190,7 @@ class PostgresLog(BaseLog):
             raise TooLarge(f"{size} bytes in one append; the limit is {_MAX_APPEND_BYTES}")
         return await self.appends.ask(PendingAppend(topic, partition, encoded), size)
 
-    def _pack_appends(self, appends: Sequence[PendingAppend]) -> tuple[str, tuple[Any, ...]]:
+    def _pack_appends(self, appends: Sequence[PendingAppend]) -> tuple[str, tuple[object, ...]]:
         if (values := pack_single_partition(appends)) is not None:
             return self._append_here, values
         return self._append, pack_appends(appends)

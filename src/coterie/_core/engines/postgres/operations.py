@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 
@@ -61,7 +61,7 @@ Operation: TypeAlias = Commit | LeaseOperation | ClaimOperation
 DescribeRun: TypeAlias = Callable[[str, bytes], RunColumns]
 
 
-def pack(wait: bool, operations: Sequence[Operation], describe: DescribeRun | None) -> tuple[Any, ...]:
+def pack(wait: bool, operations: Sequence[Operation], describe: DescribeRun | None) -> tuple[object, ...]:
     """Return the parameters of the `apply` procedure. With `wait`, the procedure waits for locks.
 
     The batch is divided into segments, and the server checks all operations in a segment before it writes any

@@ -184,7 +184,7 @@ class PostgresParticipant:
         )
         return [row["gid"] for row in rows]
 
-    async def _fetch(self, statement: str, *values: Any) -> list[Any]:
+    async def _fetch(self, statement: str, *values: object) -> list[Any]:
         if self._ends is None:
             self._ends = PostgresDatabase(self._config, self._entropy)
         return await self._ends.fetch(statement, *values)

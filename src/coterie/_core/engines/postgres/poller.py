@@ -244,9 +244,10 @@ class Poller:
     async def _poll(self, changes: ChangeLog) -> _Outlook:
         new = list(self._new)
         topics = list({reader.topic for reader in self._all_readers()})
-        places = [reader.topic for reader in new], [reader.topic_partition[1] for reader in new]
+        new_topics = [reader.topic for reader in new]
+        new_partitions = [reader.topic_partition[1] for reader in new]
         apps = list(set(self._run_listeners.values()))
-        outlook = _decode(await changes.poll(_OUTLOOK, topics, self._since, *places, apps))
+        outlook = _decode(await changes.poll(_OUTLOOK, topics, self._since, new_topics, new_partitions, apps))
         if outlook.runs != self._runs_seen:
             self._runs_seen = outlook.runs
             self._last_change_at = self._loop.time()

@@ -80,21 +80,21 @@ class ConnectionPool:
             connection = idle.pop(0 if listener and idle[0] is self.listener else -1)
             if not connection.is_closed():
                 return connection
-        turn = self._loop.create_future()
-        self._waiting.append(turn)
+        waiter = self._loop.create_future()
+        self._waiting.append(waiter)
         self._grow()
         try:
-            await asyncio.wait([turn], timeout=deadline - self._loop.time())
+            await asyncio.wait([waiter], timeout=deadline - self._loop.time())
         except asyncio.CancelledError:
-            if turn.done() and not turn.exception():
-                self.give(turn.result())
+            if waiter.done() and not waiter.exception():
+                self.give(waiter.result())
             raise
         finally:
-            if not turn.done():
-                self._waiting.remove(turn)
-        if not turn.done():
+            if not waiter.done():
+                self._waiting.remove(waiter)
+        if not waiter.done():
             raise self._timeout_error()
-        return turn.result()
+        return waiter.result()
 
     def give(self, connection: Any) -> None:
         """Take back a connection, which may have been closed."""

@@ -266,7 +266,8 @@ class Applier:
                 self._sql.executemany(_PUT_ONE, rest)
             columns.clear()
         if self._deletes:
-            keys = [*self._deletes, *[None] * (-len(self._deletes) % _ROWS)]
+            padding = [None] * (-len(self._deletes) % _ROWS)  # Each statement takes exactly `_ROWS` keys.
+            keys = [*self._deletes, *padding]
             self._sql.executemany(_DELETE_ROWS, [keys[at : at + _ROWS] for at in range(0, len(keys), _ROWS)])
             self._deletes.clear()
 

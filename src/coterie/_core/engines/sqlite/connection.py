@@ -7,7 +7,7 @@ machine and as the same user. No other user can open the socket.
 from __future__ import annotations
 
 import asyncio
-from typing import Any, cast
+from typing import cast
 
 import msgspec
 
@@ -131,7 +131,7 @@ class MessageSocket(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.congested = False
 
-    def send(self, message: Any) -> None:
+    def send(self, message: Message) -> None:
         """Send `message`, without any guarantee of delivery if the connection is lost.
 
         Raises `TooLarge`, or msgspec's error if the message cannot be encoded.

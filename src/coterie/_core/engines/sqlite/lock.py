@@ -97,7 +97,7 @@ class WriterLock:
         """
         with suppress(OSError):
             owner = self._database.stat()
-            if os.geteuid() == 0 != owner.st_uid:
+            if os.geteuid() == 0 and owner.st_uid != 0:
                 for path in (self._lock, self._socket):
                     os.lchown(path, owner.st_uid, owner.st_gid)
 

@@ -147,7 +147,8 @@ class WriterCandidate:
         if len(self._pending) >= self.config.max_queue:
             raise overloaded(len(self._pending))
         future: asyncio.Future[int] = self._loop.create_future()
-        number = self._last_number = self._last_number + 1
+        self._last_number += 1
+        number = self._last_number
         self._pending[number] = _Pending(operation, future, self._loop.time())
         if self._timer is None:
             self._timer = self._loop.call_later(_TICK_S, self._check_timeouts)
@@ -165,7 +166,8 @@ class WriterCandidate:
             if pending is not None:
                 pending.sent = True
                 self._in_flight.add(number)
-                follower.submit(pending.operation, number, next(iter(self._pending)) - 1)
+                oldest_pending = next(iter(self._pending))
+                follower.submit(pending.operation, number, oldest_pending - 1)
 
     def _finish(self, number: int, result: Result) -> None:
         pending = self._pending.get(number)
@@ -273,7 +275,7 @@ class WriterCandidate:
     async def _wait_for_lock_loss(self) -> bool:
         """Wait until the lock file or socket is removed, and return whether the database still exists."""
         file = OpenFile(self.config.path)
-        while self._lock.is_intact():  # noqa: ASYNC110 - the kernel tells nobody
+        while self._lock.is_intact():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(_POLL_S)
         try:
             file.check()

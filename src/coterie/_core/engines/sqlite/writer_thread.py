@@ -11,7 +11,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ...concurrency.native import new_loop, start_thread
 from ...concurrency.threads import run_in_own_thread
@@ -174,7 +174,7 @@ class WriterThread:
         self._thread_loop.call_soon_threadsafe(self._thread_loop.stop)
         await run_in_own_thread(self._join_thread)
 
-    def _call(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+    def _call(self, work: Coroutine[object, object, T]) -> asyncio.Future[T]:
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._thread_loop))
 
     # On the leader's thread

@@ -24,7 +24,7 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("words", nargs=REMAINDER, help="the command and its arguments")
 
-    def handle(self, *_: Any, **options: Any) -> None:
+    def handle(self, *_: object, **options: Any) -> None:
         # The nodes that `up` starts must find the project on the same import path as manage.py.
         os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
         main(options["words"], target=SIMULATED if options["words"][:1] == ["sim"] else TARGET)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
-from typing import Any
 
 from coterie._core.concurrency.background import Background
 from coterie._core.kernel.runtime import Block, Runtime
@@ -85,7 +84,7 @@ class CentreBlock(Block):
         await self.leave()
         await self._background.stop()
 
-    def status(self) -> Mapping[str, Any]:
+    def status(self) -> Mapping[str, object]:
         sent = self.centre.traffic.sent
         received = self.centre.traffic.received
         return {"connected": len(self._sessions), "bytes_sent": sent, "bytes_received": received}

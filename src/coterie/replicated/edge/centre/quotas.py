@@ -93,7 +93,7 @@ class TimeBudget:
         )
 
     @coroutine
-    def metered(self, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+    def metered(self, work: Coroutine[Any, Any, T]) -> Generator[object, object, T]:
         """Await `work`, and charge the time for which it runs, but not the time for which it waits."""
         step: Callable[[], object] = partial(work.send, None)
         while True:

@@ -141,7 +141,7 @@ class EdgeBlock(Block):
             await self._route.close()
         await self.disk.storage.close()
 
-    def status(self) -> Mapping[str, Any]:
+    def status(self) -> Mapping[str, object]:
         status = self.edge.status()
         facts = msgspec.structs.asdict(status)
         del facts["problem"], facts["synced_at"]

@@ -10,7 +10,6 @@ import socket
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 from coterie._core.cluster.members import Member, MemberState, members_of
@@ -127,7 +126,7 @@ def parse_shares(given: Mapping[str, str]) -> dict[str, float]:
 
 def assignment(
     cluster: str, nodes: Mapping[Address, Member], zone: str, shares: Mapping[str, float]
-) -> dict[str, Any]:
+) -> dict[str, object]:
     """Return Envoy's `ClusterLoadAssignment`. A release's share is split among its nodes by weight.
 
     Shares take precedence over `zone`: a release with no node in Envoy's zone is called in the other zones.

@@ -10,7 +10,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from typing import Any
 
 from coterie.errors import InvalidArgument
 
@@ -34,7 +33,7 @@ _DISTINCT = "write distinct values, so that a read tells which write it saw"
 
 
 def check_causal(
-    intervals: Iterable[Interval], *, initial: Any = None, guarantees: Sequence[str] = GUARANTEES
+    intervals: Iterable[Interval], *, initial: object = None, guarantees: Sequence[str] = GUARANTEES
 ) -> Verdict:
     """Decide whether no read shows an effect without its cause. A process is a session.
 

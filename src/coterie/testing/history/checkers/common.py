@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any
 
 from coterie.errors import InvalidArgument
 
@@ -26,13 +25,13 @@ PLAIN = frozenset({str, int, float, type(None)})
 _ATTEMPTS = 500
 
 
-def freeze(value: Any) -> Hashable:
+def freeze(value: object) -> Hashable:
     """Return a hashable value that stands for a JSON value: equal for equal values, else different.
 
     JSON's `true` and `1` differ although Python's are equal.
     """
     if type(value) in PLAIN:
-        return value  # type: ignore[no-any-return]
+        return value
     if isinstance(value, list | tuple):
         return ("list", *map(freeze, value))
     if isinstance(value, dict):

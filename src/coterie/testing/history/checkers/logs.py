@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import accumulate
 from math import inf
-from typing import Any
 
 from ..operations import Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
@@ -91,7 +90,7 @@ class _Log:
                 raise refuse(op, _EXPECTED)
         return None
 
-    def _place_all(self, op: Interval, pairs: list[tuple[int, Any]]) -> Verdict | None:
+    def _place_all(self, op: Interval, pairs: list[tuple[int, object]]) -> Verdict | None:
         for offset, value in pairs:
             frozen = freeze(value)
             append = self.appends.get(frozen)
@@ -105,7 +104,7 @@ class _Log:
                 return verdict
         return None
 
-    def _place(self, op: Interval, offset: int, value: Any) -> Verdict | None:
+    def _place(self, op: Interval, offset: int, value: object) -> Verdict | None:
         frozen = freeze(value)
         there, shown = self.at.setdefault(offset, (frozen, op))
         if there != frozen:
@@ -201,7 +200,7 @@ class _Log:
         return None
 
     def _read_in_order(
-        self, group: list[Interval], pairs_of: dict[int, list[tuple[int, Any]]]
+        self, group: list[Interval], pairs_of: dict[int, list[tuple[int, object]]]
     ) -> Verdict | None:
         present = sorted(self.at)
         cursor: dict[int | str, tuple[int, Interval]] = {}
@@ -270,7 +269,7 @@ def _offset(op: Interval) -> int:
     return offset
 
 
-def _pairs(op: Interval) -> list[tuple[int, Any]]:
+def _pairs(op: Interval) -> list[tuple[int, object]]:
     if not isinstance(op.result, list | tuple) or not (op.argument is None or type(op.argument) is int):
         raise refuse(op, _EXPECTED)
     for pair in op.result:
@@ -286,7 +285,7 @@ def _describe_evidence(op: Interval, offset: int) -> str:
     return f"process {op.process} read {show(value)} there"
 
 
-def _from_nowhere(op: Interval, value: Any, failed: Interval | None) -> Verdict:
+def _from_nowhere(op: Interval, value: object, failed: Interval | None) -> Verdict:
     if failed is not None:
         sentence = f"process {op.process} read {show(value)}, although appending it failed"
         return violated("aborted-read", sentence, [failed, op])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -32,7 +31,7 @@ ANY = object()
 
 
 def check_register(
-    intervals: Iterable[Interval], *, initial: Any = None, max_steps: int = MAX_STEPS
+    intervals: Iterable[Interval], *, initial: object = None, max_steps: int = MAX_STEPS
 ) -> Verdict:
     """Decide whether each key is a linearizable register that begins as `initial`.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ..operations import Interval, show
 from ..verdict import Verdict, inconclusive, passed, violated
@@ -15,7 +15,7 @@ _EXPECTED = "f to be publish with a list of distinct events, or read or drain wi
 
 
 class _Published(NamedTuple):
-    event: Any
+    event: object
     by: Interval
     place: int
 

@@ -6,9 +6,10 @@ import math
 import os
 import select
 import time
-from collections.abc import Collection, Generator
+from collections.abc import Awaitable, Callable, Collection, Generator
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
 from ..errors import own_place, refuse
 from ..host.environment import Environment
@@ -18,6 +19,9 @@ from ..loop.threads import running_thread
 from ..network.sockets import SimulatedSocket
 from .bridge import Bridge
 from .host import ADDRESS, SimulatedDatabase
+
+if TYPE_CHECKING:
+    from psycopg.pq.abc import PGconn
 
 __all__ = ["DRIVERS", "Drivers", "refuse_others"]
 
@@ -53,8 +57,10 @@ class Drivers:
     def _record_location(self, sock: SimulatedSocket) -> None:
         self._database.places[sock.getsockname()] = own_place()
 
-    def _asyncpg(self, asyncpg: Any) -> None:
-        async def connect(here: Environment, original: Any, *, params: Any, **options: Any) -> Any:
+    def _asyncpg(self, asyncpg: ModuleType) -> None:
+        async def connect(
+            here: Environment, original: Callable[..., Awaitable[Any]], *, params: Any, **options: object
+        ) -> object:
             self._database.places[here.stack.address] = own_place()
             plain = params._replace(ssl=None, sslmode=type(params.sslmode).disable, password=None)
             connection = await original(**options | {"addr": ADDRESS, "params": plain})
@@ -70,44 +76,50 @@ class Drivers:
 
         self._patches.simulate(asyncpg.connect_utils, {"_connect_addr": connect})
 
-    def _psycopg(self, psycopg: Any) -> None:
+    def _psycopg(self, psycopg: ModuleType) -> None:
         waiting = psycopg.waiting
         simulate = self._patches.simulate
 
-        def start(conninfo: str) -> Any:
+        def start(conninfo: str) -> PGconn:
             rerouted = self._rerouted(psycopg.conninfo.conninfo_to_dict(conninfo))
             with bridging():
-                pgconn = psycopg.pq.PGconn.connect_start(psycopg.conninfo.make_conninfo(**rerouted).encode())
+                pgconn: PGconn = psycopg.pq.PGconn.connect_start(
+                    psycopg.conninfo.make_conninfo(**rerouted).encode()
+                )
             self._bridge(pgconn.socket)
             return pgconn
 
-        def attempts(_here: Environment, _original: Any, given: Any) -> list[Any]:
+        def attempts(_here: Environment, _original: object, given: object) -> list[object]:
             _check_thread("psycopg")
             return [given]
 
-        async def attempts_async(_here: Environment, _original: Any, given: Any) -> list[Any]:
+        async def attempts_async(_here: Environment, _original: object, given: object) -> list[object]:
             return [given]
 
-        def connect(_here: Environment, _original: Any, *args: Any, **options: Any) -> None:
+        def connect(_here: Environment, _original: object, *args: object, **options: object) -> None:
             with self._hiding_data_directory():
                 waiting.wait_connect_gen(*args, **options)
 
-        async def connect_async(_here: Environment, original: Any, *args: Any, **options: Any) -> None:
+        async def connect_async(
+            _here: Environment, original: Callable[..., Awaitable[object]], *args: object, **options: object
+        ) -> None:
             with self._hiding_data_directory():
                 await original(*args, **options)
 
-        def wait(_here: Environment, _original: Any, *args: Any, **options: Any) -> Any:
+        def wait(_here: Environment, _original: object, *args: object, **options: object) -> object:
             _check_thread("psycopg")
             return waiting.wait_select(*args, **options)
 
-        def cancel(_here: Environment, _original: Any, connection: Any, **_: Any) -> None:
+        def cancel(_here: Environment, _original: object, connection: Any, **_: object) -> None:
             if not connection.closed:
                 self._database.cancel(connection.pgconn.backend_pid)
 
         async def cancel_async(*args: Any, **options: Any) -> None:
             cancel(*args, **options)
 
-        def connect_in_steps(_here: Environment, _original: Any, conninfo: str, timeout: float = 0) -> Any:
+        def connect_in_steps(
+            _here: Environment, _original: object, conninfo: str, timeout: float = 0
+        ) -> Generator[tuple[int, int], int, PGconn]:
             with self._hiding_data_directory():
                 return (yield from _polled(psycopg, start(conninfo), timeout or math.inf))
 
@@ -120,14 +132,20 @@ class Drivers:
         simulate(psycopg.Connection, {"cancel_safe": cancel})
         simulate(psycopg.AsyncConnection, {"cancel_safe": cancel_async})
 
-    def _psycopg2(self, psycopg2: Any) -> None:
+    def _psycopg2(self, psycopg2: ModuleType) -> None:
         extensions = psycopg2.extensions
         starting = ExitStack()
 
         def cancel(connection: Any) -> None:
             self._database.cancel(connection.get_backend_pid())
 
-        def connect(_here: Environment, original: Any, dsn: str, connection_factory: Any, **more: Any) -> Any:
+        def connect(
+            _here: Environment,
+            original: Callable[..., object],
+            dsn: str,
+            connection_factory: Any,
+            **more: object,
+        ) -> object:
             _check_thread("psycopg2")
             if any(more.values()):
                 raise refuse("an asynchronous connection of psycopg2", "use psycopg or asyncpg")
@@ -151,7 +169,7 @@ class Drivers:
         self._patches.on_close(extensions.set_wait_callback, extensions.get_wait_callback())
         extensions.set_wait_callback(wait)
 
-    def _rerouted(self, given: dict[str, Any]) -> dict[str, Any]:
+    def _rerouted(self, given: dict[str, object]) -> dict[str, object]:
         """Point libpq at the real server's Unix socket, to create the socket that a `Bridge` replaces."""
         kept = {name: value for name, value in given.items() if name in _KEPT}
         plain = dict.fromkeys(("sslmode", "gssencmode", "channel_binding"), "disable")
@@ -190,7 +208,7 @@ def refuse_others(patches: Patches, adapted: Collection[str]) -> None:
     """Make connecting raise `Refused` in all known database drivers except the `adapted` ones."""
     hint = f"the simulator knows sqlite3, and {', '.join(DRIVERS)} if the program imports them at its top"
 
-    def adapt(module: Any) -> None:
+    def adapt(module: ModuleType) -> None:
         *owner, name = _CONNECTING[module.__name__].split(".")
         answer = refused(f"a connection by {module.__name__.partition('.')[0]}", hint)
         patches.simulate(getattr(module, *owner) if owner else module, {name: answer})
@@ -200,7 +218,7 @@ def refuse_others(patches: Patches, adapted: Collection[str]) -> None:
             patches.when_imported(module, adapt)
 
 
-def _polled(psycopg: Any, pgconn: Any, timeout_s: float) -> Generator[tuple[int, int], int, Any]:
+def _polled(psycopg: ModuleType, pgconn: PGconn, timeout_s: float) -> Generator[tuple[int, int], int, PGconn]:
     """Complete a connection for the versions of psycopg that begin and complete it in one function."""
     states = psycopg.pq.PollingStatus
     end_s = time.monotonic() + timeout_s
@@ -214,7 +232,7 @@ def _polled(psycopg: Any, pgconn: Any, timeout_s: float) -> Generator[tuple[int,
     return pgconn
 
 
-def _duplicate(here: Environment, original: Any, descriptor: int) -> int:
+def _duplicate(here: Environment, original: Callable[[int], int], descriptor: int) -> int:
     """Replace `os.dup`, so that a duplicate of libpq's descriptor refers to the same `Bridge`."""
     copy: int = original(descriptor)
     bridge = here.descriptors.open.get(descriptor)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from ..trace import TraceEvent
 from ..universes.universe import Result
@@ -167,7 +166,7 @@ def _operation(event: TraceEvent) -> SceneSpan:
     )
 
 
-def _ending(detail: dict[str, Any]) -> list[str]:
+def _ending(detail: dict[str, object]) -> list[str]:
     if detail["outcome"] == "ok":
         return []
     if detail["outcome"] == "fail":

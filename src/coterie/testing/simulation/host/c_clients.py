@@ -43,10 +43,10 @@ def patch(patches: Patches, *, always: bool = False) -> None:
     With `always`, they raise in all code, and so do Python's own sockets if there is no network sandbox.
     """
 
-    def refusing(client: str, original: Any) -> Any:
+    def refusing(client: str, original: Any) -> object:
         function = original.__new__ if isinstance(original, type) else original
 
-        def checked(*args: Any, **options: Any) -> Any:
+        def checked(*args: Any, **options: Any) -> object:
             if (always or current_environment() is not None) and not is_bridging():
                 remark = "" if is_sealed() else " (this process has no seal)"
                 raise note_attempt(f"{client}{remark}")

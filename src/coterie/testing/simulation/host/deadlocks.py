@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
-from typing import Any
 
 from ..errors import is_own, own_place
 from ..loop.threads import SimulatedThread
@@ -25,7 +24,7 @@ def patch(patches: Patches) -> None:
 
 
 @contextmanager
-def waiting_for(here: Environment, waiter: object, lock: Any) -> Generator[None, None, None]:
+def waiting_for(here: Environment, waiter: object, lock: object) -> Generator[None, None, None]:
     """Note that a thread or a task waits for `lock`, whose attribute `holder` says who has it.
 
     Only the program's own waits count. Libraries also use locks as signals, which anybody may release.
@@ -60,7 +59,9 @@ def _is_gone(holder: object) -> bool:
     return isinstance(holder, asyncio.Future) and holder.done()
 
 
-async def _acquire(here: Environment, original: Any, lock: asyncio.Lock) -> bool:
+async def _acquire(
+    here: Environment, original: Callable[[asyncio.Lock], Awaitable[bool]], lock: asyncio.Lock
+) -> bool:
     task = asyncio.current_task()
     with waiting_for(here, task, lock):
         await original(lock)
@@ -68,6 +69,6 @@ async def _acquire(here: Environment, original: Any, lock: asyncio.Lock) -> bool
     return True
 
 
-def _release(_here: Environment, original: Any, lock: asyncio.Lock) -> None:
+def _release(_here: Environment, original: Callable[[asyncio.Lock], None], lock: asyncio.Lock) -> None:
     original(lock)
     vars(lock).pop("holder", None)

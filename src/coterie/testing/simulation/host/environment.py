@@ -34,7 +34,7 @@ class Stretch(NamedTuple):
 class LockWait(NamedTuple):
     """A wait for a lock, at a line of the program."""
 
-    lock: Any
+    lock: object
     place: str
     since_s: float
 
@@ -145,7 +145,7 @@ class Environment:
         """This process's thread pools, by the shared pool that each replaces. None is the loop's default."""
         self.clock: HostClock = HostClock(self.loop)
         self.files: Files | None = None
-        self.signals: dict[int, Any] = {}
+        self.signals: dict[int, object] = {}
         """The handler of each signal: a function, or an event loop callback with its arguments."""
         self.random: random.Random = random.Random(self.fabric.tape.stream(f"entropy/{name}").seed())  # noqa: S311 - repeatable is the point
 

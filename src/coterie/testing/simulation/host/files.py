@@ -16,10 +16,13 @@ import stat
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path, PurePosixPath
-from typing import Any, Self
+from typing import TYPE_CHECKING, Self
 
 from ..errors import os_error, refuse
 from .disk import FIRST_DIRECTORIES, Disk, File
+
+if TYPE_CHECKING:
+    from _typeshed import FileDescriptorOrPath, ReadableBuffer, WriteableBuffer
 
 __all__ = [
     "FIRST_FD",
@@ -79,14 +82,14 @@ class SimulatedFile(io.RawIOBase):
             self.files.forget(self._fd)
         super().close()
 
-    def readinto(self, buffer: Any) -> int:
+    def readinto(self, buffer: WriteableBuffer) -> int:
         view = memoryview(buffer).cast("B")
         data = self.file.data[self._position : self._position + len(view)]
         view[: len(data)] = data
         self._position += len(data)
         return len(data)
 
-    def write(self, data: Any) -> int:
+    def write(self, data: ReadableBuffer) -> int:
         if self._append:
             self._position = len(self.file.data)
         written = self.disk.write(self.file, self._position, bytes(data))
@@ -177,7 +180,7 @@ class Files:
 
     # Resolving paths.
 
-    def locate(self, path: Any, folder: int | None = None) -> str:
+    def locate(self, path: FileDescriptorOrPath, folder: int | None = None) -> str:
         """Return the absolute path of `path`, which may be a descriptor, or relative to one."""
         if isinstance(path, int):
             return self.get(path).name if path >= FIRST_FD else os.readlink(f"/proc/self/fd/{path}")  # noqa: PTH115
@@ -255,15 +258,15 @@ class Files:
 
     def open(  # noqa: PLR0917 - the order of the built-in's parameters
         self,
-        path: Any,
+        path: FileDescriptorOrPath,
         mode: str,
         buffering: int = -1,
         encoding: str | None = None,
         errors: str | None = None,
         newline: str | None = None,
-        *_rest: Any,
-        **_options: Any,
-    ) -> Any:
+        *_rest: object,
+        **_options: object,
+    ) -> io.IOBase:
         """Open a file of the simulated disk, or a descriptor, as the built-in `open` would."""
         flags = open_flags(mode)
         if isinstance(path, int):

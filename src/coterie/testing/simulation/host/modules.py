@@ -15,7 +15,7 @@ import builtins
 import contextlib
 import sys
 import threading
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
@@ -49,7 +49,7 @@ class PrivateModules:
         self._named: tuple[str, ...] = tuple(f"{name}." for name in names)
         self._shares_all = django_project.is_set_up() and not self._named
         self._current = current
-        self._import: Any = builtins.__import__
+        self._import: Callable[..., ModuleType] = builtins.__import__
         self._by_user: dict[str, bool] = {}
         """Whether a top-level module belongs to the program."""
         self._public: set[str] = set()
@@ -63,7 +63,7 @@ class PrivateModules:
         self._has_copies = False
         """Whether any host has imported its own copy of a module."""
 
-    def find(self, host: Host, target: Any) -> Any:
+    def find(self, host: Host, target: object) -> Any:
         """Return `host`'s own copy of `target`, which is a function or a string `module:attribute`."""
         if self._shares_all and host.path:
             django_project.refuse_second_version()
@@ -99,7 +99,7 @@ class PrivateModules:
     @contextlib.contextmanager
     def _importing_copies(self) -> Generator[None, None, None]:
         """Let `import` find a host's own modules while the block runs."""
-        before: Any = builtins.__import__
+        before: Callable[..., ModuleType] = builtins.__import__
         self._import = before
         builtins.__import__ = cast("Any", self._import_for_host)
         try:
@@ -125,10 +125,10 @@ class PrivateModules:
         self,
         name: str,
         globals: Any = None,  # noqa: A002 - the names are those of `__import__`
-        locals: Any = None,  # noqa: A002
-        fromlist: Any = (),
+        locals: Mapping[str, object] | None = None,  # noqa: A002
+        fromlist: Sequence[str] | None = (),
         level: int = 0,
-    ) -> Any:
+    ) -> ModuleType:
         """Replace `__import__`: import the current host's own copy of a module."""
         package = ""
         if level:
@@ -211,7 +211,7 @@ class _Dispatcher(ModuleType):
         object.__setattr__(self, "_find", lambda: find(name))
         object.__setattr__(self, "_name", name)
 
-    def __getattribute__(self, attribute: str) -> Any:
+    def __getattribute__(self, attribute: str) -> object:
         return getattr(_copy(self), attribute)
 
     def __setattr__(self, attribute: str, value: object) -> None:

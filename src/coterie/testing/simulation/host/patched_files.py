@@ -13,13 +13,16 @@ import stat
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..errors import os_error, refuse
 from .disk import File
 from .environment import Environment
 from .files import FIRST_FD, DirectoryEntries, DirectoryEntry, Files, SimulatedFile, describe, open_flags
 from .patches import Patches, Replacement, refused
+
+if TYPE_CHECKING:
+    from _typeshed import FileDescriptorLike, FileDescriptorOrPath, ReadableBuffer, StrOrBytesPath
 
 __all__ = ["patch"]
 
@@ -47,9 +50,9 @@ def patch(patches: Patches) -> None:
             patches.replace_within(getattr(module, name))
 
 
-def _memory_map(original: Any) -> Any:
+def _memory_map(original: Any) -> type:
     class MemoryMap(original):  # type: ignore[misc]
-        def __new__(cls, fileno: int, *args: Any, **options: Any) -> Any:
+        def __new__(cls, fileno: int, *args: object, **options: object) -> Any:
             if fileno >= FIRST_FD:
                 raise refuse("a memory map of a file", "read and write the file")
             return original.__new__(cls, fileno, *args, **options)
@@ -57,7 +60,14 @@ def _memory_map(original: Any) -> Any:
     return MemoryMap
 
 
-def _open(here: Environment, original: Any, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+def _open(
+    here: Environment,
+    original: Callable[..., object],
+    file: FileDescriptorOrPath,
+    mode: str = "r",
+    *args: Any,
+    **options: Any,
+) -> object:
     files = here.files
     if files is None:
         return original(file, mode, *args, **options)
@@ -74,20 +84,24 @@ def _open(here: Environment, original: Any, file: Any, mode: str = "r", *args: A
 
 
 def _raw_file(
-    _here: Environment, file: Any, mode: str = "r", closefd: bool = True, opener: Any = None
-) -> Any:
+    _here: Environment,
+    file: FileDescriptorOrPath,
+    mode: str = "r",
+    closefd: bool = True,
+    opener: Callable[[str, int], int] | None = None,
+) -> object:
     return open(file, f"{mode.replace('b', '')}b", 0, closefd=closefd, opener=opener)
 
 
 def _os_open(
     here: Environment,
-    original: Any,
-    path: Any,
+    original: Callable[..., int],
+    path: StrOrBytesPath,
     flags: int,
     mode: int = 0o777,
     *,
     dir_fd: int | None = None,
-) -> Any:
+) -> int:
     files = here.files
     if files is None or _is_device(path):
         return original(path, flags, mode, dir_fd=dir_fd)
@@ -97,7 +111,7 @@ def _os_open(
     return files.open_raw(where, flags, mode).fileno()
 
 
-def _is_device(path: Any) -> bool:
+def _is_device(path: StrOrBytesPath) -> bool:
     return os.fsdecode(path).startswith(("/dev/", "/proc/", "/sys/"))
 
 
@@ -106,7 +120,13 @@ def _is_real(files: Files, where: str) -> bool:
     return not files.has(where) and not files.hides_real(where)
 
 
-def _rename(here: Environment, original: Any, source: Any, target: Any, **folders: Any) -> None:
+def _rename(
+    here: Environment,
+    original: Callable[..., object],
+    source: StrOrBytesPath,
+    target: StrOrBytesPath,
+    **folders: int | None,
+) -> None:
     if here.files is None:
         original(source, target, **folders)
         return
@@ -114,7 +134,7 @@ def _rename(here: Environment, original: Any, source: Any, target: Any, **folder
     here.files.rename(locate(source, folders.get("src_dir_fd")), locate(target, folders.get("dst_dir_fd")))
 
 
-def _sync(here: Environment, original: Any) -> None:
+def _sync(here: Environment, original: Callable[[], None]) -> None:
     if here.files is None:
         original()
     else:
@@ -122,7 +142,7 @@ def _sync(here: Environment, original: Any) -> None:
 
 
 def _sendfile(  # noqa: PLR0917 - the order of its parameters
-    here: Environment, original: Any, out: int, source: int, offset: int, count: int
+    here: Environment, original: Callable[..., int], out: int, source: int, offset: int, count: int
 ) -> int:
     files = here.files
     if files is None or max(out, source) < FIRST_FD:
@@ -132,7 +152,9 @@ def _sendfile(  # noqa: PLR0917 - the order of its parameters
     return files.get(out).write(os.pread(source, count, offset))
 
 
-def _copy_range(_here: Environment, original: Any, source: int, out: int, *args: Any, **options: Any) -> int:
+def _copy_range(
+    _here: Environment, original: Callable[..., int], source: int, out: int, *args: object, **options: object
+) -> int:
     if max(source, out) >= FIRST_FD:
         raise os_error(errno.EXDEV)  # The caller then copies by itself.
     return int(original(source, out, *args, **options))
@@ -141,7 +163,9 @@ def _copy_range(_here: Environment, original: Any, source: int, out: int, *args:
 def _only_on_hosts(replacement: Replacement) -> Replacement:
     """Apply `replacement` only on hosts. The test's own code uses the real disk."""
 
-    def checked(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
+    def checked(
+        here: Environment, original: Callable[..., object], *args: object, **options: object
+    ) -> object:
         if here.files is None:
             return original(*args, **options)
         return replacement(here, original)
@@ -149,10 +173,12 @@ def _only_on_hosts(replacement: Replacement) -> Replacement:
     return checked
 
 
-def _on_descriptor(act: Callable[..., Any]) -> Replacement:
+def _on_descriptor(act: Callable[..., object]) -> Replacement:
     """Return a replacement that calls `act` for simulated descriptors, and the original for real ones."""
 
-    def replacement(here: Environment, original: Any, fd: Any, *args: Any) -> Any:
+    def replacement(
+        here: Environment, original: Callable[..., object], fd: FileDescriptorLike, *args: object
+    ) -> object:
         number = fd if isinstance(fd, int) else fd.fileno()
         if here.files is None or number < FIRST_FD:
             return original(fd, *args)
@@ -161,17 +187,17 @@ def _on_descriptor(act: Callable[..., Any]) -> Replacement:
     return replacement
 
 
-def _reading_path(act: Callable[..., Any]) -> Replacement:
+def _reading_path(act: Callable[..., object]) -> Replacement:
     """Return a replacement for a read-only call on a path, which falls back to the real disk."""
 
     def replacement(
         here: Environment,
-        original: Any,
-        path: Any = ".",
-        *args: Any,
+        original: Callable[..., object],
+        path: FileDescriptorOrPath = ".",
+        *args: object,
         dir_fd: int | None = None,
-        **options: Any,
-    ) -> Any:
+        **options: object,
+    ) -> object:
         files = here.files
         if files is None or (isinstance(path, int) and path < FIRST_FD):
             if dir_fd is not None:
@@ -189,12 +215,17 @@ def _reading_path(act: Callable[..., Any]) -> Replacement:
     return replacement
 
 
-def _writing_path(act: Callable[..., Any]) -> Replacement:
+def _writing_path(act: Callable[..., object]) -> Replacement:
     """Return a replacement for a call that modifies a path. On a host it never changes the real disk."""
 
     def replacement(
-        here: Environment, original: Any, path: Any, *args: Any, dir_fd: int | None = None, **options: Any
-    ) -> Any:
+        here: Environment,
+        original: Callable[..., object],
+        path: FileDescriptorOrPath,
+        *args: object,
+        dir_fd: int | None = None,
+        **options: object,
+    ) -> object:
         files = here.files
         if files is None:
             if dir_fd is not None:
@@ -210,7 +241,7 @@ def _read(raw: SimulatedFile, size: int) -> bytes:
     return bytes(buffer[: raw.readinto(buffer)])
 
 
-def _write_at(raw: SimulatedFile, data: Any, offset: int) -> int:
+def _write_at(raw: SimulatedFile, data: ReadableBuffer, offset: int) -> int:
     before = raw.tell()
     raw.seek(offset)
     written = raw.write(data)
@@ -232,7 +263,7 @@ def _lock(raw: SimulatedFile, operation: int, *_range: int) -> None:
     locks[raw] = exclusive
 
 
-def _list(files: Files, where: str, path: Any) -> list[Any]:
+def _list(files: Files, where: str, path: FileDescriptorOrPath) -> list[Any]:
     names = files.names(where)
     if where not in files.disk.directories and not files.hides_real(where):
         with suppress(OSError):
@@ -242,26 +273,26 @@ def _list(files: Files, where: str, path: Any) -> list[Any]:
     return names
 
 
-def _call_original(replaced: Any, *args: Any) -> Any:
+def _call_original(replaced: Any, *args: object) -> Any:
     """Call the function that was replaced."""
     return replaced.__wrapped__(*args)
 
 
-def _scan(files: Files, where: str, path: Any) -> DirectoryEntries:
+def _scan(files: Files, where: str, path: FileDescriptorOrPath) -> DirectoryEntries:
     folder = "" if isinstance(path, int) else os.fsdecode(path)
     return DirectoryEntries([DirectoryEntry(folder, where, name) for name in _list(files, where, "")])
 
 
-def _access(files: Files, where: str, _path: Any, _mode: int) -> bool:
+def _access(files: Files, where: str, _path: object, _mode: int) -> bool:
     return files.has(where)
 
 
-def _not_a_link(files: Files, where: str, _path: Any) -> str:
+def _not_a_link(files: Files, where: str, _path: object) -> str:
     files.stat(where)
     raise os_error(errno.EINVAL, f"Invalid argument: {where!r}")
 
 
-def _space(files: Files, _where: str, _path: Any) -> os.statvfs_result:
+def _space(files: Files, _where: str, _path: object) -> os.statvfs_result:
     disk = files.disk
     block = 4096
     total = (1 << 40 if disk.capacity is None else disk.capacity) // block
@@ -276,7 +307,14 @@ def _changeable(files: Files, where: str) -> File | None:
     return files.disk.files.get(where)
 
 
-def _touch(files: Files, where: str, times: Any = None, *, ns: Any = None, **_options: Any) -> None:
+def _touch(
+    files: Files,
+    where: str,
+    times: tuple[float, float] | None = None,
+    *,
+    ns: tuple[int, int] | None = None,
+    **_options: object,
+) -> None:
     file = _changeable(files, where)
     if file is None:
         return
@@ -288,17 +326,17 @@ def _touch(files: Files, where: str, times: Any = None, *, ns: Any = None, **_op
         file.changed_s = files.now()
 
 
-def _chmod(files: Files, where: str, mode: int, **_options: Any) -> None:
+def _chmod(files: Files, where: str, mode: int, **_options: object) -> None:
     file = _changeable(files, where)
     if file is not None:
         file.mode = stat.S_IMODE(mode)
 
 
-def _ignore(*_args: Any, **_options: Any) -> None:
+def _ignore(*_args: object, **_options: object) -> None:
     """Do nothing, because the simulated disk stores no owners or extended attributes."""
 
 
-_DESCRIPTORS: dict[str, Callable[..., Any]] = {
+_DESCRIPTORS: dict[str, Callable[..., object]] = {
     "fsync": lambda raw: raw.disk.sync(raw.file),
     "fdatasync": lambda raw: raw.disk.sync(raw.file),
     "close": SimulatedFile.close,
@@ -315,7 +353,7 @@ _DESCRIPTORS: dict[str, Callable[..., Any]] = {
     "fchmod": lambda raw, mode: _chmod(raw.files, raw.name, mode),
     "fchown": _ignore,
 }
-_PATH_READS: dict[str, Callable[..., Any]] = {
+_PATH_READS: dict[str, Callable[..., object]] = {
     "stat": lambda files, where, _path: files.stat(where),
     "lstat": lambda files, where, _path: files.stat(where),
     "listdir": _list,
@@ -325,7 +363,7 @@ _PATH_READS: dict[str, Callable[..., Any]] = {
     "statvfs": _space,
     "listxattr": lambda *_: [],
 }
-_PATH_WRITES: dict[str, Callable[..., Any]] = {
+_PATH_WRITES: dict[str, Callable[..., object]] = {
     "remove": Files.remove,
     "unlink": Files.remove,
     "mkdir": lambda files, where, *mode: files.mkdir(where),

@@ -11,6 +11,7 @@ import threading
 from _thread import RLock as _RealRLock
 from _thread import allocate_lock as _real_lock
 from _thread import get_ident
+from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
@@ -133,11 +134,11 @@ class RLock(SimulatedLock):
 
     _is_reentrant = True
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> Callable[..., object]:
         if name not in {"_is_owned", "_release_save", "_acquire_restore", "_recursion_count"}:
             raise AttributeError(name)
 
-        def call(*args: Any) -> Any:
+        def call(*args: object) -> object:
             return getattr(self._state(), name)(*args)  # Only now is the process known.
 
         return call
@@ -146,7 +147,7 @@ class RLock(SimulatedLock):
 class _SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # noqa: SLF001 - the one made of locks
     """Replaces `queue.SimpleQueue`, and marks a waiting thread as idle. Thread pools wait for work here."""
 
-    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+    def get(self, block: bool = True, timeout: float | None = None) -> object:
         thread = running_thread()
         if thread is None:
             return super().get(block, timeout)

@@ -6,11 +6,14 @@ import asyncio
 import select
 import selectors
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..network.sockets import Wakeup, wait_for_sockets
 from .environment import Environment
 from .patches import Patches
+
+if TYPE_CHECKING:
+    from _typeshed import FileDescriptorLike
 
 __all__ = ["patch"]
 
@@ -26,7 +29,10 @@ def patch(patches: Patches) -> None:
 
 
 def _ready(
-    here: Environment, wanted: Iterable[tuple[Any, str]], timeout_s: float | None, woken: Wakeup | None = None
+    here: Environment,
+    wanted: Iterable[tuple[FileDescriptorLike, str]],
+    timeout_s: float | None,
+    woken: Wakeup | None = None,
 ) -> list[tuple[Any, str]]:
     """Wait until some `wanted` pairs of a file and "readable" or "writable" are ready, and return them."""
     sockets = {(each, what): here.descriptors.open.get(_number(each)) for each, what in wanted}
@@ -34,15 +40,15 @@ def _ready(
     return [(each, what) for (each, what), sock in sockets.items() if sock and getattr(sock, what)]
 
 
-def _number(file: Any) -> int:
+def _number(file: FileDescriptorLike) -> int:
     return file if isinstance(file, int) else file.fileno()
 
 
-def _are_real(here: Environment, files: Iterable[Any]) -> bool:
+def _are_real(here: Environment, files: Iterable[FileDescriptorLike]) -> bool:
     return {_number(each) in here.descriptors.open for each in files} == {False}
 
 
-def _select(here: Environment, original: Any, *args: Any) -> Any:
+def _select(here: Environment, original: Callable[..., object], *args: Any) -> object:
     reading, writing, _exceptional, *rest = args
     timeout_s = rest[0] if rest else None
     if _are_real(here, (*reading, *writing)):
@@ -52,11 +58,11 @@ def _select(here: Environment, original: Any, *args: Any) -> Any:
 
 def _select_simulated(
     here: Environment,
-    reading: Iterable[Any],
-    writing: Iterable[Any],
+    reading: Iterable[FileDescriptorLike],
+    writing: Iterable[FileDescriptorLike],
     timeout_s: float | None,
     wakeup: Wakeup | None = None,
-) -> tuple[list[Any], list[Any], list[Any]]:
+) -> tuple[list[FileDescriptorLike], list[FileDescriptorLike], list[FileDescriptorLike]]:
     """Like `select.select`, for simulated sockets."""
     wanted = [(file, "readable") for file in reading] + [(file, "writable") for file in writing]
     ready = _ready(here, wanted, timeout_s, wakeup)
@@ -66,22 +72,22 @@ def _select_simulated(
 
 
 class _Poll:
-    def __init__(self, here: Environment, original: Callable[[], Any]) -> None:
+    def __init__(self, here: Environment, original: Callable[[], select.poll]) -> None:
         self._here = here
         self._real = original()
         self._masks: dict[int, int] = {}
 
-    def register(self, file: Any, mask: int = select.POLLIN | select.POLLOUT) -> None:
+    def register(self, file: FileDescriptorLike, mask: int = select.POLLIN | select.POLLOUT) -> None:
         self._masks[_number(file)] = mask
         self._real.register(file, mask)
 
     modify = register
 
-    def unregister(self, file: Any) -> None:
+    def unregister(self, file: FileDescriptorLike) -> None:
         del self._masks[_number(file)]
         self._real.unregister(file)
 
-    def poll(self, timeout_ms: float | None = None) -> Any:
+    def poll(self, timeout_ms: float | None = None) -> list[tuple[int, int]]:
         if not self._masks or _are_real(self._here, self._masks):
             return self._real.poll(timeout_ms)
         wanted: list[tuple[int, str]] = []
@@ -100,7 +106,9 @@ class _Selector(selectors.SelectSelector):
         self.wakeup = Wakeup()
         self._here = here
 
-    def _select(self, reading: Iterable[int], writing: Iterable[int], _: Any, timeout: float | None) -> Any:
+    def _select(
+        self, reading: Iterable[int], writing: Iterable[int], _: object, timeout: float | None
+    ) -> object:
         return _select_simulated(self._here, reading, writing, timeout, self.wakeup)
 
 

@@ -57,7 +57,12 @@ def compile_ahead() -> None:
             _compiled(loader.get_data(loader.path), loader.path)
 
 
-def _get_code(here: Environment, original: Any, loader: SourceFileLoader, name: str) -> Any:
+def _get_code(
+    here: Environment,
+    original: Callable[[SourceFileLoader, str], CodeType | None],
+    loader: SourceFileLoader,
+    name: str,
+) -> CodeType | None:
     if here.files is None or not is_own(loader.path):  # The world's modules outlive the simulation.
         return original(loader, name)
     return _compiled(loader.get_data(loader.path), loader.path)
@@ -97,7 +102,7 @@ def _around(helper: str, node: ast.expr) -> ast.expr:
     )
 
 
-def _walk(items: Any) -> Any:
+def _walk(items: Any) -> object:
     """Return `items` unchanged, or for a set with salted hashes, an iterator in this process's order."""
     if type(items) not in {set, frozenset} or not any(map(_is_salted, items)):
         return items
@@ -105,7 +110,7 @@ def _walk(items: Any) -> Any:
     return (item for _, item in zip(items, sorted(items, key=_salted_hash), strict=False))
 
 
-def _call(function: Any) -> Any:
+def _call(function: Any) -> object:
     """Wrap a builtin so that it uses this process's set order and hashes. Return other functions as is."""
     name = getattr(function, "__name__", "") if type(function) in {type, BuiltinMethodType} else ""
     if function is hash:

@@ -6,7 +6,7 @@ import errno
 import math
 import os
 import signal
-from typing import Any
+from collections.abc import Callable
 
 from ..errors import os_error, refuse
 from .environment import Environment
@@ -22,10 +22,12 @@ def patch(patches: Patches) -> None:
     patches.simulate(os, {name: _on_host(act) for name, act in _PROCESSES.items()})
 
 
-def _on_host(act: Any) -> Replacement:
+def _on_host(act: Callable[..., object]) -> Replacement:
     """Return a replacement that calls `act` on simulated hosts, and the original in the test's own code."""
 
-    def replacement(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
+    def replacement(
+        here: Environment, original: Callable[..., object], *args: object, **options: object
+    ) -> object:
         if isinstance(here, Process):
             return act(here, *args, **options)
         return original(*args, **options)
@@ -33,7 +35,7 @@ def _on_host(act: Any) -> Replacement:
     return replacement
 
 
-def _signal(here: Process, number: int, handler: Any) -> Any:
+def _signal(here: Process, number: int, handler: object) -> object:
     if number in {signal.SIGKILL, signal.SIGSTOP}:
         raise os_error(errno.EINVAL)
     before = here.handler(number)
@@ -70,16 +72,16 @@ def _timer(here: Process, which: int, seconds: float, interval: float = 0.0) -> 
     return here.set_alarm(seconds), 0.0
 
 
-def _wait(here: Process, *_args: Any) -> None:
+def _wait(here: Process, *_args: object) -> None:
     raise refuse("waiting for a signal", "it would stop every host; use loop.add_signal_handler")
 
 
-def _ignore(here: Process, *_args: Any) -> Any:
+def _ignore(here: Process, *_args: object) -> set[int]:
     """Signals are never blocked, and interrupt no system call."""
     return set()
 
 
-_SIGNALS: dict[str, Any] = {
+_SIGNALS: dict[str, Callable[..., object]] = {
     "signal": _signal,
     "getsignal": lambda here, number: here.handler(number),
     "raise_signal": lambda here, number: _kill(here, here.pid, number),
@@ -90,7 +92,7 @@ _SIGNALS: dict[str, Any] = {
     **dict.fromkeys(("pause", "sigwait", "sigwaitinfo", "sigtimedwait"), _wait),
     **dict.fromkeys(("siginterrupt", "pthread_sigmask"), _ignore),
 }
-_PROCESSES: dict[str, Any] = {
+_PROCESSES: dict[str, Callable[..., object]] = {
     "kill": _kill,
     "killpg": _kill,
     "_exit": _exit,

@@ -11,6 +11,8 @@ import platform
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
 from ..errors import refuse
@@ -46,13 +48,13 @@ def patch(patches: Patches) -> None:
     patches.simulate(subprocess.Popen, {"__init__": refused("a subprocess", _PROCESS)})
 
 
-def _on_the_machine(_here: Environment, original: Any, *args: Any) -> Any:
+def _on_the_machine(_here: Environment, original: Callable[..., object], *args: object) -> object:
     """Call the original function outside the simulation, since it may need a real subprocess."""
     with outside():
         return original(*args)
 
 
-def _uname(here: Environment, original: Any) -> Any:
+def _uname(here: Environment, original: Callable[[], os.uname_result]) -> os.uname_result:
     found = original()
     return type(found)((found.sysname, here.hostname, found.release, found.version, found.machine))
 
@@ -66,7 +68,11 @@ _MACHINE: dict[str, Replacement] = {
 }
 
 
-def _all_tasks(here: Environment, original: Any, loop: Any = None) -> Any:
+def _all_tasks(
+    here: Environment,
+    original: Callable[..., set[asyncio.Task[object]]],
+    loop: asyncio.AbstractEventLoop | None = None,
+) -> set[asyncio.Task[object]]:
     """Return only the calling process's tasks, so that it cannot cancel the tasks of other hosts."""
     if (loop or asyncio.get_running_loop()) is not here.loop:
         return original(loop)
@@ -74,7 +80,9 @@ def _all_tasks(here: Environment, original: Any, loop: Any = None) -> Any:
     return {task for task in original(here.loop) if getattr(task, "scope", None) is scope}
 
 
-def _new_task(here: Environment, coro: Any, *, loop: Any = None, **options: Any) -> asyncio.Task[Any]:
+def _new_task(
+    here: Environment, coro: Any, *, loop: asyncio.AbstractEventLoop | None = None, **options: object
+) -> asyncio.Task[object]:
     """Replace the `asyncio.Task` constructor, so that such tasks also belong to a simulated process."""
     task_loop: object = loop or asyncio.get_running_loop()
     if task_loop is not here.loop:
@@ -82,12 +90,14 @@ def _new_task(here: Environment, coro: Any, *, loop: Any = None, **options: Any)
     return here.loop.new_task(coro, **options)
 
 
-def _import_module(_here: Environment, _original: Any, name: str, package: str | None = None) -> Any:
+def _import_module(
+    _here: Environment, _original: object, name: str, package: str | None = None
+) -> ModuleType:
     """Replace `importlib.import_module` by a call of `__import__`, which finds the host's own copy."""
     return builtins.__import__(importlib.util.resolve_name(name, package), fromlist=("__name__",))
 
 
-def _reload(_here: Environment, _original: Any, module: Any) -> Any:
+def _reload(_here: Environment, _original: object, module: Any) -> object:
     """Reload the host's copy of a module. `importlib.reload` rejects it, as it is not in `sys.modules`."""
     module.__spec__.loader.exec_module(module)
     return module
@@ -95,18 +105,20 @@ def _reload(_here: Environment, _original: Any, module: Any) -> Any:
 
 def _getaddrinfo(  # noqa: PLR0917 - the order of its parameters
     here: Environment,
-    _original: Any,
-    host: Any,
-    port: Any,
+    _original: object,
+    host: bytes | str | None,
+    port: bytes | str | int | None,
     family: int = 0,
     type: int = 0,  # noqa: A002 - the name of the parameter that it stands for
     proto: int = 0,
     flags: int = 0,
-) -> Any:
+) -> object:
     return lookup_now(here.fabric, here.stack, host, port, family=family, kind=type, flags=flags)
 
 
-def _getnameinfo(here: Environment, _original: Any, address: Any, flags: int) -> tuple[str, str]:
+def _getnameinfo(
+    here: Environment, _original: object, address: tuple[str, int], flags: int
+) -> tuple[str, str]:
     name = address[0] if flags & socket.NI_NUMERICHOST else here.fabric.name_of(address[0])
     return name, str(address[1])
 

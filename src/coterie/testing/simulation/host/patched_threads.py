@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
+from types import ModuleType
 
 from coterie._core.concurrency import threads as pools
 from coterie._core.concurrency.patches import patch_thread_pool_submit
@@ -35,7 +35,7 @@ _C_ARES = refused(
     "they ask the real name server from a thread of C code; use `await loop.getaddrinfo(host, port)`, "
     "or aiohttp's ThreadedResolver",
 )
-_LIBRARIES: dict[str, Callable[[Patches, Any], None]] = {
+_LIBRARIES: dict[str, Callable[[Patches, ModuleType], None]] = {
     "aiohttp.resolver": lambda patches, module: patches.replace(module, "DefaultResolver", _loop_resolver),
     "anyio.lowlevel": lambda patches, module: patches.replace(
         module.RunVar, "_current_vars", _per_host_run_vars
@@ -61,7 +61,7 @@ def patch(patches: Patches) -> None:
         patches.when_imported(name, partial(adapt, patches))
 
 
-def _start(here: Environment, original: Any, thread: threading.Thread) -> None:
+def _start(here: Environment, original: Callable[[threading.Thread], None], thread: threading.Thread) -> None:
     def join() -> None:
         with outside():
             threading.Thread.join(thread)
@@ -72,7 +72,12 @@ def _start(here: Environment, original: Any, thread: threading.Thread) -> None:
         original(thread)
 
 
-def _join(_here: Environment, original: Any, thread: threading.Thread, timeout: float | None = None) -> None:
+def _join(
+    _here: Environment,
+    original: Callable[..., object],
+    thread: threading.Thread,
+    timeout: float | None = None,
+) -> None:
     simulated = vars(thread).get("simulated")
     if simulated is None or simulated is running_thread():
         original(thread, timeout)
@@ -80,14 +85,16 @@ def _join(_here: Environment, original: Any, thread: threading.Thread, timeout: 
         wait_until(lambda: simulated.has_ended, simulated.joiners, timeout, "waiting for a thread")
 
 
-def _sleep(_here: Environment, _original: Any, seconds: float) -> None:
+def _sleep(_here: Environment, _original: object, seconds: float) -> None:
     thread = running_thread()
     if thread is None:
         raise refuse("time.sleep", "it would stop every host; await asyncio.sleep")
     thread.wait(seconds)
 
 
-def after_round_trip(_here: Environment, original: Any, *args: object, **options: object) -> object:
+def after_round_trip(
+    _here: Environment, original: Callable[..., object], *args: object, **options: object
+) -> object:
     """Call an in-memory fake of a server after a short wait, in which other threads can overtake this one."""
     thread = running_thread()
     if thread is not None:
@@ -104,7 +111,7 @@ def _ident() -> int:
 
 
 def _celery_oid(
-    here: Environment, _original: Any, _node: int, _pid: int, thread_id: int, _app: object
+    here: Environment, _original: object, _node: int, _pid: int, thread_id: int, _app: object
 ) -> str:
     """Return the `reply_to` of Celery's messages. The real one depends on addresses, which do not repeat."""
     name = str(here.pid)
@@ -114,7 +121,14 @@ def _celery_oid(
     return str(uuid.uuid5(uuid.NAMESPACE_OID, name))
 
 
-def _submit(here: Environment, original: Any, pool: Any, /, *args: Any, **options: Any) -> Any:
+def _submit(
+    here: Environment,
+    original: Callable[..., concurrent.futures.Future[object]],
+    pool: ThreadPoolExecutor,
+    /,
+    *args: object,
+    **options: object,
+) -> concurrent.futures.Future[object]:
     """Use a pool of this process in place of one that hosts share, such as that of an installed library."""
     if getattr(vars(pool)["_shutdown_lock"], "maker", None) is not here:
         size = vars(pool)["_max_workers"]
@@ -133,14 +147,14 @@ def _submit(here: Environment, original: Any, pool: Any, /, *args: Any, **option
     return future
 
 
-def _own_threads(here: Environment, _original: Any) -> Any:
+def _own_threads(here: Environment, _original: object) -> object:
     return here.executors.get(pools) or here.executors.setdefault(pools, pools.Threads(32, "coterie"))
 
 
 def _per_host_run_vars(original: property) -> property:
     """Give each host its own values of anyio's `RunVar`s, such as its threads. All have the same loop."""
 
-    def values(variable: object) -> Any:
+    def values(variable: object) -> object:
         here = current_environment()
         if here is None:
             return original.__get__(variable)
@@ -149,13 +163,13 @@ def _per_host_run_vars(original: property) -> property:
     return property(values)
 
 
-def _loop_resolver(original: Any) -> Any:
+def _loop_resolver(original: Callable[..., object]) -> Callable[..., object]:
     """Return a resolver for aiohttp that asks the loop. With aiodns it would ask in a thread of C code."""
     if original.__name__ != "AsyncResolver":
         return original
     module = sys.modules[original.__module__]
 
-    def resolver(*args: Any, **options: Any) -> Any:
+    def resolver(*args: object, **options: object) -> object:
         simulated = type(asyncio.get_running_loop()).__module__.startswith(__package__.rpartition(".")[0])
         if simulated:
             return module.ThreadedResolver()

@@ -55,16 +55,18 @@ def _monotonic(here: Environment) -> float:
     return here.clock.monotonic()
 
 
-def _clock(here: Environment, _original: Any, clock: int) -> float:
+def _clock(here: Environment, _original: object, clock: int) -> float:
     is_wall = clock in {time.CLOCK_REALTIME, getattr(time, "CLOCK_TAI", -1)}
     return here.clock.wall() if is_wall else here.clock.monotonic()
 
 
-def _broken_down(here: Environment, original: Any, seconds: float | None = None) -> Any:
+def _broken_down(
+    here: Environment, original: Callable[[float], object], seconds: float | None = None
+) -> object:
     return original(_wall(here) if seconds is None else seconds)
 
 
-def _formatted(here: Environment, original: Any, *args: Any) -> Any:
+def _formatted(here: Environment, original: Callable[..., object], *args: object) -> object:
     """Replace `strftime` and `asctime`, so that their time argument defaults to the host's time."""
     if len(args) == (1 if original.__name__ == "strftime" else 0):
         args = (*args, time.localtime())
@@ -89,10 +91,10 @@ def _of_random(name: str) -> Replacement:
     return lambda here, _original, *args, **options: getattr(here.random, name)(*args, **options)
 
 
-def _seed(original: Any) -> Any:
+def _seed(original: Callable[..., None]) -> Callable[..., None]:
     """Return a substitute for `Random.seed`: without a seed it takes one from the host's entropy."""
 
-    def seed(self: Any, a: Any = None, version: int = 2) -> None:
+    def seed(self: object, a: object = None, version: int = 2) -> None:
         here = current_environment()
         if a is None and here is not None:
             a = here.entropy(32)
@@ -101,15 +103,15 @@ def _seed(original: Any) -> Any:
     return seed
 
 
-def _entropy(here: Environment, _original: Any, size: int, *_flags: int) -> bytes:
+def _entropy(here: Environment, _original: object, size: int, *_flags: int) -> bytes:
     return here.entropy(size)
 
 
-def _node(here: Environment, _original: Any) -> int:
+def _node(here: Environment, _original: object) -> int:
     return 0x02_00_00_00_00_00 + here.pid
 
 
-def _uuid1(here: Environment, _original: Any) -> tuple[bytes, None]:
+def _uuid1(here: Environment, _original: object) -> tuple[bytes, None]:
     """Generate a version 1 UUID from the host's clock, since libuuid would read the real one."""
     ticks = int(here.clock.wall() * 1e7) + 0x01B2_1DD2_1381_4000
     sequence = here.random.getrandbits(14)
@@ -119,10 +121,12 @@ def _uuid1(here: Environment, _original: Any) -> tuple[bytes, None]:
 
 
 _UUID_COUNTERS = {"_last_timestamp_v6": None, "_last_timestamp_v7": None, "_last_counter_v7": 0}
-_uuid_counters: WeakKeyDictionary[Environment, dict[str, Any]] = WeakKeyDictionary()
+_uuid_counters: WeakKeyDictionary[Environment, dict[str, object]] = WeakKeyDictionary()
 
 
-def _rising_uuid(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
+def _rising_uuid(
+    here: Environment, original: Callable[..., uuid.UUID], *args: object, **options: object
+) -> uuid.UUID:
     """Call `uuid6` or `uuid7` with this process's own copy of the counters that keep them increasing."""
     module = vars(uuid)
     real = {name: module[name] for name in _UUID_COUNTERS}
@@ -134,11 +138,11 @@ def _rising_uuid(here: Environment, original: Any, *args: Any, **options: Any) -
         module.update(real)
 
 
-def _now(here: Environment, cls: Any, tz: dt.tzinfo | None = None) -> Any:
+def _now(here: Environment, cls: type[dt.datetime], tz: dt.tzinfo | None = None) -> dt.datetime:
     return cls.fromtimestamp(_wall(here), tz)
 
 
-def _utcnow(here: Environment, cls: Any) -> Any:
+def _utcnow(here: Environment, cls: type[dt.datetime]) -> dt.datetime:
     return _now(here, cls, dt.UTC).replace(tzinfo=None)
 
 
@@ -152,14 +156,14 @@ def _patch_datetime(patches: Patches) -> None:
         attributes = gc.get_referents(owner.__dict__)[0]
         original = attributes[name]
 
-        def simulated(cls: Any, *args: Any, **options: Any) -> Any:
+        def simulated(cls: Any, *args: Any, **options: Any) -> object:
             here = current_environment()
             real = original.__get__(None, cls)
             if here is None:
                 return real(*args, **options)
             return replacement(here, cls, *args, **options)
 
-        def exchange(method: Any) -> None:
+        def exchange(method: object) -> None:
             attributes[name] = method
             ctypes.pythonapi.PyType_Modified(ctypes.py_object(owner))
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Container
-from typing import Any
+from collections.abc import Callable, Container
 
 from .environment import Environment
 from .patches import Patches
@@ -15,16 +14,22 @@ __all__ = ["patch"]
 def patch(patches: Patches, names: Container[str]) -> None:
     """Let connections to the hosts `names` go without TLS, whatever their clients ask for."""
 
-    def is_plain(options: dict[str, Any]) -> bool:
+    def is_plain(options: dict[str, object]) -> bool:
         name = options.get("server_hostname")
         return (name.decode() if isinstance(name, bytes) else name) in names
 
     def wrap_socket(
-        _here: Environment, original: Any, context: object, sock: object, **options: Any
+        _here: Environment, original: Callable[..., object], context: object, sock: object, **options: object
     ) -> object:
         return sock if is_plain(options) else original(context, sock, **options)
 
-    def wrap_bio(_here: Environment, original: Any, context: object, *buffers: Any, **options: Any) -> object:
+    def wrap_bio(
+        _here: Environment,
+        original: Callable[..., object],
+        context: object,
+        *buffers: ssl.MemoryBIO,
+        **options: object,
+    ) -> object:
         if is_plain(options):
             return _Plain(*buffers)
         return original(context, *buffers, **options)

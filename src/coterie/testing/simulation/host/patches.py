@@ -11,11 +11,11 @@ import asyncio
 import functools
 import sys
 from _thread import get_ident
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, NoReturn, TypeAlias
 
 from ..errors import is_own, refuse
 from ..loop.scope import THREADS, running_loop
@@ -24,7 +24,7 @@ from .environment import Environment
 
 __all__ = ["Patches", "Replacement", "current_environment", "outside", "refused"]
 
-Replacement: TypeAlias = Callable[..., Any]
+Replacement: TypeAlias = Callable[..., object]
 """The simulated version of a function. Takes the environment, the original function and its arguments."""
 
 _OWN = __name__.rpartition(".host")[0]
@@ -57,7 +57,7 @@ def outside() -> Generator[None, None, None]:
 def refused(what: str, hint: str) -> Replacement:
     """Return a replacement that raises `Refused`, for a function that cannot be simulated."""
 
-    def replacement(here: Environment, original: Any, *args: Any, **options: Any) -> Any:
+    def replacement(here: Environment, original: object, *args: object, **options: object) -> NoReturn:
         raise refuse(what, hint)
 
     return replacement
@@ -72,14 +72,14 @@ class Patches:
         """Each substitute function or class, by the `id` of the original."""
         self._import_hook = _ImportHook()
 
-    def simulate(self, owner: Any, replacements: Mapping[str, Replacement]) -> None:
+    def simulate(self, owner: object, replacements: Mapping[str, Replacement]) -> None:
         """Make simulated code call replacements for the named functions of `owner`. Skip missing names."""
         for name, replacement in replacements.items():
             if hasattr(owner, name):
                 self.replace(owner, name, functools.partial(_dispatcher, replacement))
 
     def simulate_class(
-        self, owner: Any, name: str, make: Callable[..., object], made: type, *, always: bool = False
+        self, owner: object, name: str, make: Callable[..., object], made: type, *, always: bool = False
     ) -> None:
         """Make simulated code that instantiates the class `owner.name` get `make(environment, ...)`.
 
@@ -88,7 +88,7 @@ class Patches:
         """
         self.replace(owner, name, functools.partial(_dispatching_class, make, made, always))
 
-    def replace(self, owner: Any, name: str, make: Callable[[Any], Any]) -> None:
+    def replace(self, owner: object, name: str, make: Callable[[Any], object]) -> None:
         """Replace `owner.name` by `make(original)`."""
         original = getattr(owner, name)
         substitute = self._substitutes[id(original)] = make(original)
@@ -129,7 +129,7 @@ class Patches:
             self.on_close(sys.meta_path.remove, self._import_hook)
         self._import_hook.modules.setdefault(name, []).append(adapt)
 
-    def on_close(self, undo: Callable[..., object], *args: Any) -> None:
+    def on_close(self, undo: Callable[..., object], *args: object) -> None:
         """Call `undo(*args)` when the originals are put back."""
         self._originals.callback(undo, *args)
 
@@ -141,7 +141,7 @@ class Patches:
 class _ModuleScan(NamedTuple):
     """The cached result of searching a module's globals, which had `size` entries at the time."""
 
-    namespace: dict[str, Any]
+    namespace: dict[str, object]
     size: int
     found: list[str]
 
@@ -158,7 +158,7 @@ class _Imports:
         self._identities = identities
         self._library_scans: dict[str, _ModuleScan] = {}
 
-    def within(self, module_name: str, names: dict[str, Any]) -> list[str]:
+    def within(self, module_name: str, names: dict[str, object]) -> list[str]:
         known = self._library_scans.get(module_name)
         if known is not None and known.namespace is names and known.size == len(names):
             return known.found
@@ -178,7 +178,9 @@ class _ImportHook:
     def __init__(self) -> None:
         self.modules: dict[str, list[Callable[[ModuleType], object]]] = {}
 
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, path, target) if name in self.modules else None
         if spec is not None and spec.loader is not None:
             execute = spec.loader.exec_module
@@ -192,8 +194,8 @@ class _ImportHook:
         return spec
 
 
-def _dispatcher(replacement: Replacement, original: Any) -> Any:
-    def simulated(*args: Any, **options: Any) -> Any:
+def _dispatcher(replacement: Replacement, original: Callable[..., object]) -> Callable[..., object]:
+    def simulated(*args: object, **options: object) -> object:
         here = current_environment()
         if here is None:
             return original(*args, **options)
@@ -203,11 +205,11 @@ def _dispatcher(replacement: Replacement, original: Any) -> Any:
     return functools.update_wrapper(simulated, original, updated=())
 
 
-def _dispatching_class(make: Callable[..., object], made: type, always: bool, original: Any) -> Any:
+def _dispatching_class(make: Callable[..., object], made: type, always: bool, original: type) -> object:
     """Return a substitute class that creates real or simulated objects. `isinstance` accepts both."""
 
     class Kind(type(original)):  # type: ignore[misc]
-        def __call__(cls, *args: Any, **options: Any) -> Any:
+        def __call__(cls, *args: object, **options: object) -> object:
             here = current_environment()
             if (here is None and not always) or cls is not substitute:
                 return type.__call__(original if cls is substitute else cls, *args, **options)
@@ -218,5 +220,5 @@ def _dispatching_class(make: Callable[..., object], made: type, always: bool, or
                 return isinstance(instance, (original, made))
             return type.__instancecheck__(cls, instance)
 
-    substitute: Any = Kind(original.__name__, (original,), {"__doc__": original.__doc__, "__slots__": ()})
+    substitute: object = Kind(original.__name__, (original,), {"__doc__": original.__doc__, "__slots__": ()})
     return substitute

@@ -20,7 +20,7 @@ from .files import Files
 
 __all__ = ["Host", "Main", "Process", "ProcessState"]
 
-Main = Callable[..., Coroutine[Any, Any, Any]]
+Main = Callable[..., Coroutine[Any, Any, object]]
 
 _HARMLESS = frozenset({signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIGWINCH})
 """The signals that do nothing unless a program handles them."""
@@ -46,7 +46,7 @@ class Process(Environment):
     Python would then run their `finally` blocks.
     """
 
-    def __init__(self, host: Host, number: int, main: Main, args: tuple[Any, ...]) -> None:
+    def __init__(self, host: Host, number: int, main: Main, args: tuple[object, ...]) -> None:
         super().__init__(host.loop.descriptors, host.stack, f"{host.name}/{number}", number)
         self.clock: HostClock = host.clock
         self.files: Files | None = Files(host.disk, host.clock.wall)
@@ -171,7 +171,7 @@ class Process(Environment):
         else:
             self._stepping = False
 
-    def handler(self, number: int) -> Any:
+    def handler(self, number: int) -> object:
         """Return what handles a signal, as `signal.getsignal` does."""
         unset = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
         return self.signals.get(number, unset)
@@ -200,7 +200,7 @@ class Process(Environment):
             else:
                 self._later(handler, number, None)
 
-    def _later(self, callback: Callable[..., object], *args: Any) -> None:
+    def _later(self, callback: Callable[..., object], *args: object) -> None:
         with self.host.loop.within(self.scope):
             self.host.loop.call_soon(callback, *args)
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias, TypeVar
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from coterie._core.kernel.settings.config import DEFAULT_URL
@@ -29,6 +29,9 @@ from .environment import Environment
 from .patches import Patches, current_environment, outside
 from .process import Process
 from .sqlite_functions import make_repeatable
+
+if TYPE_CHECKING:
+    from _typeshed import StrOrBytesPath
 
 __all__ = ["URL", "SqliteFiles", "patch", "remove_folders"]
 
@@ -67,7 +70,9 @@ _files_by_loop: dict[object, SqliteFiles] = {}
 def patch(patches: Patches, *, always: bool = False) -> None:
     """Redirect `sqlite3` to the simulation's files. With `always`, other code gets in-memory databases."""
 
-    def connect(original: Any, database: Any, *args: Any, **options: Any) -> Any:
+    def connect(
+        original: Callable[..., object], database: StrOrBytesPath, *args: object, **options: object
+    ) -> object:
         options.update(zip((*_PARAMETERS, "uri"), args, strict=False))
         here = current_environment()
         name = _name_of(os.fsdecode(database), options)
@@ -87,7 +92,7 @@ def patch(patches: Patches, *, always: bool = False) -> None:
     )
 
 
-def _name_of(database: str, options: dict[str, Any]) -> str | None:
+def _name_of(database: str, options: dict[str, object]) -> str | None:
     """Return the path of a connection's database, or None if it is in memory, temporary or immutable."""
     query: dict[str, list[str]] = {}
     if database.startswith("file:") and options.get("uri"):
@@ -131,7 +136,9 @@ class SqliteFiles:
         self._open: weakref.WeakValueDictionary[int, _SimulatedConnection] = weakref.WeakValueDictionary()
         _files_by_loop[loop] = self
 
-    def connect(self, here: Environment, name: str | None, given: Any, options: dict[str, Any]) -> Any:
+    def connect(
+        self, here: Environment, name: str | None, given: StrOrBytesPath, options: dict[str, Any]
+    ) -> Any:
         """Connect to the simulated file `name`. If `name` is None, pass `given` to SQLite unchanged."""
         factory = options.pop("factory", _Connection)
         timeout_s = options.pop("timeout", 5.0)
@@ -349,10 +356,10 @@ class _SimulatedConnection(_Connection):
 class _SimulatedCursor(_Cursor):
     """A cursor that fetches all rows at once. It holds no read lock, and only `execute` can block."""
 
-    _rows: Iterator[Any] = iter(())
+    _rows: Iterator[object] = iter(())
 
     def _run(self, sql: str, act: Callable[[], object], values: object = ()) -> Self:
-        def fetch() -> list[Any]:
+        def fetch() -> list[object]:
             act()
             return _Cursor.fetchall(self)
 
@@ -375,16 +382,16 @@ class _SimulatedCursor(_Cursor):
         self.connection.commit()
         return self._run(script, act)
 
-    def __next__(self) -> Any:
+    def __next__(self) -> object:
         return next(self._rows)
 
-    def fetchone(self) -> Any:
+    def fetchone(self) -> object:
         return next(self._rows, None)
 
-    def fetchmany(self, size: int | None = None) -> list[Any]:
+    def fetchmany(self, size: int | None = None) -> list[object]:
         return list(itertools.islice(self._rows, self.arraysize if size is None else size))
 
-    def fetchall(self) -> list[Any]:
+    def fetchall(self) -> list[object]:
         return list(self._rows)
 
 

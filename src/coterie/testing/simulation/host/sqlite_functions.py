@@ -35,7 +35,7 @@ def make_repeatable(connection: sqlite3.Connection, here: Environment) -> None:
     connection.create_function("randomblob", 1, lambda size: here.entropy(max(1, size)))
 
 
-def _call_date_function(here: Environment, name: str, *given: Any) -> Any:
+def _call_date_function(here: Environment, name: str, *given: object) -> Any:
     """Evaluate the SQLite date function `name`, with the host's time in place of `now`."""
     now = datetime.fromtimestamp(here.clock.wall(), UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
     arguments = [now if isinstance(each, str) and each.lower() == "now" else each for each in given]

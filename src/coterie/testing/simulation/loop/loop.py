@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
-from typing import Any, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from ..errors import BudgetExhausted, Deadlock, Refused
 from ..tape import Stream
@@ -42,6 +42,9 @@ from .scope import (
     TimerHandle,
 )
 from .tasks import describe_waiting
+
+if TYPE_CHECKING:
+    from .threads import SimulatedThread
 
 __all__ = ["EPOCH_S", "PASS_S", "VirtualLoop"]
 
@@ -88,9 +91,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """The contexts of exceptions that nobody caught, each with the name of its `scope`."""
         self.on_exit: Callable[[ProcessScope, BaseException], object] | None = None
         """Called when a simulated process raises `SystemExit` or `KeyboardInterrupt`, to end that process."""
-        self.threads: dict[Any, None] = {}
+        self.threads: dict[SimulatedThread, None] = {}
         """Each `SimulatedThread` that has not ended, in order."""
-        self.has_turn: Any = None
+        self.has_turn: SimulatedThread | None = None
         """The `SimulatedThread` that is running now, or None."""
         self.refusals: list[Refused] = []
         """The errors for operations that could not be simulated, including errors that a program caught."""
@@ -102,7 +105,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._hash = 0
         self._tasks_named = 0
         self._generators: dict[int, ProcessScope] = {}
-        self._handlers: dict[ProcessScope, Any] = {}
+        self._handlers: dict[ProcessScope, Callable[..., object] | None] = {}
         self._factories: dict[ProcessScope, Any] = {}
 
     # Time and scheduling.
@@ -179,7 +182,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         heappush(self._scheduled, handle)
         return handle
 
-    def call_in_world(self, when: float, callback: Callable[..., object], *args: Any) -> TimerHandle:
+    def call_in_world(self, when: float, callback: Callable[..., object], *args: object) -> TimerHandle:
         """Schedule `callback` at `when` outside all hosts, so that no kill or pause affects it."""
         timer: TimerHandle = self.call_at(when, callback, *args, context=self._world_context)
         return timer
@@ -241,7 +244,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         *,
         name: object = None,
         context: contextvars.Context | None = None,
-        **options: Any,
+        **options: object,
     ) -> asyncio.Task[T]:
         if self.is_closed():
             raise RuntimeError("Event loop is closed")
@@ -256,7 +259,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return made
 
     def new_task(
-        self, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], *, name: object = None, **options: Any
+        self,
+        coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        *,
+        name: object = None,
+        **options: object,
     ) -> asyncio.Task[T]:
         """Create a task in the current process, bypassing any task factory as `asyncio.Task` does."""
         if name is None:
@@ -391,18 +398,18 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         message = context.get("message") or "Unhandled exception in event loop"
         _log.error("%s: %s", self.scope.name, message, exc_info=context.get("exception"))
 
-    def set_exception_handler(self, handler: Any) -> None:
+    def set_exception_handler(self, handler: Callable[..., object] | None) -> None:
         self._handlers[self.scope] = handler
 
-    def get_exception_handler(self) -> Any:
+    def get_exception_handler(self) -> Callable[..., object] | None:
         return self._handlers.get(self.scope)
 
     # Generators that are dropped half-way.
 
-    def _asyncgen_firstiter_hook(self, generator: AsyncGenerator[Any, Any]) -> None:
+    def _asyncgen_firstiter_hook(self, generator: AsyncGenerator[object, Any]) -> None:
         self._generators[id(generator)] = self.scope
 
-    def _asyncgen_finalizer_hook(self, generator: AsyncGenerator[Any, Any]) -> None:
+    def _asyncgen_finalizer_hook(self, generator: AsyncGenerator[object, Any]) -> None:
         """Close an abandoned async generator in the process that started it."""
         scope = self._generators.pop(id(generator), self.world)
         if not self.is_closed():

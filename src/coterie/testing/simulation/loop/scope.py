@@ -11,9 +11,12 @@ from _thread import get_ident
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from coterie._core.replay.event_loop import DeterministicLoop
+
+if TYPE_CHECKING:
+    from .threads import SimulatedThread
 
 __all__ = [
     "ARGS",
@@ -37,7 +40,7 @@ T = TypeVar("T")
 
 SCOPE: ContextVar[ProcessScope] = ContextVar("coterie_scope")
 """The simulated process that the current context belongs to. Tasks inherit it."""
-THREADS: dict[int, Any] = {}
+THREADS: dict[int, SimulatedThread] = {}
 """Each `SimulatedThread`, by the identity of its real thread."""
 
 

@@ -27,7 +27,7 @@ def describe_task(task: asyncio.Task[Any]) -> str:
     return f"  {scope.name if scope is not None else '?'}: {task.get_name()} {what} at {where}"
 
 
-def _waits_at(coroutine: Any) -> str:
+def _waits_at(coroutine: object) -> str:
     """Return the innermost source line on which a coroutine waits, in user code or an installed library."""
     where = "an unknown place"
     while coroutine is not None:

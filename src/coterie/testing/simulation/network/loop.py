@@ -7,10 +7,10 @@ module handles the last two. `host.patched_system` replaces `socket.socket` with
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextvars import Context
-from typing import Any, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple
 
 from ..errors import refuse
 from ..host.environment import Environment
@@ -20,6 +20,9 @@ from ..tape import Tape
 from .fabric import Fabric
 from .names import lookup
 from .sockets import Descriptors, SimulatedSocket, Watcher
+
+if TYPE_CHECKING:
+    from _typeshed import FileDescriptorLike
 
 __all__ = ["SimulationLoop"]
 
@@ -32,7 +35,7 @@ _THREADS = 32
 class SimulationLoop(VirtualLoop):
     """An asyncio event loop whose time and network are simulated. One loop carries all hosts."""
 
-    _transports: Any
+    _transports: dict[int, asyncio.BaseTransport]
 
     def __init__(self, tape: Tape, **options: Any) -> None:
         super().__init__(**options)
@@ -59,8 +62,8 @@ class SimulationLoop(VirtualLoop):
 
     async def getaddrinfo(
         self,
-        host: Any,
-        port: Any,
+        host: bytes | str | None,
+        port: bytes | str | int | None,
         *,
         family: int = 0,
         type: int = 0,  # noqa: A002 - asyncio names the parameters
@@ -74,22 +77,30 @@ class SimulationLoop(VirtualLoop):
     # All of asyncio's waiting on sockets goes through these four methods.
 
     def _add_reader(
-        self, fd: Any, callback: Callable[..., object], *args: Any, context: Context | None = None
+        self,
+        fd: FileDescriptorLike,
+        callback: Callable[..., object],
+        *args: object,
+        context: Context | None = None,
     ) -> Watcher:
         return self._socket(fd).watch("readable", Watcher(callback, args, context))
 
     def _add_writer(
-        self, fd: Any, callback: Callable[..., object], *args: Any, context: Context | None = None
+        self,
+        fd: FileDescriptorLike,
+        callback: Callable[..., object],
+        *args: object,
+        context: Context | None = None,
     ) -> Watcher:
         return self._socket(fd).watch("writable", Watcher(callback, args, context))
 
-    def _remove_reader(self, fd: Any) -> bool:
+    def _remove_reader(self, fd: FileDescriptorLike) -> bool:
         return self._unwatch("readable", fd)
 
-    def _remove_writer(self, fd: Any) -> bool:
+    def _remove_writer(self, fd: FileDescriptorLike) -> bool:
         return self._unwatch("writable", fd)
 
-    def _socket(self, fd: Any) -> SimulatedSocket:
+    def _socket(self, fd: FileDescriptorLike) -> SimulatedSocket:
         try:
             return self.descriptors.open[fd if isinstance(fd, int) else fd.fileno()]
         except KeyError:
@@ -97,19 +108,19 @@ class SimulationLoop(VirtualLoop):
                 f"watching the descriptor {fd!r}", "use a socket that was made inside of a host"
             ) from None
 
-    def _unwatch(self, what: str, fd: Any) -> bool:
+    def _unwatch(self, what: str, fd: FileDescriptorLike) -> bool:
         found = self.descriptors.open.get(fd if isinstance(fd, int) else fd.fileno())
         return found is not None and found.unwatch(what)
 
     async def _accept_connection2(
         self,
-        factory: Any,
+        factory: object,
         conn: SimulatedSocket,
-        extra: Any,
-        tls: Any,
+        extra: object,
+        tls: object,
         server: Any,
-        *more: Any,
-        **options: Any,
+        *more: object,
+        **options: object,
     ) -> None:
         """Serve a connection, unless its server was closed since.
 
@@ -118,14 +129,14 @@ class SimulationLoop(VirtualLoop):
         if not server.sockets:
             conn.close()
             return
-        serve: Any = super()._accept_connection2  # type: ignore[misc]
+        serve: Callable[..., Awaitable[object]] = super()._accept_connection2  # type: ignore[misc]
         await serve(factory, conn, extra, tls, server, *more, **options)
 
     # The trace hashes only the size of encrypted data, because TLS keys differ in every run.
 
-    def _make_ssl_transport(self, rawsock: SimulatedSocket, *args: Any, **options: Any) -> Any:
+    def _make_ssl_transport(self, rawsock: SimulatedSocket, *args: object, **options: object) -> object:
         rawsock.encrypted()
-        make: Any = super()._make_ssl_transport  # type: ignore[misc]
+        make: Callable[..., object] = super()._make_ssl_transport  # type: ignore[misc]
         return make(rawsock, *args, **options)
 
     async def start_tls(self, transport: Any, *args: Any, **options: Any) -> Any:
@@ -134,13 +145,15 @@ class SimulationLoop(VirtualLoop):
 
     # Each process has a default executor of its own.
 
-    def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+    def run_in_executor(
+        self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts
+    ) -> asyncio.Future[T]:
         if executor is None:
             executors = self.environment.executors
             executor = executors.get(None) or executors.setdefault(None, ThreadPoolExecutor(_THREADS))
         return asyncio.wrap_future(executor.submit(func, *args), loop=self)
 
-    def set_default_executor(self, executor: Any) -> None:
+    def set_default_executor(self, executor: Executor) -> None:
         self.environment.executors[None] = executor
 
     # Signals reach the process whose code asked for them; `World.signal` sends them.
@@ -157,10 +170,10 @@ class SimulationLoop(VirtualLoop):
 
     # Operations that cannot be simulated.
 
-    async def _refuse_process(self, *args: Any, **options: Any) -> Any:
+    async def _refuse_process(self, *args: object, **options: object) -> NoReturn:
         raise refuse("a subprocess", "use a fake, or a task with process=True")
 
-    async def _refuse_pipe(self, *args: Any, **options: Any) -> Any:
+    async def _refuse_pipe(self, *args: object, **options: object) -> NoReturn:
         raise refuse("a pipe", "use a simulated socket")
 
     subprocess_exec = _refuse_process

@@ -31,7 +31,14 @@ def _port(port: bytes | str | int | None) -> int:
 
 
 def lookup_now(
-    fabric: Fabric, source: Stack, host: Any, port: Any, *, family: int = 0, kind: int = 0, flags: int = 0
+    fabric: Fabric,
+    source: Stack,
+    host: bytes | str | None,
+    port: bytes | str | int | None,
+    *,
+    family: int = 0,
+    kind: int = 0,
+    flags: int = 0,
 ) -> list[Any]:
     """Return what `socket.getaddrinfo` would, for a program on `source`; raise `socket.gaierror`."""
     if isinstance(host, bytes):
@@ -52,7 +59,14 @@ def lookup_now(
 
 
 async def lookup(
-    fabric: Fabric, source: Stack, host: Any, port: Any, *, family: int = 0, kind: int = 0, flags: int = 0
+    fabric: Fabric,
+    source: Stack,
+    host: bytes | str | None,
+    port: bytes | str | int | None,
+    *,
+    family: int = 0,
+    kind: int = 0,
+    flags: int = 0,
 ) -> list[Any]:
     """Do the same as `lookup_now`, but as slowly as a name server, which may not answer."""
     name = host.decode() if isinstance(host, bytes) else host

@@ -11,7 +11,7 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context, copy_context
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..errors import os_error, refuse
 from ..loop.scope import ProcessScope
@@ -22,11 +22,14 @@ from .stack import ANY, Stack, TcpAddress
 from .tcp import TcpEndpoint, TcpListenQueue
 from .udp import Port
 
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer, WriteableBuffer
+
 __all__ = ["Descriptors", "SimulatedSocket", "Wakeup", "Watcher", "wait_for_sockets"]
 
 _FIRST_FD = 1 << 20
 """Above any descriptor that the operating system gives out, so that the two are never confused."""
-_MAKEFILE: Any = socket.socket.makefile
+_MAKEFILE: Callable[..., object] = socket.socket.makefile
 
 
 class Descriptors:
@@ -209,7 +212,7 @@ class SimulatedSocket:
         self.port.on_readable = self.wake
         return self.port
 
-    def makefile(self, *args: Any, **options: Any) -> Any:
+    def makefile(self, *args: object, **options: object) -> object:
         self._files += 1
         return _MAKEFILE(_ForFile(self), *args, **options)
 
@@ -298,7 +301,7 @@ class SimulatedSocket:
             return error.errno or 0
         return 0
 
-    def accept(self) -> tuple[SimulatedSocket, Any]:
+    def accept(self) -> tuple[SimulatedSocket, tuple[str, int] | str]:
         if self.listener is None:
             raise os_error(errno.EINVAL)
         while not self.listener.queue:
@@ -314,19 +317,19 @@ class SimulatedSocket:
             self._wait("readable")
         return data
 
-    def recv_into(self, buffer: Any, size: int = 0, flags: int = 0) -> int:
+    def recv_into(self, buffer: WriteableBuffer, size: int = 0, flags: int = 0) -> int:
         view = memoryview(buffer).cast("B")
         data = self.recv(size or len(view), flags)
         view[: len(data)] = data
         return len(data)
 
-    def recvfrom(self, size: int, flags: int = 0) -> tuple[bytes, Any]:
+    def recvfrom(self, size: int, flags: int = 0) -> tuple[bytes, tuple[str, int]]:
         while (found := self.datagrams().receive(peek=bool(flags & socket.MSG_PEEK))) is None:
             self._wait("readable")
         data, source = found
         return data[:size], source
 
-    def send(self, data: Any, *_flags: int) -> int:
+    def send(self, data: bytes | bytearray | memoryview, *_flags: int) -> int:
         if self.type == socket.SOCK_DGRAM:
             self._fabric.send_datagram(self.stack, self.datagrams(), bytes(data), None)
             return len(data)
@@ -335,10 +338,10 @@ class SimulatedSocket:
             self._wait("writable")
         return sent
 
-    def sendmsg(self, buffers: Iterable[Any], *_rest: Any) -> int:
+    def sendmsg(self, buffers: Iterable[ReadableBuffer], *_rest: object) -> int:
         return self.send(b"".join(buffers))
 
-    def sendall(self, data: Any, *_flags: int) -> None:
+    def sendall(self, data: ReadableBuffer, *_flags: int) -> None:
         unsent = memoryview(bytes(data))
         while True:
             sent = self.send(unsent)
@@ -346,7 +349,7 @@ class SimulatedSocket:
             if not unsent:
                 return
 
-    def sendto(self, data: Any, *rest: Any) -> int:
+    def sendto(self, data: bytes | bytearray | memoryview, *rest: Any) -> int:
         host = self._fabric.resolve(self.stack, rest[-1][0])[0]
         self._fabric.send_datagram(self.stack, self.datagrams(), bytes(data), (host, rest[-1][1]))
         return len(data)
@@ -445,10 +448,10 @@ class Watcher:
     __slots__ = ("_cancelled", "args", "callback", "context", "scheduled")
 
     def __init__(
-        self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
+        self, callback: Callable[..., object], args: tuple[object, ...], context: Context | None
     ) -> None:
         self.callback: Callable[..., object] = callback
-        self.args: tuple[Any, ...] = args
+        self.args: tuple[object, ...] = args
         self.context: Context = copy_context() if context is None else context
         self.scheduled: bool = False
         self._cancelled = False

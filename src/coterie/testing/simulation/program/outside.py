@@ -12,11 +12,11 @@ import errno
 import inspect
 import socket
 import sys
-from collections.abc import Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import closing, contextmanager
 from functools import partial
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -37,6 +37,9 @@ from ..nodes import WIRE_PORT, connected
 from .checks.promises import OBSERVER
 from .faults.aimed import AimedFault
 from .stage import Stage
+
+if TYPE_CHECKING:
+    from httpx import Request
 
 __all__ = ["outside_systems", "start_outside"]
 
@@ -217,19 +220,27 @@ class _MockTransportFaults:
         self._stage = stage
         self._httpx = httpx
 
-    def answer(self, here: Environment, original: Any, transport: object, request: Any) -> object:
+    def answer(
+        self, here: Environment, original: Callable[..., object], transport: object, request: Request
+    ) -> object:
         with _outside_execution():
             response = original(transport, request)
         self._draw(here, request, _LOST)
         return response
 
-    async def answer_async(self, here: Environment, original: Any, transport: object, request: Any) -> object:
+    async def answer_async(
+        self,
+        here: Environment,
+        original: Callable[..., Awaitable[object]],
+        transport: object,
+        request: Request,
+    ) -> object:
         with _outside_execution():
             response = await original(transport, request)
         await _wait_if(self._draw(here, request, _LOST, _LATE), _LATE)
         return response
 
-    def _draw(self, here: Environment, request: Any, *actions: str) -> AimedFault | None:
+    def _draw(self, here: Environment, request: Request, *actions: str) -> AimedFault | None:
         """Draw a fault for the response to `request`. Raises `httpx.ReadError` if the response is lost."""
         name = request.url.host
         site = _site(name, request.method, request.url.path)

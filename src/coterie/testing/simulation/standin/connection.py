@@ -108,7 +108,7 @@ class _Attempt:
     def __init__(
         self,
         connection: EngineConnection,
-        work: Callable[[], Coroutine[Any, Any, Any]],
+        work: Callable[[], Coroutine[Any, Any, object]],
         future: asyncio.Future[Any],
         writes: bool,
     ) -> None:

@@ -49,7 +49,7 @@ from .universe import Result, Scenario, UniverseRequest, UniverseSettings, Verdi
 
 __all__ = ["OPTIONS", "PytestOptions", "UniverseFailed", "scenario_of", "universe"]
 
-Test = Callable[..., Coroutine[Any, Any, Any]]
+Test = Callable[..., Coroutine[Any, Any, object]]
 _FOLDER = Path(".coterie") / "sim"
 
 
@@ -117,7 +117,7 @@ def universe(
         spec = _Spec(test, nodes, universes, shrink, app, settings or UniverseSettings(), bound)
 
         @functools.wraps(test)
-        def run(*args: Any, **kwargs: Any) -> None:
+        def run(*args: object, **kwargs: object) -> None:
             failure = _run(spec, run, args, kwargs)
             if failure is not None:
                 raise UniverseFailed(failure)
@@ -132,12 +132,12 @@ def universe(
     return decorate
 
 
-def scenario_of(spec: _Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Scenario:
+def scenario_of(spec: _Spec, args: tuple[object, ...], kwargs: dict[str, object]) -> Scenario:
     """Return the scenario that runs a test with its remaining arguments, such as fixtures."""
     before = args[: spec.bound]
     after = args[spec.bound :]
 
-    async def scenario(world: World) -> Any:
+    async def scenario(world: World) -> object:
         if spec.app is None:
             for number in range(spec.nodes):
                 world.add_host(f"node-{number + 1}")
@@ -161,7 +161,7 @@ def _shared(app: App | str) -> App:
     return found
 
 
-def _imported(module: str, path: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Scenario:
+def _imported(module: str, path: str, args: tuple[object, ...], kwargs: dict[str, object]) -> Scenario:
     """Import a test by name and return its scenario. This runs in the fresh interpreter."""
     return scenario_of(_spec_at(module, path), args, kwargs)
 
@@ -174,7 +174,7 @@ def _spec_at(module: str, path: str) -> _Spec:
     return spec
 
 
-def _target(run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Target | None:
+def _target(run: Any, args: tuple[object, ...], kwargs: dict[str, object]) -> Target | None:
     """Return the `Target` by which a fresh interpreter can import the test, or None if it cannot."""
     module = run.__module__
     path = run.__qualname__
@@ -197,7 +197,9 @@ def _importable(module: str) -> bool:
     return found.origin == file or any(Path(file).is_relative_to(folder) for folder in folders)
 
 
-def _run(spec: _Spec, run: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
+def _run(
+    spec: _Spec, run: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]
+) -> str | None:
     """Run a test in its universes; return why it failed, or None."""
     options = OPTIONS.get(PytestOptions())
     target = _target(run, args, kwargs)

@@ -23,7 +23,7 @@ import random
 import signal
 import subprocess
 import sys
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from operator import attrgetter
 from pathlib import Path
@@ -55,7 +55,7 @@ class Target:
     """
 
     name: str
-    arguments: tuple[Any, ...] | None = None
+    arguments: tuple[object, ...] | None = None
     path: tuple[str, ...] = field(default_factory=lambda: tuple(sys.path))
     """The `sys.path` with which the scenario is imported."""
 
@@ -278,9 +278,9 @@ def _fix_entropy() -> None:
     Inside a universe, each host's own entropy replaces this source.
     """
     source = random.Random(0)  # noqa: S311 - repeatable is the point
-    seed: Any = random.Random.seed
+    seed: Callable[..., None] = random.Random.seed
 
-    def seeded(self: random.Random, a: Any = None, version: int = 2) -> None:
+    def seeded(self: random.Random, a: object = None, version: int = 2) -> None:
         seed(self, source.getrandbits(64) if a is None else a, version)
 
     patches = Patches()

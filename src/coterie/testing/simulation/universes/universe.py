@@ -47,7 +47,7 @@ __all__ = [
     "run_universe",
 ]
 
-Scenario = Callable[[World], Coroutine[Any, Any, Any]]
+Scenario = Callable[[World], Coroutine[Any, Any, object]]
 
 HUNG = "the universe did not end in time: something computes or blocks without end"
 

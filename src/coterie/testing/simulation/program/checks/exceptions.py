@@ -16,7 +16,6 @@ import traceback
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 from coterie._core.effects import is_outage
 from coterie._core.kernel.operations import Observer, Operation
@@ -153,7 +152,7 @@ class ExceptionChecker(Observer):
         """Within the block, also check exceptions that end a thread, or that a library catches and logs."""
         make = logging.getLogRecordFactory()
 
-        def record(*arguments: Any, **options: Any) -> logging.LogRecord:
+        def record(*arguments: object, **options: object) -> logging.LogRecord:
             made = make(*arguments, **options)
             error = exception_of(made)
             is_ours = (made.name or "").startswith("coterie")

@@ -197,7 +197,7 @@ class _RecordedAccess:
         ledger.returned(self._needs.token, past.join(CausalPast(written)))
         return past
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(self._inner, name)
 
     @contextmanager

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -128,11 +128,11 @@ class SimulationHistory:
 
     # Operations.
 
-    def begin(self, host: str, f: str, key: str | None, argument: Any = None) -> RecordedOperation:
+    def begin(self, host: str, f: str, key: str | None, argument: object = None) -> RecordedOperation:
         """Return a new operation of kind `f` that `host` starts now. `keep` or `add` stores it."""
         return RecordedOperation(host, f, key, argument, self._next_position(), self._clock())
 
-    def ok(self, noted: RecordedOperation, result: Any = None) -> None:
+    def ok(self, noted: RecordedOperation, result: object = None) -> None:
         """Record that an operation has succeeded."""
         noted.result = result
         noted.outcome = "ok"

@@ -48,7 +48,7 @@ class _Recorder(Observer):
         else:
             self.succeeded(operation, noted, evidence)
 
-    def record_start(self, operation: Operation) -> Any:
+    def record_start(self, operation: Operation) -> object:
         """Record the start of an operation. Return a `RecordedOperation`, or an entry that contains one."""
         raise NotImplementedError
 
@@ -89,7 +89,7 @@ class _Acquisitions(_Recorder):
     def record_start(self, operation: Operation) -> RecordedOperation:
         return self._history.begin(self._host, "acquire", operation.name)
 
-    def succeeded(self, operation: Operation, noted: RecordedOperation, evidence: Any) -> None:
+    def succeeded(self, operation: Operation, noted: RecordedOperation, evidence: object) -> None:
         spec = operation.subject
         lease = operation.result
         self._history.ok(noted, lease.token)

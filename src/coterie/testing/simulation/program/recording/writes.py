@@ -8,9 +8,9 @@ from __future__ import annotations
 import inspect
 import re
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from coterie._core.engines.memory.store import MemoryStore
 from coterie._core.engines.memory.watches import MemoryWatch
@@ -158,7 +158,9 @@ class _Commits(MemoryWatch):
         history.sending = self._send
         patches.simulate(Draft, {"put": self._draft, "delete": self._draft})
 
-    def _draft(self, here: Environment, original: Any, draft: Draft, key: str, *value: bytes) -> None:
+    def _draft(
+        self, here: Environment, original: Callable[..., object], draft: Draft, key: str, *value: bytes
+    ) -> None:
         place = own_place()
         if place:
             self._drafted[here.hostname, key, value[0] if value else None] = place
