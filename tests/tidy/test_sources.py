@@ -59,8 +59,7 @@ LATE_IMPORTS = {
     "types.py": {"_ops.mount"},
     "celery/node_process.py": {"node"},
     "testing/races/__init__.py": {"functions"},
-    "django/apps.py": {"coterie._ops.migrations.runner"},
-    "django/migrations/0005_celery_messages.py": {"coterie._ops.migrations.format_5.records"},
+    "django/apps.py": {"upgrading"},
     "_ops/cli/migrate.py": {"migrations.runner"},
     "django/admin.py": {"admin_actions", "admin_pages"},
 }

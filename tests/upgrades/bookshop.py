@@ -250,13 +250,32 @@ async def serve() -> None:
     await asyncio.to_thread(sys.stdin.read)
 
 
+async def start_late(engine: str) -> None:
+    """Be a web process that nobody stops, and start runs when the input ends."""
+    async with app.connect(engine):
+        await measure.start("early")
+        await serve()
+        await measure.options(id="late", timeout_s=600).start("late", "x" * 100_000)
+        await measure.options(id="later", after_s=1).start("later")
+
+
+async def finish_late() -> None:
+    await serve()
+    assert await measure.handle("late").result() == 100_000
+    await measure.handle("later").result()
+    assert sorted(calls) == ["early", "late", "later"], calls
+
+
 async def main(part: str) -> None:
     engine = os.environ["COTERIE_ENGINE"]
+    if part == "start_late":
+        await start_late(engine)
+        return
     node = Node(app, NodeConfig(engine=engine, http="off"))
     await node.start()
     try:
         async with app.connect(engine), asyncio.timeout(60):
-            await {"begin": begin, "finish": finish, "serve": serve}[part]()
+            await {"begin": begin, "finish": finish, "finish_late": finish_late, "serve": serve}[part]()
     finally:
         await node.close()
 

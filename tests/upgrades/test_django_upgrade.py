@@ -60,6 +60,10 @@ def after_it_has_died():
         (note.si("outbox") | note.si("chained")).delay()
         unwanted = note.delay("revoked in the outbox")
     unwanted.revoke()
+
+def after_the_migration():
+    with transaction.atomic():
+        note.delay("forgotten")
 """
 
 
@@ -123,15 +127,18 @@ def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path, old_engin
     if old_engine == "the default file":
         file = tmp_path / ".coterie/django.db"
         elsewhere = file.rename(tmp_path / "in another container")
-        assert "its engine is empty" in project.manage("migrate", status=1)
+        assert "0.2 kept its runs in" in project.manage("migrate", status=1)
         elsewhere.rename(file)
         advice = project.manage("migrate", status=1)
         [project.engine] = re.findall(r"COTERIE_ENGINE=(\S+)", advice)
-        for command in re.findall("`manage.py (.*?)`", advice):
+        for command in re.findall("`manage.py (.*?)`", advice.partition("To begin without")[0]):
             project.manage(*command.replace("postgresql://...", url).split())
-        file.unlink()
         project.engine = ""
     project.manage("migrate")
+    forgotten = Project(tmp_path, f"sqlite:///{tmp_path}/forgotten.db")
+    forgotten.manage("shell", "-c", "import jobs; jobs.after_the_migration()")
     with project.running("celery", "-A", "jobs", "worker"):
         project.notes(4)
-    assert project.notes(0) == ["chained", "delayed", "late", "outbox"]
+        project.manage("migrate")
+        project.notes(5)
+    assert project.notes(0) == ["chained", "delayed", "forgotten", "late", "outbox"]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -24,6 +26,17 @@ def run(engine: str, command: str, *options: str) -> Ran:
 def start_migrating(engine: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", "coterie", "migrate", str(BOOKSHOP), "--engine", engine, "--json"]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+
+
+@contextmanager
+def running(part: str, engine: str, *, old: bool) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a part of the bookshop. It pauses until the block ends, and is then awaited."""
+    command = [sys.executable, str(BOOKSHOP), part]
+    variables = environment(engine, old=old)
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == b"serving\n"
+        yield process
 
 
 @pytest.fixture
@@ -52,14 +65,25 @@ def test_work_in_every_state_is_finished_after_the_upgrade(empty: str) -> None:
 
 @pytest.mark.servers
 def test_a_migration_refuses_while_an_old_node_runs(empty: str) -> None:
-    command = [sys.executable, str(BOOKSHOP), "serve"]
-    variables = environment(empty, old=True)
-    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
-        assert node.stdout is not None
-        assert node.stdout.readline() == b"serving\n"
+    with running("serve", empty, old=True) as node:
         assert "not migrated" in run(empty, "migrate").stderr
     assert node.returncode == 0
     assert run(empty, "migrate", "--check").returncode == 1
+
+
+@pytest.mark.servers
+def test_a_start_by_a_forgotten_old_process_is_refused_or_recovered(empty: str) -> None:
+    with running("start_late", empty, old=True) as web:
+        assert run(empty, "migrate").returncode == 0
+    if empty.startswith("postgres"):
+        assert web.returncode == 1
+        return
+    assert web.returncode == 0
+    with running("finish_late", empty, old=False) as node:
+        assert "after the migration: 2" in run(empty, "migrate", "--check").stdout
+        assert "Converted 2 more runs" in run(empty, "migrate").stderr
+    assert node.returncode == 0
+    assert run(empty, "migrate", "--check").returncode == 0
 
 
 @pytest.mark.in_ci
@@ -117,14 +141,16 @@ def test_a_damaged_run_is_listed_and_does_not_stop_the_migration(old: str) -> No
 
 @needs_postgres
 @pytest.mark.parametrize(
-    ("change", "message"),
+    ("command", "change", "message"),
     [
-        ("UPDATE meta SET format = 99", "a newer version"),
-        ("UPDATE meta SET format = 2", "an empty engine"),
-        ("ALTER SEQUENCE version RESTART", "behind their tables"),
+        ("runs", "UPDATE meta SET format = 99", "a newer version"),
+        ("migrate", "UPDATE meta SET format = 99", "a newer version"),
+        ("runs", "UPDATE meta SET format = 2", "coterie migrate"),
+        ("migrate", "UPDATE meta SET format = 2", "an empty engine"),
+        ("runs", "ALTER SEQUENCE version RESTART", "behind their tables"),
+        ("migrate", "ALTER SEQUENCE version RESTART", "behind their tables"),
     ],
 )
-@pytest.mark.parametrize("command", ["migrate", "runs"])
 def test_an_unusable_database_is_left_unchanged(old: str, command: str, change: str, message: str) -> None:
     if command == "runs":
         run(old, "migrate")

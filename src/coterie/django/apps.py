@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.apps import AppConfig
 from django.conf import settings
-from django.core.management import CommandError
 from django.db.models.signals import pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
-from coterie._core.node.default_engine import require_engine
-from coterie._core.node.settings import configured, resolve
-from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
+from coterie.errors import InvalidConfiguration, NotRunning
 
 from .project import SIMULATED, app, app_name, db
+
+if TYPE_CHECKING:
+    from django.apps.registry import Apps
+    from django.db.migrations import Migration
 
 __all__ = ["CoterieConfig"]
 
@@ -62,40 +61,20 @@ class CoterieConfig(AppConfig):
             import_module(backend).declare_queues()
 
 
-def _before_migrate(*, using: str, plan: Sequence[Any] = (), verbosity: int = 1, **_: Any) -> None:
-    """Migrate the engine first, so that nothing is applied if it refuses. An empty engine gets its schema."""
+def _before_migrate(
+    *, using: str, apps: Apps, plan: Sequence[tuple[Migration, bool]], verbosity: int, **_: object
+) -> None:
+    """Migrate the engine first, so that nothing is applied if it refuses."""
     if using != db.name:
         return
     try:
         app.presence.check_engine()
     except NotRunning:  # Tests and simulations bring their own engines.
         return
-    pending = {each.name for each, backwards in plan if each.app_label == "coterie" and not backwards}
-    is_from_0_2 = "0003_engine" in pending and "0001_initial" not in pending
-    try:
-        with ThreadPoolExecutor(1) as thread:  # The calling thread may have an event loop.
-            thread.submit(asyncio.run, _migrate_engine(verbosity, is_from_0_2=is_from_0_2)).result()
-    except CoterieError as error:
-        raise CommandError(f"Coterie cannot prepare its engine: {error}") from error
+    from .upgrading import migrate_engine, migrate_outbox
 
-
-async def _migrate_engine(verbosity: int, *, is_from_0_2: bool) -> None:
-    from coterie._ops.migrations.runner import lacks_schema, migrate
-
-    def report(line: str) -> None:
-        if verbosity:
-            print(f"  Coterie: {line}", flush=True)
-
-    config = configured(app, resolve({}, os.environ, extensions=app.extensions, strict=False)[0])
-    if is_from_0_2 and await lacks_schema(app, config):
-        require_engine(app, config)  # If the old file is here, this says how to move it.
-        raise InvalidConfiguration(
-            f"this project has used Coterie 0.2, but its engine is empty. By default, 0.2 kept its runs in "
-            f".coterie/{app.name}.db",
-            hint="run `manage.py migrate` where that file is, to learn how to move it. To begin without "
-            "those runs, run `manage.py coterie migrate` first",
-        )
-    await migrate(app, config, report)
+    migrate_engine(plan, verbosity)
+    migrate_outbox(apps)
 
 
 def _uses_celery() -> bool:

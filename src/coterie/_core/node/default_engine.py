@@ -30,7 +30,6 @@ def with_default_engine(app: Declarations, config: NodeConfig) -> NodeConfig:
 
 def require_engine(app: Declarations, config: NodeConfig) -> None:
     """Raise `InvalidConfiguration` if the app has no engine. Call it before opening one."""
-    _check_no_file_is_left(app, config)
     name = _needing_engine(app, config)
     if name is not None:
         raise InvalidConfiguration(
@@ -44,19 +43,6 @@ def require_engine(app: Declarations, config: NodeConfig) -> None:
 def default_file(app: Declarations, config: NodeConfig) -> Path:
     """Return the SQLite file that is the engine of an app that has no other."""
     return Path(config.data, f"{app.name}.db").absolute()
-
-
-def _check_no_file_is_left(app: Declarations, config: NodeConfig) -> None:
-    """Until 0.3, the file was the default even beside PostgreSQL. Its runs must not be abandoned silently."""
-    databases = [connector.default_engine() for connector in app.state(Connectors).values()]
-    file = default_file(app, config)
-    if config.engine and config.engine in databases and file.exists():
-        url = dataclasses.replace(config, engine="").engine_url(app.name)
-        raise InvalidConfiguration(
-            f"the engine is now your own database, but {file} may still have unfinished work",
-            hint=f"to move it, run `manage.py migrate` and `manage.py coterie data copy postgresql://...` "
-            f"with COTERIE_ENGINE={url} set. Then, or if you do not need the file, delete it",
-        )
 
 
 def default_engine_source(app: Declarations, config: NodeConfig) -> tuple[str, str]:

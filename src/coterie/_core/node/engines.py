@@ -20,6 +20,7 @@ from ..ports import (
     Store,
     mask_url,
 )
+from ..ports.engine import HasSequences
 from ..storage.versions import check_format
 from .blocks import blocks_of
 from .extensions import Extensible, OpenedEngines
@@ -47,6 +48,9 @@ async def open_checked_engines(
 ) -> OpenedEngines:
     """Like `open_engines`, but check the data format, and continue versions and offsets after a move."""
     opened = await open_engines(app, config, stack, clock=clock, entropy=entropy)
+    for engine in opened.engines:
+        if isinstance(engine, HasSequences):
+            await engine.check_sequences()
     await check_format(opened.store, app)
     store = await serve_moved(opened.store, app)
     return OpenedEngines(store, await serve_moved_log(opened.log, store, app), opened.engines)

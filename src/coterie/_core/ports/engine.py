@@ -22,6 +22,7 @@ __all__ = [
     "Guarantees",
     "HasClock",
     "HasLifelines",
+    "HasSequences",
     "Lifeline",
     "OpenEngine",
     "SchemaMigrations",
@@ -129,6 +130,15 @@ class HasLifelines(Protocol):
         ...
 
 
+@runtime_checkable
+class HasSequences(Protocol):
+    """An `Engine` whose versions come from counters that a copy of its data may have left behind."""
+
+    async def check_sequences(self) -> None:
+        """Raise `CorruptData` if the engine would repeat a version."""
+        ...
+
+
 class OpenEngine(Protocol):
     """The function that opens an engine."""
 
@@ -180,11 +190,11 @@ class SchemaMigrations(Protocol):
         ...
 
 
-def format_hint(found: int, *, oldest: int, current: int) -> str:
-    """Say what to do with data in the format `found`. `oldest` is the first that can be migrated."""
+def format_hint(found: int, *, current: int, is_too_old: bool) -> str:
+    """Say what to do with data in the format `found`. Only the migrations know what is too old."""
     if found > current:
         return "a newer version has migrated it. Install that version, or restore a backup"
-    if found < oldest:
+    if is_too_old:
         return "finish its work with the version that wrote it, and give this one an empty engine"
     return "stop the app, and run `coterie migrate TARGET` or, in Django, `manage.py migrate`"
 

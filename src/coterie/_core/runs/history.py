@@ -7,12 +7,14 @@ from typing import NamedTuple
 
 from ..effects import StepRecord
 from ..errors import Conflict
+from ..ports.store import Store
 from ..storage.contention import Attempts
 from ..storage.reading import pages
 from . import transitions
 from .client import Runs
 from .journal import TASK_STEP, StepDetail, ordered_records, read_detail, read_journal
-from .payloads import is_verbatim
+from .keys import RunKeys
+from .payloads import Payloads, is_verbatim
 from .state import RunRecord, encode
 
 __all__ = [
@@ -20,6 +22,7 @@ __all__ = [
     "StoredJournal",
     "last_step_at",
     "load_journal",
+    "load_journal_from",
     "read_history",
     "with_result_loaded",
 ]
@@ -45,14 +48,18 @@ class RunHistory(NamedTuple):
 
 async def load_journal(runs: Runs, run: RunRecord) -> StoredJournal:
     """Read the journal of a run's current generation."""
-    payloads = runs.payloads(run.path)
+    return await load_journal_from(runs.store, runs.keys, runs.payloads(run.path), run)
+
+
+async def load_journal_from(store: Store, keys: RunKeys, payloads: Payloads, run: RunRecord) -> StoredJournal:
+    """Like `load_journal`, for a caller without a runtime, such as a migration."""
     journal = StoredJournal({}, [], [])
     if run.progress.journal:
         journal.records.update(read_journal(await payloads.read(run.progress.journal)))
     if run.has_ended:
         return journal
-    prefix = runs.keys.journal(run.path, run.progress.generation)
-    async for entries in pages(runs.store, prefix):
+    prefix = keys.journal(run.path, run.progress.generation)
+    async for entries in pages(store, prefix):
         for entry in entries:
             if "/" in entry.key.removeprefix(prefix):
                 journal.step_keys.append(entry.key)

@@ -177,7 +177,8 @@ class StoreStorage:
     # Reading.
 
     async def timers(self, clock: ClusterClock) -> AsyncGenerator[list[TimedRun], None]:
-        page = await self._store.scan(self._timers, limit=FIRST_PAGE)
+        # Keys that begin with a digit are from a process of 0.2, and wait for `coterie migrate`.
+        page = await self._store.scan(self._timers, after=f"{self._timers}a", limit=FIRST_PAGE)
         while page.entries:
             yield [_timed_run(entry.key) for entry in page.entries]
             if not page.more:

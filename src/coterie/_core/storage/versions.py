@@ -12,7 +12,6 @@ FORMAT = 5
 """The version of the storage format. A new one needs a migration in `coterie._ops.migrations`."""
 MIGRATING = "-migrating"
 """The suffix of the old format's marker during a migration, which keeps all versions from using the data."""
-_OLDEST_FORMAT = 4
 
 
 def format_key(app: str, number: int = FORMAT) -> str:
@@ -41,12 +40,12 @@ async def stored_format(store: Store, app: str) -> int | None:
     return int(markers[0].key.rpartition("/")[2].removesuffix(MIGRATING))
 
 
-def wrong_format(app: str, found: int) -> CorruptData:
+def wrong_format(app: str, found: int, *, is_too_old: bool = False) -> CorruptData:
     """Return the error for data whose format is not the current one."""
     return CorruptData(
         f"the data of the app {app!r} has format {found}, but this version of Coterie reads only format "
         f"{FORMAT}. Nothing was changed",
-        hint=format_hint(found, oldest=_OLDEST_FORMAT, current=FORMAT),
+        hint=format_hint(found, current=FORMAT, is_too_old=is_too_old),
     )
 
 

@@ -44,7 +44,7 @@ class Editor:
         report_at = time() + _PROGRESS_S
         count = 0
         async for page in pages(self.store, f"{self.app.name}/{prefix}", size=_PAGE):
-            changes = [await self._change(entry, convert) for entry in page]
+            changes = [await self.change_for(entry, convert) for entry in page]
             batches = self._batches([change for change in changes if change is not None])
             for batch in batches:
                 await self._commit(batch)
@@ -61,7 +61,8 @@ class Editor:
 
         await self.rewrite(prefix, deletion)
 
-    async def _change(self, entry: Entry, convert: _Convert) -> Commit | None:
+    async def change_for(self, entry: Entry, convert: _Convert) -> Commit | None:
+        """Return the result of `convert`. If the entry is damaged, report it and return None."""
         try:
             return await convert(entry)
         except UndecodablePayload:  # The entry is intact. The operator has to supply the codec's key.

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
+from coterie._core.cluster.leases import StoreLease
 from coterie._core.concurrency.background import Background
 from coterie._core.engines import find_storage, load_reference
 from coterie._core.errors import Conflict, CoterieError
@@ -23,6 +24,7 @@ from coterie._core.storage.versions import FORMAT, MIGRATING, format_key, stored
 from coterie._core.system import SystemClock, SystemEntropy
 
 from .editor import Editor, Report
+from .format_5.late_runs import convert_late_runs, count_late_runs
 from .format_5.migration import migrate_to_format_5
 
 __all__ = ["lacks_schema", "migrate", "pending_migrations", "schema_script"]
@@ -56,6 +58,8 @@ async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]
         return pending
     async with _opened(app, config) as engine:
         numbers = await _pending_formats(engine.store, app)
+        if engine.store is not None and not numbers:
+            pending += _describe_late_runs(await count_late_runs(engine.store, app.name))
     return pending + [_MIGRATIONS[number].description for number in numbers]
 
 
@@ -86,9 +90,13 @@ async def migrate(app: Declarations, config: NodeConfig, report: Report) -> list
             await schema.apply()
             applied += descriptions
     async with _opened(app, config) as engine:
-        if engine.store is None or not await _pending_formats(engine.store, app):
+        if engine.store is None:
             return applied
+        is_current = not await _pending_formats(engine.store, app)
         store = await serve_moved(engine.store, app.name)
+        if is_current:
+            editor = Editor(app, store, open_storage(engine, store, app.name), (), report)
+            return applied + _describe_late_runs(await convert_late_runs(editor))
         async with _locked(store, app, report) as lock:
             for number in await _pending_formats(store, app):
                 await _wait_until_stopped(store, app)
@@ -114,6 +122,12 @@ async def _apply(
         raise Conflict(
             "an old node or another migration has interrupted this one", hint="stop it, and migrate again"
         ) from error
+
+
+def _describe_late_runs(count: int) -> list[str]:
+    if not count:
+        return []
+    return [f"runs that an old process has started after the migration: {count:,}"]
 
 
 def _has_engine(app: Declarations, config: NodeConfig) -> bool:
@@ -151,7 +165,7 @@ async def _pending_formats(store: Store | None, app: Declarations) -> range:
     if store is not None:
         found = await stored_format(store, app.name) or FORMAT
     if found != FORMAT and found + 1 not in _MIGRATIONS:
-        raise wrong_format(app.name, found)
+        raise wrong_format(app.name, found, is_too_old=found < FORMAT)
     return range(found + 1, FORMAT + 1)
 
 
@@ -175,20 +189,14 @@ async def _wait_until_stopped(store: Store, app: Declarations) -> None:
 async def _locked(store: Store, app: Declarations, report: Report) -> AsyncIterator[Check]:
     """Keep other migrations out, and yield the lock's fence. An app's own locks need the current format."""
     key = f"{app.name}/migration-lock"
-    lease = await store.grant(max(_LOCK_S, store.guarantees.min_lease_s))
-
-    async def keep_renewing() -> None:
-        while True:
-            await store.renew(lease)
-            await asyncio.sleep(_LOCK_S / 4)
-
+    lease = await StoreLease.grant(store, SystemClock(), _LOCK_S)
     background = Background(SystemEntropy().random)
-    background.run("renewing the lock of the migration", keep_renewing)
+    background.every("renewing the lock of the migration", _LOCK_S / 4, lease.renew)
     try:
         version = ABSENT
         while version == ABSENT:
             try:
-                version = await store.commit(Commit((Put(key, b"", lease),), checks=(Check(key, ABSENT),)))
+                version = await store.commit(Commit((Put(key, b"", lease.id),), checks=(Check(key, ABSENT),)))
             except Conflict:
                 report("Waiting for another migration")
                 if not await _wait_until_empty(store, key, _WAIT_FOR_LOCK_S):
@@ -197,4 +205,4 @@ async def _locked(store: Store, app: Declarations, report: Report) -> AsyncItera
     finally:
         await background.stop()
         with suppress(CoterieError):
-            await store.revoke(lease)
+            await lease.revoke()

@@ -22,7 +22,7 @@ from .log import PostgresLog
 from .poller import Poller
 from .pool import IDLE_CONNECTIONS, MAX_CONNECTIONS
 from .run_table import PostgresRunTable
-from .schema import inspect, prepare
+from .schema import check_sequences, inspect, prepare
 from .store import PostgresStore
 
 __all__ = ["PostgresEngine", "describe", "open_engine"]
@@ -54,6 +54,10 @@ class PostgresEngine:
         """See `HasClock`."""
         [[seconds]] = await self.database.query("SELECT date_part('epoch', clock_timestamp())")
         return float(seconds)
+
+    async def check_sequences(self) -> None:
+        """See `HasSequences`. A sample of the rows keeps this cheap."""
+        await check_sequences(self.database.config, self.database.fetch, sample="100")
 
     def lifeline(self, app: str, node_id: str) -> SessionLifeline:
         """See `HasLifelines`."""

@@ -124,7 +124,7 @@ class PostgresMigrations:
         found = meta["format"]
         while found != FORMAT:
             if found not in _MIGRATIONS:
-                raise wrong_format(self._config, found)
+                raise wrong_format(self._config, found, is_too_old=found < FORMAT)
             found, description, sql = _MIGRATIONS[found]
             descriptions.append(f"schema {found}: {description}")
             statements.append(sql)

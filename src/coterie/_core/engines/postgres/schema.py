@@ -45,15 +45,9 @@ SELECT name FROM (VALUES
   WHERE CASE WHEN has_sequence_privilege(name, 'USAGE, SELECT')
     THEN highest > coalesce(pg_sequence_last_value(name::regclass), 0) END
 """
-_EXCLUSIVE_LOCKS = """
-SELECT pid FROM pg_locks WHERE relation = to_regclass('@.kv') AND mode = 'AccessExclusiveLock'
-"""
-_FROM_ANOTHER_SERVER = (
-    "FROM @.changes WHERE xid >= pg_snapshot_xmax(pg_current_snapshot())",
-    "FROM @.marks WHERE pg_snapshot_xmax(seen) > pg_snapshot_xmax(pg_current_snapshot())",
-)
-"""Rows of a restored dump whose transaction IDs are in this server's future. Watches would repeat them."""
-_OLDEST_FORMAT = 6
+# The transaction IDs of a restored dump may be in this server's future. Watches would repeat those changes.
+_FUTURE_CHANGES = "FROM @.changes WHERE xid >= pg_snapshot_xmax(pg_current_snapshot())"
+_FUTURE_MARKS = "FROM @.marks WHERE pg_snapshot_xmax(seen) > pg_snapshot_xmax(pg_current_snapshot())"
 _MIN_SERVER_VERSION = 140_000
 _LOOKALIKES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
 """Servers that imitate PostgreSQL's protocol and version, keyed by a substring of their `version()`."""
@@ -105,19 +99,20 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
     [[found]] = await database.query("SELECT format FROM @.meta")
     if found != FORMAT:
         raise wrong_format(config, found)
-    for rows in _FROM_ANOTHER_SERVER:
-        if await database.query(f"SELECT 1 {rows} LIMIT 1"):
-            await database.execute(f"DELETE {rows}".replace("@", config.schema), deadline)
-    if not await database.query(_EXCLUSIVE_LOCKS):  # Opening must not wait for maintenance of the table.
-        await check_sequences(config, database.fetch, sample="100")
+    [[was_restored]] = await database.query(
+        f"SELECT EXISTS (SELECT {_FUTURE_CHANGES} UNION ALL SELECT {_FUTURE_MARKS})"
+    )
+    if was_restored:
+        script = f"DELETE {_FUTURE_CHANGES}; DELETE {_FUTURE_MARKS}"
+        await database.execute(script.replace("@", config.schema), deadline)
 
 
-def wrong_format(config: PostgresConfig, found: int) -> CorruptData:
+def wrong_format(config: PostgresConfig, found: int, *, is_too_old: bool = False) -> CorruptData:
     """Return the error for a schema whose format is not the current one."""
     return CorruptData(
         f"the schema {config.schema} of {config.server_name} was written by another version of Coterie "
         f"(format {found}, this one knows {FORMAT}). Nothing was changed",
-        hint=format_hint(found, oldest=_OLDEST_FORMAT, current=FORMAT),
+        hint=format_hint(found, current=FORMAT, is_too_old=is_too_old),
     )
 
 

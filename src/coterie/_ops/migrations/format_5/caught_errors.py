@@ -15,11 +15,11 @@ from coterie._core.effects import StepRecord
 from coterie._core.errors import InvalidArgument, RemoteError
 from coterie._core.replay.compatibility import dry_replayer
 from coterie._core.runs import transitions
-from coterie._core.runs.journal import ordered_records, read_detail, read_journal
+from coterie._core.runs.history import load_journal_from
+from coterie._core.runs.journal import ordered_records, read_detail
 from coterie._core.runs.keys import RunKeys
 from coterie._core.runs.payloads import Payloads
 from coterie._core.runs.state import RunRecord, Status, Wait
-from coterie._core.storage.reading import pages
 from coterie._core.tasks.workflow import Workflow
 
 from ..editor import Editor
@@ -39,7 +39,8 @@ async def park_if_error_escapes(editor: Editor, payloads: Payloads, run: RunReco
         return run
     if run.status not in {Status.QUEUED, Status.WAITING} or run.is_being_undone:
         return run
-    records = await _read_records(editor, payloads, run)
+    journal = await load_journal_from(editor.store, RunKeys(editor.app.name), payloads, run)
+    records = ordered_records(journal.records)
     if not any(map(_has_remote_error, records.values())):
         return run
     arguments = await payloads.read(run.request.arguments)
@@ -58,14 +59,3 @@ async def park_if_error_escapes(editor: Editor, payloads: Payloads, run: RunReco
 def _has_remote_error(record: StepRecord) -> bool:
     cause = read_detail(record.detail).cause
     return cause is not None and cause.code == RemoteError.code
-
-
-async def _read_records(editor: Editor, payloads: Payloads, run: RunRecord) -> dict[str, StepRecord]:
-    stored = [run.progress.journal] if run.progress.journal else []
-    prefix = RunKeys(editor.app.name).journal(run.path, run.progress.generation)
-    async for entries in pages(editor.store, prefix):
-        stored += [entry.value for entry in entries if "/" not in entry.key.removeprefix(prefix)]
-    records: dict[str, StepRecord] = {}
-    for page in stored:
-        records.update(read_journal(await payloads.read(page)))
-    return ordered_records(records)

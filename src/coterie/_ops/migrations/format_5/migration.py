@@ -19,7 +19,7 @@ from .caught_errors import park_if_error_escapes
 from .journals import EFFECT_PAGE, convert_cancellation, convert_child, convert_effect_page
 from .records import convert_celery_arguments, convert_run, is_old, read_old_run
 
-__all__ = ["migrate_to_format_5"]
+__all__ = ["Converter", "migrate_to_format_5"]
 
 _INDEXES = ("by", "cancelled", "done", "failed", "own", "parked", "ready", "slot", "tally", "timer")
 _OTHER_JOURNALS = ("topic/done/", "actor/step/", "reply/~")
@@ -30,7 +30,7 @@ _MAX_LISTED = 20
 
 async def migrate_to_format_5(editor: Editor) -> None:
     """Convert the data of Coterie 0.2."""
-    converter = _Converter(editor)
+    converter = Converter(editor)
     for index in _INDEXES:
         await editor.delete(f"runs/{index}/")
     await editor.delete("runs/served/")  # The state of the queues' rate limits.
@@ -45,7 +45,7 @@ async def migrate_to_format_5(editor: Editor) -> None:
     editor.report(f"Converted {converter.runs:,} runs, of which {converter.parked:,} are parked")
 
 
-class _Converter:
+class Converter:
     """Each method returns the change for one entry, or None."""
 
     def __init__(self, editor: Editor) -> None:

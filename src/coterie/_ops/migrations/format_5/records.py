@@ -1,4 +1,4 @@
-"""A run's record as Coterie 0.2 stored it, and its conversion. No I/O."""
+"""Runs and Celery messages as Coterie 0.2 stored them, and their conversion. No I/O."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie._core.codec import record_decoder
+from coterie._core.codec.payloads import PayloadHook
+from coterie._core.errors import CorruptData
 from coterie._core.ports.context import Carrier
 from coterie._core.runs.causes import Cause
 from coterie._core.runs.columns import OPAQUE
@@ -26,7 +28,7 @@ from coterie._core.runs.state import (
     encode,
 )
 
-__all__ = ["convert_celery_arguments", "convert_run", "is_old", "read_old_run"]
+__all__ = ["convert_celery_arguments", "convert_outbox_row", "convert_run", "is_old", "read_old_run"]
 
 _SHORT_NAMES = {
     "workflow": "w", "id": "i", "arguments": "a", "digest": "d", "created": "c", "salt": "t", "pool": "p",
@@ -198,3 +200,18 @@ def convert_celery_arguments(arguments: bytes) -> bytes | None:
         case {"message": {"task": _, "task_id": _, "key": _, "queue": _, "content": _} as message}:
             return encode({OPAQUE: message})
     return None
+
+
+def convert_outbox_row(encoded: bytes, hook: PayloadHook) -> bytes | None:
+    """Return the new body of a row with an old Celery message, or None for any other row."""
+    try:
+        body = msgspec.msgpack.decode(encoded, type=dict)
+        content = msgspec.msgpack.decode(hook.decode(body.get("content", b"")), type=dict)
+        arguments = convert_celery_arguments(content.get("arguments", b""))
+    except (msgspec.DecodeError, CorruptData):  # A node reports a row that it cannot read, and keeps it.
+        return None
+    if arguments is None:
+        return None
+    content["arguments"] = arguments
+    body["content"] = hook.encode(encode(content))
+    return encode(body)

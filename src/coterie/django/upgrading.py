@@ -1,0 +1,69 @@
+"""Makes Django's `migrate` include Coterie's own migrations. Only that command imports this module."""
+
+from __future__ import annotations
+
+import dataclasses
+import asyncio
+import os
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from django.apps.registry import Apps
+from django.core.management import CommandError
+from django.db.migrations import Migration
+
+from coterie._core.node.default_engine import default_file
+from coterie._core.node.settings import configured, resolve
+from coterie._ops.migrations.format_5.records import convert_outbox_row
+from coterie._ops.migrations.runner import lacks_schema, migrate
+from coterie.errors import CoterieError, InvalidConfiguration
+
+from .project import app, db
+
+__all__ = ["migrate_engine", "migrate_outbox"]
+
+
+def migrate_engine(plan: Sequence[tuple[Migration, bool]], verbosity: int) -> None:
+    """Migrate the engine, or create its schema. `plan` lists what Django is about to apply."""
+    pending = {each.name for each, backwards in plan if each.app_label == "coterie" and not backwards}
+    is_from_0_2 = "0003_engine" in pending and "0001_initial" not in pending
+    try:
+        with ThreadPoolExecutor(1) as thread:  # The calling thread may have an event loop.
+            thread.submit(asyncio.run, _migrate_engine(verbosity, is_from_0_2=is_from_0_2)).result()
+    except CoterieError as error:
+        raise CommandError(f"Coterie cannot prepare its engine: {error}") from error
+
+
+def migrate_outbox(apps: Apps) -> None:
+    """Convert the Celery messages of 0.2.
+
+    This is not a Django migration, which would run only once: an old web process may add more rows.
+    """
+    try:
+        rows = apps.get_model("coterie", "Outbox").objects.using(db.name).exclude(body=None)
+    except LookupError:  # There is no table yet.
+        return
+    for id_, body in rows.values_list("id", "body").iterator(chunk_size=100):
+        converted = convert_outbox_row(body, app.payload_hook)
+        if converted is not None:
+            rows.filter(id=id_).update(body=converted)
+
+
+async def _migrate_engine(verbosity: int, *, is_from_0_2: bool) -> None:
+    def report(line: str) -> None:
+        if verbosity:
+            print(f"  Coterie: {line}", flush=True)
+
+    named, _ = resolve({}, os.environ, extensions=app.extensions, strict=False)
+    config = configured(app, named)
+    file = default_file(app, config)
+    leaves_file_behind = config.engine != named.engine and file.exists()
+    if is_from_0_2 and (leaves_file_behind or await lacks_schema(app, config)):
+        file_url = dataclasses.replace(config, engine="").engine_url(app.name)
+        raise InvalidConfiguration(
+            f"the engine is now PostgreSQL, but by default, Coterie 0.2 kept its runs in {file}",
+            hint="to move them, run `manage.py migrate` and `manage.py coterie data copy postgresql://...` "
+            f"where that file is, with COTERIE_ENGINE={file_url} set. To begin without them, delete the "
+            "file, and run `manage.py coterie migrate` first",
+        )
+    await migrate(app, config, report)
