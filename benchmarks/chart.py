@@ -17,7 +17,11 @@ PANELS = {
     "longest interruption": "Longest interruption, in seconds",
     "lines of code": "Lines of code",
 }
-PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT = 290, 70, 170, 26
+LABELS = {"coterie": "Coterie, maps", "coterie_sql": "Coterie, SQL", "dbos": "DBOS"}
+PANEL_WIDTH = 330
+LABEL_WIDTH = 100
+BAR_WIDTH = 170
+ROW_HEIGHT = 26
 
 
 def _panel(title: str, values: Mapping[str, float], left: int) -> Iterator[str]:
@@ -26,7 +30,7 @@ def _panel(title: str, values: Mapping[str, float], left: int) -> Iterator[str]:
         top, start = 36 + row * ROW_HEIGHT, left + LABEL_WIDTH
         width = round(BAR_WIDTH * value / max(values.values()))
         colour = "#0b7285" if name.startswith("coterie") else "#adb5bd"
-        yield f'<text x="{left}" y="{top + 14}">{"DBOS" if name == "dbos" else name.title()}</text>'
+        yield f'<text x="{left}" y="{top + 14}">{LABELS.get(name, name.title())}</text>'
         yield f'<rect x="{start}" y="{top}" width="{width}" height="18" fill="{colour}"/>'
         yield f'<text x="{start + width + 5}" y="{top + 14}">{value:.3g}</text>'
 
