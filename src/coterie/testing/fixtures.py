@@ -8,16 +8,13 @@ from contextlib import ExitStack
 from contextvars import Context
 from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.node import App
 from coterie.errors import InvalidConfiguration
 
 from .cluster import Cluster
-
-if TYPE_CHECKING:
-    import pytest
 
 __all__ = ["cluster_fixture"]
 
@@ -38,13 +35,13 @@ def cluster_fixture(app: App, *, nodes: int = 1, anyio: bool = False, **options:
     cluster's methods block. An `async` test needs pytest-asyncio or, with `anyio=True`, anyio's plugin.
     """
 
-    def in_the_background(request: pytest.FixtureRequest) -> Generator[object, None, None]:
+    def in_the_background(request: Any) -> Generator[Any, None, None]:
         if inspect.iscoroutinefunction(request.function):
             raise InvalidConfiguration("an `async` test needs pytest-asyncio, or cluster_fixture(anyio=True)")
         with Cluster(app, nodes=nodes, **options).sync as running:
             yield running
 
-    async def cluster(request: pytest.FixtureRequest) -> AsyncGenerator[object, None]:
+    async def cluster(request: Any) -> AsyncGenerator[Any, None]:
         new = Cluster(app, nodes=nodes, **options)
         if inspect.iscoroutinefunction(request.function):
             async with new:

@@ -77,7 +77,7 @@ class StrongMap(MapValues[V], Synchronous):
     async def get(self, key: str, default: V) -> V: ...  # Lets a default of `[]` take the map's value type.
     @overload
     async def get(self, key: str, default: D) -> V | D: ...
-    async def get(self, key: str, default: object = None) -> object:
+    async def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` when it is absent."""
         entry = await binding_of(self).get(key)
         return default if entry is None else self.decode(entry)

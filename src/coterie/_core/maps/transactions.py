@@ -165,7 +165,7 @@ class Transaction:
     async def get(self, mapping: StrongMap[V], key: str, default: V) -> V: ...
     @overload
     async def get(self, mapping: StrongMap[V], key: str, default: D) -> V | D: ...
-    async def get(self, mapping: StrongMap[V], key: str, default: object = None) -> object:
+    async def get(self, mapping: StrongMap[Any], key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default`. The commit fails if the entry changes in the meantime."""
         draft = self.draft
         binding = self._binding(mapping)
@@ -388,7 +388,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
             ):
                 return await self._run(operation, contender, run, is_replayable)
 
-    def _identity(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[object, ...]:
+    def _identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[object, ...]:
         """Return the values that distinguish this call from other calls in the journal.
 
         Arguments that equal their defaults are omitted, so that a later version can add a parameter.

@@ -67,6 +67,7 @@ __all__ = [
     "InvalidTransition",
     "Transition",
     "back_off",
+    "back_off_with_arguments",
     "begin_termination",
     "begin_undo",
     "borrow_slot",

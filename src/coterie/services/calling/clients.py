@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from typing import Any, NamedTuple, TypeVar
 
@@ -113,11 +113,11 @@ def called_by(method: object) -> ClientMethod | None:
     return found if isinstance(found, ClientMethod) else None
 
 
-def with_key(client: object, name: str) -> Callable[..., object]:
+def with_key(client: object, name: str) -> Callable[..., Any]:
     """Return a method that calls the method `name` of `client`, with `self.key` as first argument."""
     call = getattr(client, name)
 
-    def send(self: Any, /, *args: object, **kwargs: object) -> object:
+    def send(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         return call(self.key, *args, **kwargs)
 
     called = called_by(call)
@@ -134,7 +134,7 @@ def make_client(
     Calls use the binding of `client` if one is given, and otherwise the service's default binding. The proxy
     also has `quorum` and `sync`, unless the service has a method of the same name.
     """
-    methods: dict[str, Callable[..., object]] = {}
+    methods: dict[str, Callable[..., Any]] = {}
     for name, method in spec.methods.items():
         make_method = _streaming if method.streaming else _unary
         call = make_method(spec, method, client or spec)
@@ -144,29 +144,29 @@ def make_client(
             methods[name] = require_event_loop(call, presence)
 
     @functools.lru_cache(maxsize=32)
-    def of_quorum(wanted: Quorum) -> object:
+    def of_quorum(wanted: Quorum) -> Any:
         voting = {
             name: _quorum_call(spec, method, client or spec, wanted) for name, method in spec.methods.items()
         }
         return _new_proxy(spec, presence, voting)
 
-    def quorum_of(self: object, agreeing: int, *, of: int) -> object:
+    def quorum_of(self: object, agreeing: int, *, of: int) -> Any:
         """Return a client that calls `of` nodes and returns the first result shared by `agreeing`."""
         return of_quorum(Quorum(agreeing, of))
 
     return _new_proxy(spec, presence, {"quorum": quorum_of, **methods, _HOOK: quorum_of})
 
 
-def _new_proxy(spec: ServiceSpec, presence: Presence, methods: Mapping[str, object]) -> object:
+def _new_proxy(spec: ServiceSpec, presence: Presence, methods: dict[str, Any]) -> Any:
     sync = property(functools.partial(Blocking, presence=presence))
     return type(f"{spec.name}Client", (), {"__slots__": (), "__doc__": spec.doc, "sync": sync, **methods})()
 
 
-def _blocking_if_sync(call: Callable[..., object], presence: Presence) -> Callable[..., object]:
+def _blocking_if_sync(call: Callable[..., Any], presence: Presence) -> Callable[..., Any]:
     """Wrap the client method for a plain `def`, so that it blocks in synchronous code as its type says."""
 
     @functools.wraps(call)
-    def plain(*args: object, **kwargs: object) -> object:
+    def plain(*args: Any, **kwargs: Any) -> Any:
         if not has_loop():
             return blocking(presence, call, *args, **kwargs)
         presence.join()
@@ -192,16 +192,14 @@ def quorum(client: S, agreeing: int, *, of: int) -> S:
     return voting
 
 
-def _quorum_call(
-    spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum
-) -> Callable[..., object]:
-    def call(self: object, *args: object, **kwargs: object) -> Coroutine[Any, Any, object]:
+def _quorum_call(spec: ServiceSpec, method: MethodSpec, bound: object, wanted: Quorum) -> Callable[..., Any]:
+    def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         wanted.check(method)
         binding, here = _binding(bound)
         here.acted = True
         ask = functools.partial(binding.quorum, method, args, kwargs, quorum=wanted)
 
-        def send(here: Call) -> Coroutine[Any, Any, object]:
+        def send(here: Call) -> Coroutine[Any, Any, Any]:
             return traced_call(ask, method, here, local=False) if is_tracing() else ask(here)
 
         return call_in_scope(binding, method, (args, kwargs, wanted), here, send, by_quorum=True)
@@ -209,8 +207,8 @@ def _quorum_call(
     return _with_signature(call, spec, method)
 
 
-def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Callable[..., object]:
-    def call(self: object, *args: object, **kwargs: object) -> Coroutine[Any, Any, object]:
+def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Callable[..., Any]:
+    def call(self: object, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         binding, here = _binding(bound)
         if here.execution is None:
             return send_call(binding, method, args, kwargs, here)
@@ -222,12 +220,8 @@ def _unary(spec: ServiceSpec, method: MethodSpec, bound: object) -> Callable[...
 
 
 async def send_call(
-    binding: ServiceBinding,
-    method: MethodSpec,
-    args: tuple[object, ...],
-    kwargs: dict[str, object],
-    here: Call,
-) -> object:
+    binding: ServiceBinding, method: MethodSpec, args: tuple[Any, ...], kwargs: dict[str, Any], here: Call
+) -> Any:
     """Send a call, within a span if tracing is on. The call is not recorded in a journal.
 
     The call counts as a side effect of the calling code, unless it was rejected as not applied.
@@ -249,12 +243,12 @@ async def send_call(
             caller.acted = True
 
 
-def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Callable[..., object]:
-    async def stream(self: object, *args: object, **kwargs: object) -> AsyncGenerator[object, None]:
+def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Callable[..., Any]:
+    async def stream(self: object, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
         binding, here = _binding(bound)
         here.acted = True
 
-        def open_for(here: Call) -> AsyncGenerator[object, None]:
+        def open_for(here: Call) -> AsyncGenerator[Any, None]:
             opened = functools.partial(binding.stream, method, args, kwargs)
             if is_tracing():
                 return traced_stream(opened, method, here, local=binding.local)
@@ -278,8 +272,8 @@ def _binding(bound: object) -> tuple[ServiceBinding, Call]:
 
 
 def _with_signature(
-    function: Callable[..., object], spec: ServiceSpec, method: MethodSpec
-) -> Callable[..., object]:
+    function: Callable[..., Any], spec: ServiceSpec, method: MethodSpec
+) -> Callable[..., Any]:
     original = method_of(spec.cls, method.name)
     functools.update_wrapper(function, original)
     function.__signature__ = signature_of(original)  # type: ignore[attr-defined]

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from functools import wraps
 from types import CodeType
-from typing import Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from ...errors import InvalidArgument
 from .portal import has_loop
@@ -15,7 +15,7 @@ from .presence import Presence
 
 __all__ = ["joining_node", "require_event_loop"]
 
-F = TypeVar("F", bound=Callable[..., object])
+F = TypeVar("F", bound=Callable[..., Any])
 
 _BRIDGES = frozenset({"run_coroutine_threadsafe", "call_soon_threadsafe", "run_until_complete"})
 """The functions that pass a coroutine to an event loop. asgiref's `async_to_sync` uses them too."""
@@ -47,7 +47,7 @@ def require_event_loop(method: F, presence: Presence | None = None) -> F:
         return method
 
     @wraps(method)
-    def checked(self: _Handle, /, *args: object, **kwargs: object) -> object:
+    def checked(self: _Handle, /, *args: Any, **kwargs: Any) -> Any:
         if not has_loop() and not _awaits_or_hands_over(sys._getframe(1).f_code):  # noqa: SLF001 - the caller
             call = "" if method.__name__ == "__call__" else f".{method.__name__}"
             name = getattr(self, "name", None)

@@ -20,7 +20,7 @@ from .presence import Presence
 
 __all__ = ["as_async", "counts_as_async", "in_thread", "is_async", "is_plain"]
 
-F = TypeVar("F", bound=Callable[..., object])
+F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -56,9 +56,7 @@ def is_plain(function: object) -> bool:
         elif (wrapped := getattr(function, "__wrapped__", None)) is not None:
             function = wrapped
         else:
-            return not _AWAITABLE.match(
-                str(signature_of(cast("Callable[..., object]", function)).return_annotation)
-            )
+            return not _AWAITABLE.match(str(signature_of(cast("Any", function)).return_annotation))
     return False
 
 
@@ -109,7 +107,7 @@ def as_async(function: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
         return function
 
     @wraps(function)
-    async def on_a_thread(*args: object, **kwargs: object) -> object:
+    async def on_a_thread(*args: Any, **kwargs: Any) -> Any:
         return await in_thread(function, *args, **kwargs)
 
     return on_a_thread

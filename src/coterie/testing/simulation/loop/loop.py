@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple
 
 from ..errors import BudgetExhausted, Deadlock, Refused
 from ..tape import Stream
@@ -42,9 +42,6 @@ from .scope import (
     TimerHandle,
 )
 from .tasks import describe_waiting
-
-if TYPE_CHECKING:
-    from .threads import SimulatedThread
 
 __all__ = ["EPOCH_S", "PASS_S", "VirtualLoop"]
 
@@ -91,9 +88,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """The contexts of exceptions that nobody caught, each with the name of its `scope`."""
         self.on_exit: Callable[[ProcessScope, BaseException], object] | None = None
         """Called when a simulated process raises `SystemExit` or `KeyboardInterrupt`, to end that process."""
-        self.threads: dict[SimulatedThread, None] = {}
+        self.threads: dict[Any, None] = {}
         """Each `SimulatedThread` that has not ended, in order."""
-        self.has_turn: SimulatedThread | None = None
+        self.has_turn: Any = None
         """The `SimulatedThread` that is running now, or None."""
         self.refusals: list[Refused] = []
         """The errors for operations that could not be simulated, including errors that a program caught."""

@@ -11,12 +11,9 @@ from _thread import get_ident
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from coterie._core.replay.event_loop import DeterministicLoop
-
-if TYPE_CHECKING:
-    from .threads import SimulatedThread
 
 __all__ = [
     "ARGS",
@@ -40,7 +37,7 @@ T = TypeVar("T")
 
 SCOPE: ContextVar[ProcessScope] = ContextVar("coterie_scope")
 """The simulated process that the current context belongs to. Tasks inherit it."""
-THREADS: dict[int, SimulatedThread] = {}
+THREADS: dict[int, Any] = {}
 """Each `SimulatedThread`, by the identity of its real thread."""
 
 
