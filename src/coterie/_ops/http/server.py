@@ -261,7 +261,7 @@ class HttpServer(HttpListener):
 
 
 def _bind_error(protocol: str, address: str, error: OSError) -> InvalidConfiguration:
-    any_port = f"try --{protocol.lower()} 127.0.0.1:0 for any free port, or --{protocol.lower()} off"
+    any_port = f"pass --{protocol.lower()} 127.0.0.1:0 for any free port, or --{protocol.lower()} off"
     if error.errno == errno.EADDRINUSE:
         return InvalidConfiguration(f"the {protocol} address {address} is in use", hint=any_port)
     if error.errno == errno.EACCES:
