@@ -44,7 +44,7 @@ EXTRAS += [
 ]
 NEED_A_PROJECT = {
     f"coterie.django.{name}"
-    for name in ("admin", "admin_actions", "backend", "models", "setup", "simulation")
+    for name in ("admin", "admin_actions", "backend", "models", "setup", "simulation", "upgrading")
 } | {"coterie.testing.races.runner"}
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-all` installs that."""

@@ -105,12 +105,16 @@ class Project:
         return sorted(file.read_text().splitlines())
 
 
-@pytest.mark.parametrize("old_engine", ["the database", "the default file"])
-def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path, old_engine: str) -> None:
+def new_database() -> str:
     server = servers.shared("postgres").url
     name = servers.fresh_name("upgrade")
     execute(server, f"CREATE DATABASE {name}")
-    url = f"{server.rpartition('/')[0]}/{name}"
+    return f"{server.rpartition('/')[0]}/{name}"
+
+
+@pytest.mark.parametrize("old_engine", ["the database", "the default file"])
+def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path, old_engine: str) -> None:
+    url = new_database()
     (tmp_path / "settings.py").write_text(SETTINGS.format(url=url))
     (tmp_path / "jobs.py").write_text(JOBS)
     project = Project(tmp_path, url if old_engine == "the database" else "")
@@ -142,3 +146,10 @@ def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path, old_engin
         project.manage("migrate")
         project.notes(5)
     assert project.notes(0) == ["chained", "delayed", "forgotten", "late", "outbox"]
+
+
+def test_migrate_works_before_the_outbox_of_a_project_without_migrations_exists(tmp_path: Path) -> None:
+    settings = SETTINGS.format(url=new_database()) + "MIGRATION_MODULES = dict(coterie=None)"
+    (tmp_path / "settings.py").write_text(settings)
+    (tmp_path / "jobs.py").write_text(JOBS)
+    Project(tmp_path, "", old=False).manage("migrate", "--run-syncdb")

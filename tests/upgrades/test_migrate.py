@@ -161,6 +161,13 @@ def test_an_unusable_database_is_left_unchanged(old: str, command: str, change: 
 
 
 @needs_postgres
+def test_a_current_schema_with_outdated_sequences_is_not_called_up_to_date(old: str) -> None:
+    run(old, "migrate")
+    execute(old, "ALTER SEQUENCE version RESTART")
+    assert "behind their tables" in run(old, "migrate").stderr
+
+
+@needs_postgres
 def test_a_patch_release_replaces_stored_procedures(postgres_url: str) -> None:
     run(postgres_url, "migrate")
     current = dump(postgres_url, "--schema-only")

@@ -166,7 +166,7 @@ class Broker:
         return _sender_threads(os.getpid()).submit(self.call_on_sender_thread, work).result()
 
     def starter(self, message: CeleryMessage) -> Starter[[CeleryMessage], str]:
-        """Return the Coterie task for a message, with the options that start the message's run."""
+        """Return the message's Coterie task, configured with its run id, ETA, queue and priority."""
         queue = self.queues.get(message.queue)
         if queue is None:
             raise InvalidArgument(f"there are too many queues for another one, {message.queue!r}")

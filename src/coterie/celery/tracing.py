@@ -72,7 +72,7 @@ class Reporter:
             self.store([receipt])
 
     def store(self, receipts: Sequence[Began | Finished]) -> None:
-        """Record in the engine that tasks have begun or finished, for the nodes that take them over."""
+        """Record in the engine that tasks have begun or finished, so that this survives a crash."""
         try:
             self._broker.call(store_without_node, receipts)
         except CoterieError as error:

@@ -18,7 +18,6 @@ from coterie.errors import InvalidConfiguration, NotRunning
 from .project import SIMULATED, app, app_name, db
 
 if TYPE_CHECKING:
-    from django.apps.registry import Apps
     from django.db.migrations import Migration
 
 __all__ = ["CoterieConfig"]
@@ -62,7 +61,7 @@ class CoterieConfig(AppConfig):
 
 
 def _before_migrate(
-    *, using: str, apps: Apps, plan: Sequence[tuple[Migration, bool]], verbosity: int, **_: object
+    *, using: str, plan: Sequence[tuple[Migration, bool]], verbosity: int, **_: object
 ) -> None:
     """Migrate the engine first, so that nothing is applied if it refuses."""
     if using != db.name:
@@ -74,7 +73,7 @@ def _before_migrate(
     from .upgrading import migrate_engine, migrate_outbox
 
     migrate_engine(plan, verbosity)
-    migrate_outbox(apps)
+    migrate_outbox()
 
 
 def _uses_celery() -> bool:

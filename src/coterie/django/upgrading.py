@@ -8,8 +8,8 @@ import os
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from django.apps.registry import Apps
 from django.core.management import CommandError
+from django.db import connections, transaction
 from django.db.migrations import Migration
 
 from coterie._core.node.default_engine import default_file
@@ -18,6 +18,7 @@ from coterie._ops.migrations.format_5.records import convert_outbox_row
 from coterie._ops.migrations.runner import lacks_schema, migrate
 from coterie.errors import CoterieError, InvalidConfiguration
 
+from .models import Outbox
 from .project import app, db
 
 __all__ = ["migrate_engine", "migrate_outbox"]
@@ -34,19 +35,19 @@ def migrate_engine(plan: Sequence[tuple[Migration, bool]], verbosity: int) -> No
         raise CommandError(f"Coterie cannot prepare its engine: {error}") from error
 
 
-def migrate_outbox(apps: Apps) -> None:
+def migrate_outbox() -> None:
     """Convert the Celery messages of 0.2.
 
     This is not a Django migration, which would run only once: an old web process may add more rows.
     """
-    try:
-        rows = apps.get_model("coterie", "Outbox").objects.using(db.name).exclude(body=None)
-    except LookupError:  # There is no table yet.
+    if Outbox._meta.db_table not in connections[db.name].introspection.table_names():  # noqa: SLF001 - public in Django
         return
-    for id_, body in rows.values_list("id", "body").iterator(chunk_size=100):
-        converted = convert_outbox_row(body, app.payload_hook)
-        if converted is not None:
-            rows.filter(id=id_).update(body=converted)
+    rows = Outbox.objects.using(db.name).exclude(body=None)
+    with transaction.atomic(db.name):  # Behind PgBouncer, a cursor works only within a transaction.
+        for id_, body in rows.values_list("id", "body").iterator(chunk_size=100):
+            converted = convert_outbox_row(body, app.payload_hook)
+            if converted is not None:
+                rows.filter(id=id_).update(body=converted)
 
 
 async def _migrate_engine(verbosity: int, *, is_from_0_2: bool) -> None:

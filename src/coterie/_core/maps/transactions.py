@@ -289,7 +289,7 @@ class Transaction:
         return self.draft.puts.keys() | self.draft.deletes
 
     def _own_draft(self) -> Draft:
-        """Return the draft, for an operation that cannot share its commit with other transactions."""
+        """Return the write set, and keep it from being batched into one commit with other transactions."""
         self.draft.check_open()
         self.draft.require_own_commit()
         return self.draft

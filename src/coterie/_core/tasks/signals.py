@@ -63,7 +63,7 @@ class Signal(Generic[R]):
 def _refuses(validate: Callable[[R], object], value: R) -> bool:
     """Return whether a validator rejects `value`.
 
-    None is a rejection only from a lambda, which may return the result of a call such as `re.match`.
+    A false result rejects it. The result None does so only from a lambda, such as one that calls `re.match`.
     """
     verdict = validate(value)
     return not verdict and (verdict is not None or getattr(validate, "__name__", "") == "<lambda>")

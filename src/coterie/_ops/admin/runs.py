@@ -77,7 +77,7 @@ _MAX_BATCHES = 10_000
 _MAX_OUTPUT = 8000
 """How many characters of an output are shown."""
 _MAX_ITEMS = 2 * _MAX_OUTPUT
-"""How many of the latest items are read for that, from all outputs of the run together."""
+"""How many of the latest items are read to show what a run has written to its outputs."""
 _MAX_ENTRIES = 50
 """The most journal entries to read for one row of a run list."""
 _MAX_ARGUMENTS = 200
@@ -128,7 +128,7 @@ class TaskFigures(msgspec.Struct, frozen=True):
     task: str
     counts: dict[Status, int]
     done_is_estimate: bool
-    """All other counts are always exact."""
+    """Whether the number of successful runs is an estimate. All other counts are always exact."""
     waiting_s: float | None
     """The median of `RunSummary.waiting_s` among the latest 20 successes, like `running_s`."""
     running_s: float | None

@@ -57,7 +57,7 @@ class PostgresEngine:
 
     async def check_sequences(self) -> None:
         """See `HasSequences`. A sample of the rows keeps this cheap."""
-        await check_sequences(self.database.config, self.database.fetch, sample="100")
+        await check_sequences(self.database.config, self.database.fetch, in_all_rows=False)
 
     def lifeline(self, app: str, node_id: str) -> SessionLifeline:
         """See `HasLifelines`."""

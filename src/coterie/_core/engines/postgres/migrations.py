@@ -129,8 +129,8 @@ class PostgresMigrations:
             descriptions.append(f"schema {found}: {description}")
             statements.append(sql)
         changes_format = bool(statements)
+        await check_sequences(self._config, connection.fetch, in_all_rows=changes_format)
         if changes_format:
-            await check_sequences(self._config, connection.fetch, sample="ALL")
             names = " ".join(name for _, name in _ROUTINE.findall(ROUTINES))
             statements.insert(0, _BEFORE_MIGRATING.replace("{names}", names))
         elif meta["routines"] < ROUTINES_REVISION:

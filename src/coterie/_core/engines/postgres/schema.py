@@ -117,12 +117,13 @@ def wrong_format(config: PostgresConfig, found: int, *, is_too_old: bool = False
 
 
 async def check_sequences(
-    config: PostgresConfig, fetch: Callable[[str], Awaitable[list[Any]]], *, sample: str
+    config: PostgresConfig, fetch: Callable[[str], Awaitable[list[Any]]], *, in_all_rows: bool
 ) -> None:
-    """Raise `CorruptData` if a sequence would repeat a number that is in the first `sample` rows of a table.
+    """Raise `CorruptData` if a sequence would repeat a number that is in a table, or in a sample of it.
 
     Logical replication copies no sequences. Repeated versions would let outdated writes pass their checks.
     """
+    sample = "ALL" if in_all_rows else 100
     behind = await fetch(_SEQUENCES_BEHIND.format(sample=sample).replace("@", config.schema))
     if behind:
         raise CorruptData(
