@@ -120,8 +120,8 @@ class CassandraRows:
         cause = causes[0]
         if isinstance(cause, ReadFailure) and _TOO_MANY_TOMBSTONES in (cause.error_code_map or {}).values():
             return TooLarge(f"so much was removed from {key!r} that it cannot be read", hint=_TOMBSTONE_HINT)
-        # A member that has just started may not know the table yet. Another may have applied the request.
-        is_behind = bool(key) and "does not exist" in str(cause)
+        # A member that has just started may not know the schema yet. Another may have applied the request.
+        is_behind = "does not exist" in str(cause) or "doesn't exist" in str(cause)
         is_refused = all(isinstance(e, AuthenticationFailed | RequestValidationException) for e in causes)
         if is_refused and not is_behind:
             hint = "check the URL. Its login needs SELECT and MODIFY, and CREATE until the table exists"
