@@ -5,9 +5,11 @@ import os
 import signal
 import time
 from pathlib import Path
+from uuid import uuid4
 
 import sqlalchemy as sa
 from celery import Celery, Task, signals
+from celery.backends.filesystem import FilesystemBackend
 from celery.exceptions import Reject, SoftTimeLimitExceeded
 from sqlalchemy.orm import Session
 
@@ -16,8 +18,20 @@ from coterie.celery import CeleryWorker
 
 FOLDER = Path(os.environ["SHOP_FOLDER"])
 
+
+class AtomicFiles(FilesystemBackend):
+    """Replaces a result atomically, as Redis and databases do. Celery's class mixes two concurrent writes."""
+
+    def set(self, key, value):
+        temporary = uuid4().hex.encode()
+        super().set(temporary, value)
+        os.replace(self._filename(temporary), self._filename(key))  # noqa: PTH105 - the names are bytes
+
+
 celery = Celery(
-    "shop", broker=f"coterie+sqlite:///{FOLDER / 'engine.db'}", backend=f"file://{FOLDER / 'results'}"
+    "shop",
+    broker=f"coterie+sqlite:///{FOLDER / 'engine.db'}",
+    backend=f"{__name__}:AtomicFiles+file://{FOLDER / 'results'}",
 )
 celery.conf.task_routes = {"mail.*": {"queue": "mail.bulk"}}
 celery.conf.update(json.loads(os.environ.get("SHOP_SETTINGS", "{}")))
