@@ -74,6 +74,9 @@ class _State:
     def _is_owned(self) -> bool:
         return self._count > 0 and self._owner == get_ident()
 
+    def _recursion_count(self) -> int:
+        return self._count if self._is_owned() else 0
+
     def _release_save(self) -> int:
         count = self._count
         self._count = 1

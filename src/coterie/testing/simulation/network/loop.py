@@ -170,13 +170,14 @@ class SimulationLoop(VirtualLoop):
 
     # Operations that cannot be simulated.
 
-    async def _refuse_process(self, *args: object, **options: object) -> NoReturn:
+    async def subprocess_exec(self, *args: object, **options: object) -> NoReturn:
         raise refuse("a subprocess", "use a fake, or a task with process=True")
 
-    async def _refuse_pipe(self, *args: object, **options: object) -> NoReturn:
+    async def subprocess_shell(self, *args: object, **options: object) -> NoReturn:
+        await self.subprocess_exec()
+
+    async def connect_read_pipe(self, *args: object, **options: object) -> NoReturn:
         raise refuse("a pipe", "use a simulated socket")
 
-    subprocess_exec = _refuse_process
-    subprocess_shell = _refuse_process
-    connect_read_pipe = _refuse_pipe
-    connect_write_pipe = _refuse_pipe
+    async def connect_write_pipe(self, *args: object, **options: object) -> NoReturn:
+        await self.connect_read_pipe()
