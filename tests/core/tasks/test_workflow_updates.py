@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 from payload_codecs import Encrypting
@@ -123,3 +124,26 @@ async def test_a_step_continues_from_its_own_progress(cluster: Cluster) -> None:
     assert not [
         each for each in await entries(cluster.nodes[0].runtime.ports.store, app) if "/log/" in each.key
     ]
+
+
+@virtual
+async def test_the_validators_of_signals_and_updates_reject_a_value_by_returning_none() -> None:
+    def digits(text: str) -> re.Match[str] | None:
+        return re.fullmatch(r"\d+", text)
+
+    doors = App("doors")
+    typed = doors.signal("typed", str, validate=digits)
+    tried = doors.update("tried", str, answer=bool, validate=digits)
+
+    @doors.workflow
+    async def door() -> str:
+        return await receive(typed)
+
+    async with Cluster(doors, nodes=1):
+        run = await door.start()
+        with pytest.raises(InvalidArgument, match="refuses"):
+            await run.update(tried, "abc")
+        with pytest.raises(InvalidArgument, match="refuses"):
+            await run.signal(typed, "abc")
+        await run.signal(typed, "17")
+        assert await run.result() == "17"

@@ -219,9 +219,8 @@ class WorkflowDeclarations(Declarations):
     def signal(self, name: str, tp: Any, *, validate: Callable[[Any], object] | None = None) -> Signal[Any]:
         """Declare a signal: a message of type `tp` that other code can send to a run.
 
-        `validate` is called with each value before anything is stored. To reject a value, it can raise an
-        error, which the sender gets, or return a falsy value. None counts as a rejection only if `validate`
-        is a lambda.
+        `validate` is called with each value before anything is stored. It accepts the value by returning a
+        true result. To reject it, it returns a false result or None, or raises an error for the sender.
 
         Type checkers cannot infer a union or a `Literal` from `tp`, so annotate the variable, as in
         `note: Signal[str | None] = app.signal("note", str | None)`.

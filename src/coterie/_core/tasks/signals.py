@@ -54,16 +54,10 @@ class Signal(Generic[R]):
                 f"the signal {self.name!r} has {len(encoded)} bytes; the limit is {INLINE_BYTES}",
                 hint="put it into a map, and send its key",
             )
-        if self._validate is not None and _refuses(self._validate, value):
-            raise InvalidArgument(f"the validator of {self.name!r} refuses this value")
+        if self._validate is not None and not self._validate(value):
+            raise InvalidArgument(
+                f"the validator of {self.name!r} refuses this value",
+                hint="a validator accepts a value by returning True",
+            )
         digest = canonical_digest(value)
         return SignalMessage(self.name, encoded, digest, id_ if id_ == "" else checked_id("a signal", id_))
-
-
-def _refuses(validate: Callable[[R], object], value: R) -> bool:
-    """Return whether a validator rejects `value`.
-
-    A false result rejects it. The result None does so only from a lambda, such as one that calls `re.match`.
-    """
-    verdict = validate(value)
-    return not verdict and (verdict is not None or getattr(validate, "__name__", "") == "<lambda>")
