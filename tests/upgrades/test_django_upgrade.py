@@ -81,7 +81,10 @@ class Project:
 
     def manage(self, *words: str, status: int = 0) -> str:
         process = self.start("django", *words)
-        errors = process.communicate()[1]
+        try:
+            errors = process.communicate(timeout=60)[1]
+        finally:
+            process.kill()
         assert process.returncode == status, errors
         return errors
 
@@ -134,10 +137,13 @@ def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path, old_engin
         assert "0.2 kept its runs in" in project.manage("migrate", status=1)
         elsewhere.rename(file)
         advice = project.manage("migrate", status=1)
-        [project.engine] = re.findall(r"COTERIE_ENGINE=(\S+)", advice)
-        for command in re.findall("`manage.py (.*?)`", advice.partition("To begin without")[0]):
-            project.manage(*command.replace("postgresql://...", url).split())
-        project.engine = ""
+        [file_url] = re.findall(r"COTERIE_ENGINE=(\S+)", advice)
+        migrate, copy = re.findall("`manage.py (.*?)`", advice.partition("To begin without")[0])
+        on_the_file = Project(tmp_path, file_url, old=False)
+        on_the_file.manage(migrate)
+        project.manage("migrate")
+        assert "data copy" in project.manage("coterie", "run", status=2)
+        on_the_file.manage(*copy.replace("postgresql://...", url).split())
     project.manage("migrate")
     forgotten = Project(tmp_path, f"sqlite:///{tmp_path}/forgotten.db")
     forgotten.manage("shell", "-c", "import jobs; jobs.after_the_migration()")
