@@ -18,13 +18,14 @@ A run may have further index entries. All are written and deleted in the same co
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from ..cluster.clock import ClusterClock
 from ..cluster.timers import timer_key
 from ..ports.run_table import ErrorGroup, Tally, is_run_key
-from ..ports.store import ABSENT, Check, Commit, Put, Store
+from ..ports.store import ABSENT, Check, Commit, Entry, Put, Store
 from ..storage.names import quoted
 from ..storage.reading import pages, read_all
 from .columns import error_of
@@ -37,6 +38,8 @@ from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Slot, Successes, Time
 
 __all__ = ["StoreStorage", "after_all_under", "first_segment", "path_in_index"]
 
+_log = logging.getLogger("coterie.workflows")
+
 _INDEXES = frozenset({*Status, "ready", "own", "timer", "by", "slot", "tally"})
 _MAX_SINGLE_READS = 10_000
 """For more runs than this, scanning all records is faster than reading each by its key."""
@@ -47,8 +50,16 @@ def path_in_index(key: str) -> str:
     return "/".join(key.rsplit("/", 2)[1:])
 
 
-def _timed_run(key: str) -> TimedRun:
-    return TimedRun(path_in_index(key), float(key.rsplit("/", 3)[1]))
+def _timed_runs(entries: Sequence[Entry]) -> list[TimedRun]:
+    """Parse the keys of index entries, and log those that are unreadable, so that they hide no other runs."""
+    runs = []
+    for entry in entries:
+        try:
+            _, time, task, id_ = entry.key.rsplit("/", 3)
+            runs.append(TimedRun(f"{task}/{id_}", float(time)))
+        except ValueError:
+            _log.error("skipping %s: this version of Coterie cannot read that index entry", entry.key)
+    return runs
 
 
 def first_segment(key: str, prefix: str) -> str:
@@ -177,14 +188,15 @@ class StoreStorage:
     # Reading.
 
     async def timers(self, clock: ClusterClock) -> AsyncGenerator[list[TimedRun], None]:
-        # Keys that begin with a digit are from a process of 0.2, and wait for `coterie migrate`.
-        page = await self._store.scan(self._timers, after=f"{self._timers}a", limit=FIRST_PAGE)
+        page = await self._store.scan(self._timers, limit=FIRST_PAGE)
         while page.entries:
-            yield [_timed_run(entry.key) for entry in page.entries]
+            timers = _timed_runs(page.entries)
+            yield timers
             if not page.more:
                 return
             last = page.entries[-1].key
-            if _timed_run(last).time <= await clock.now():
+            has_unreadable = len(timers) < len(page.entries)
+            if has_unreadable or timers[-1].time <= await clock.now():
                 page = await self._store.scan(self._timers, after=last, limit=PAGE)
             else:
                 next_kind = after_all_under(self._timers, first_segment(last, self._timers))
@@ -213,7 +225,7 @@ class StoreStorage:
     async def queued(self, ready: ReadyQueue, limit: int) -> list[TimedRun]:
         found: list[TimedRun] = []
         async for entries in pages(self._store, self.in_ready_queue(ready), size=min(limit, 1000)):
-            found.extend(_timed_run(entry.key) for entry in entries)
+            found.extend(_timed_runs(entries))
             if len(found) >= limit:
                 break
         return found[:limit]
