@@ -84,6 +84,7 @@ def test_a_start_by_a_forgotten_old_process_is_refused_or_recovered(empty: str) 
         assert "Converted 2 more runs" in run(empty, "migrate").stderr
     assert node.returncode == 0
     assert run(empty, "migrate", "--check").returncode == 0
+    assert "skipping" not in run(empty, "doctor").stderr
 
 
 @pytest.mark.in_ci
@@ -165,6 +166,14 @@ def test_a_current_schema_with_outdated_sequences_is_not_called_up_to_date(old: 
     run(old, "migrate")
     execute(old, "ALTER SEQUENCE version RESTART")
     assert "behind their tables" in run(old, "migrate").stderr
+
+
+@needs_postgres
+def test_nothing_is_copied_into_a_schema_with_outdated_sequences(old: str, tmp_path: Path) -> None:
+    run(old, "migrate")
+    execute(old, "ALTER SEQUENCE version RESTART")
+    copied = coterie("data", "copy", str(BOOKSHOP), old, "--engine", f"sqlite:///{tmp_path}/source.db")
+    assert "behind their tables" in copied.stderr
 
 
 @needs_postgres

@@ -48,9 +48,6 @@ async def open_checked_engines(
 ) -> OpenedEngines:
     """Like `open_engines`, but check the data format, and continue versions and offsets after a move."""
     opened = await open_engines(app, config, stack, clock=clock, entropy=entropy)
-    for engine in opened.engines:
-        if isinstance(engine, HasSequences):
-            await engine.check_sequences()
     await check_format(opened.store, app)
     store = await serve_moved(opened.store, app)
     return OpenedEngines(store, await serve_moved_log(opened.log, store, app), opened.engines)
@@ -64,8 +61,11 @@ async def open_engines(
 
     async def engine(url: str) -> Engine:
         if url not in opened:
-            opened[url] = await open_engine(url, clock=clock, entropy=entropy)
-            stack.push_async_callback(opened[url].close)
+            new = await open_engine(url, clock=clock, entropy=entropy)
+            stack.push_async_callback(new.close)
+            opened[url] = new
+            if isinstance(new, HasSequences):
+                await new.check_sequences()
         return opened[url]
 
     main = config.engine_url(app)

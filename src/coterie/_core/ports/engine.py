@@ -8,6 +8,7 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
+from ..errors import CorruptData
 from .clock import Clock
 from .entropy import Entropy
 from .log import Log, LogGuarantees
@@ -29,6 +30,7 @@ __all__ = [
     "SchemaPlan",
     "format_hint",
     "mask_url",
+    "too_old_to_migrate",
 ]
 
 _HOST = r"(?:[\w.%-]*+|\[[\w:.%]++\])(?::\d++)?"
@@ -190,13 +192,19 @@ class SchemaMigrations(Protocol):
         ...
 
 
-def format_hint(found: int, *, current: int, is_too_old: bool) -> str:
-    """Say what to do with data in the format `found`. Only the migrations know what is too old."""
+def format_hint(found: int, *, current: int) -> str:
+    """Say what to do with data in the format `found`."""
     if found > current:
         return "a newer version has migrated it. Install that version, or restore a backup"
-    if is_too_old:
-        return "finish its work with the version that wrote it, and give this one an empty engine"
     return "stop the app, and run `coterie migrate TARGET` or, in Django, `manage.py migrate`"
+
+
+def too_old_to_migrate(subject: str, found: int) -> CorruptData:
+    """Return the error for data in a format from which no migration starts."""
+    return CorruptData(
+        f"{subject} has format {found}, which is too old for this version to migrate. Nothing was changed",
+        hint="finish its work with the version that wrote it, and give this one an empty engine",
+    )
 
 
 class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):

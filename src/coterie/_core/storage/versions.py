@@ -40,12 +40,12 @@ async def stored_format(store: Store, app: str) -> int | None:
     return int(markers[0].key.rpartition("/")[2].removesuffix(MIGRATING))
 
 
-def wrong_format(app: str, found: int, *, is_too_old: bool = False) -> CorruptData:
+def wrong_format(app: str, found: int) -> CorruptData:
     """Return the error for data whose format is not the current one."""
     return CorruptData(
         f"the data of the app {app!r} has format {found}, but this version of Coterie reads only format "
         f"{FORMAT}. Nothing was changed",
-        hint=format_hint(found, current=FORMAT, is_too_old=is_too_old),
+        hint=format_hint(found, current=FORMAT),
     )
 
 

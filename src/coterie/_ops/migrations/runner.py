@@ -17,7 +17,7 @@ from coterie._core.node.default_engine import default_file, require_engine
 from coterie._core.node.engines import open_engine
 from coterie._core.node.moved import serve_moved
 from coterie._core.ports import Engine, Store
-from coterie._core.ports.engine import SchemaMigrations
+from coterie._core.ports.engine import SchemaMigrations, too_old_to_migrate
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from coterie._core.runs.table_storage import open_storage
 from coterie._core.storage.versions import FORMAT, MIGRATING, format_key, stored_format, wrong_format
@@ -164,8 +164,10 @@ async def _pending_formats(store: Store | None, app: Declarations) -> range:
     found = FORMAT
     if store is not None:
         found = await stored_format(store, app.name) or FORMAT
-    if found != FORMAT and found + 1 not in _MIGRATIONS:
-        raise wrong_format(app.name, found, is_too_old=found < FORMAT)
+    if found > FORMAT:
+        raise wrong_format(app.name, found)
+    if found < FORMAT and found + 1 not in _MIGRATIONS:
+        raise too_old_to_migrate(f"the data of the app {app.name!r}", found)
     return range(found + 1, FORMAT + 1)
 
 

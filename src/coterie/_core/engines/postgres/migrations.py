@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import asyncpg
 
 from ...errors import Conflict, Outcome, PermissionDenied, Unavailable
-from ...ports.engine import SchemaPlan
+from ...ports.engine import SchemaPlan, too_old_to_migrate
 from .config import PostgresConfig
 from .connection import connect, error_of
 from .functions import FORMAT, ROUTINES, ROUTINES_REVISION
@@ -122,9 +122,11 @@ class PostgresMigrations:
         descriptions = []
         statements = []
         found = meta["format"]
-        while found != FORMAT:
+        if found > FORMAT:
+            raise wrong_format(self._config, found)
+        while found < FORMAT:
             if found not in _MIGRATIONS:
-                raise wrong_format(self._config, found, is_too_old=found < FORMAT)
+                raise too_old_to_migrate(f"the schema {schema} of {self._config.server_name}", found)
             found, description, sql = _MIGRATIONS[found]
             descriptions.append(f"schema {found}: {description}")
             statements.append(sql)

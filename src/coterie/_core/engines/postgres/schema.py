@@ -107,12 +107,12 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
         await database.execute(script.replace("@", config.schema), deadline)
 
 
-def wrong_format(config: PostgresConfig, found: int, *, is_too_old: bool = False) -> CorruptData:
+def wrong_format(config: PostgresConfig, found: int) -> CorruptData:
     """Return the error for a schema whose format is not the current one."""
     return CorruptData(
         f"the schema {config.schema} of {config.server_name} was written by another version of Coterie "
         f"(format {found}, this one knows {FORMAT}). Nothing was changed",
-        hint=format_hint(found, current=FORMAT, is_too_old=is_too_old),
+        hint=format_hint(found, current=FORMAT),
     )
 
 
