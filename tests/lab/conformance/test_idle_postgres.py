@@ -14,12 +14,14 @@ import asyncpg
 import pytest
 from servers import fresh_name, shared
 
+from coterie import App
 from coterie._core.engines.postgres.engine import PostgresEngine, open_engine
 from coterie._core.engines.postgres.hints import checksum
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit, Put, Watch
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import NotFound
+from coterie.testing import Cluster
 
 from .engines import pooled_url
 
@@ -155,6 +157,25 @@ async def test_unwatched_changes_are_neither_logged_nor_announced(place: Place) 
     await writer.store.commit(put("shop/orders/1"))
     assert await next_keys(watch) == ["shop/orders/1"]
     assert await place.sql.fetch(f"SELECT key FROM {place.name}.changes") == [("shop/orders/1",)]
+
+
+async def test_a_node_does_not_subscribe_to_the_ordinary_writes_of_its_app(place: Place) -> None:
+    app = App("shop")
+    orders = app.map("orders", int)
+    recorded = asyncio.Event()
+
+    @app.task
+    async def record_order() -> None:
+        await orders.put("first", 1)
+        recorded.set()
+
+    subscriptions = f"SELECT count(*) FROM {place.name}.subscriptions WHERE starts_with(prefix, 'shop/')"
+    async with Cluster(app, nodes=1, engine=place.url):
+        # The node watches the members, its inbox and the controls of the queues.
+        await until(lambda: place.sql.fetchval(f"SELECT ({subscriptions}) >= 3"))
+        await record_order.start()
+        await recorded.wait()
+    assert await place.sql.fetch(f"SELECT key FROM {place.name}.changes WHERE key LIKE '%order%'") == []
 
 
 async def test_a_new_watch_waits_for_a_commit_that_has_not_seen_its_subscription(place: Place) -> None:

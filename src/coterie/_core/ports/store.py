@@ -262,7 +262,11 @@ class Store(Protocol):
         ...
 
     def watch(self, prefix: str) -> Watch:
-        """Watch all keys that start with `prefix`. The first batch is a snapshot."""
+        """Watch all keys that start with `prefix`. The first batch is a snapshot.
+
+        An engine may track changes by *folder*, the part of `prefix` up to a slash. Watching `shop/flag` then
+        makes every write under `shop/` more expensive, so keep watched keys in a folder of their own.
+        """
         ...
 
     async def close(self) -> None:

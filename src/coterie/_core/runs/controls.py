@@ -86,7 +86,7 @@ class QueueControls:
         self.schedules_may_tick: asyncio.Event = asyncio.Event()
         self._store = store
         self._entropy = entropy
-        self._key = f"{app}/queue-controls"
+        self._key = f"{app}/controls/queues"  # A watched key needs a folder: see `Store.watch`.
 
     async def read(self) -> Controls:
         """Return the stored controls."""
