@@ -39,7 +39,7 @@ from .store_functions import BEYOND_ALL, KIND
 
 __all__ = ["PostgresStore"]
 
-_GET = "SELECT value, version, lease FROM @.kv WHERE key = $1"
+_GET = "SELECT key, value, version, lease FROM @.kv WHERE key = $1"
 _GET_MANY = "SELECT key, value, version, lease FROM @.kv WHERE key = ANY($1::text[])"
 _SCAN = f"""
 SELECT key, value, version, lease FROM @.kv
@@ -120,12 +120,13 @@ class PostgresStore(BaseStore):
     async def _get_all(self, keys: list[str], deadline: float) -> list[Entry | None]:
         """Read several keys in one query."""
         statement = self._get_many
+        argument: str | list[str] = keys
+        if len(keys) == 1:  # The cached plan for `ANY` may scan a growing table until it is next analyzed.
+            statement = self._get_one
+            argument = keys[0]
         if any(map(is_run_key, keys)):
             statement = _with_runs(statement)
-        elif len(keys) == 1:
-            rows = await self._database.fetch_now(self._get_one, (keys[0],), deadline)
-            return [Entry(keys[0], *rows[0]) if rows else None]
-        rows = await self._database.fetch_now(statement, (keys,), deadline)
+        rows = await self._database.fetch_now(statement, (argument,), deadline)
         found = {row[0]: Entry(*row) for row in rows}
         return [found.get(key) for key in keys]
 
