@@ -80,7 +80,7 @@ async def test_a_late_commit_ends_by_itself_and_a_read_in_time_outlives_its_canc
 
         async def is_stuck() -> bool:
             old = "waitstart < clock_timestamp() - interval '2 s'"
-            return bool(await waiting(locker, f"query LIKE '%SELECT value%' AND {old}"))
+            return bool(await waiting(locker, f"query LIKE '%FROM coterie.kv WHERE key = $1%' AND {old}"))
 
         await eventually(is_stuck)
         async with engine_at(url):
