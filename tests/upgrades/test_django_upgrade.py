@@ -29,6 +29,13 @@ DATABASES = dict(default=dict(
     HOST=url.hostname, PORT=url.port
 ))
 """
+BROKEN_MIGRATION = """
+from django.db import migrations
+
+class Migration(migrations.Migration):
+    dependencies = [("coterie", "0003_engine")]
+    operations = [migrations.RunSQL("nonsense")]
+"""
 JOBS = """
 import os, time
 from celery import Celery
@@ -108,6 +115,16 @@ class Project:
         return sorted(file.read_text().splitlines())
 
 
+def write_broken_app(folder: Path) -> str:
+    """Return the name of settings with which `migrate` fails after Coterie's own migrations."""
+    migrations = folder / "broken/migrations"
+    migrations.mkdir(parents=True)
+    (folder / "broken/__init__.py").write_text("from settings import *\nINSTALLED_APPS += ['broken']")
+    (migrations / "__init__.py").touch()
+    (migrations / "0001_initial.py").write_text(BROKEN_MIGRATION)
+    return "broken"
+
+
 def new_database() -> str:
     server = servers.shared("postgres").url
     name = servers.fresh_name("upgrade")
@@ -140,6 +157,8 @@ def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path, old_engin
         [file_url] = re.findall(r"COTERIE_ENGINE=(\S+)", advice)
         migrate, copy = re.findall("`manage.py (.*?)`", advice.partition("To begin without")[0])
         on_the_file = Project(tmp_path, file_url, old=False)
+        settings = write_broken_app(tmp_path)
+        assert "nonsense" in on_the_file.manage(migrate, "--settings", settings, status=1)
         on_the_file.manage(migrate)
         project.manage("migrate")
         assert "data copy" in project.manage("coterie", "run", status=2)

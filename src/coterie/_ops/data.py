@@ -36,7 +36,7 @@ from coterie._core.runs.keys import RunKeys
 from coterie._core.runs.storage import RunStorage
 from coterie._core.runs.store_storage import StoreStorage
 from coterie._core.runs.table_storage import TableStorage, open_storage
-from coterie._core.sql.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
+from coterie._core.sql.engine_record import EngineIdentity, EngineRecord, engine_identity, run_once
 from coterie._core.sql.tables import BaseTables
 from coterie._core.storage.commits import erase, items_per_commit, piece_bytes
 from coterie._core.storage.retention import Retention
@@ -138,7 +138,7 @@ class _Data:
     async def identity(self) -> EngineIdentity:
         """Return the identity by which the application's databases know this engine."""
         await check_format(self.store, self.app)  # The format marker must be the first entry.
-        return EngineIdentity.of(await engine_id(self.store, self.app, SystemEntropy()), self._url)
+        return await engine_identity(self.store, self.app, self._url, SystemEntropy())
 
     async def check_stopped(self) -> None:
         """Raise `Conflict` if any node of the app is still a member of the cluster."""

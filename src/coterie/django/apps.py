@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from django.apps import AppConfig
 from django.conf import settings
-from django.db.models.signals import post_migrate, pre_migrate
+from django.db.models.signals import pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
 from coterie.errors import InvalidConfiguration, NotRunning
@@ -17,7 +18,7 @@ from coterie.errors import InvalidConfiguration, NotRunning
 from .project import SIMULATED, app, app_name, db
 
 if TYPE_CHECKING:
-    from .upgrading import Plan
+    from django.db.migrations import Migration
 
 __all__ = ["CoterieConfig"]
 
@@ -49,7 +50,6 @@ class CoterieConfig(AppConfig):
                 hint="import it later, and not in the settings",
             )
         pre_migrate.connect(_before_migrate, sender=self)
-        post_migrate.connect(_after_migrate, sender=self)
         autodiscover_modules("tasks")
         self.declare_celery_worker()
         # Register the transport anyway. If Celery does use coterie://, the transport reports what is missing.
@@ -60,29 +60,20 @@ class CoterieConfig(AppConfig):
             import_module(backend).declare_queues()
 
 
-def _before_migrate(*, using: str, plan: Plan, verbosity: int, **_: object) -> None:
+def _before_migrate(
+    *, using: str, plan: Sequence[tuple[Migration, bool]], verbosity: int, **_: object
+) -> None:
     """Migrate the engine first, so that nothing is applied if it refuses."""
-    if _includes_engine(using):
-        from .upgrading import migrate_engine, migrate_outbox
-
-        migrate_engine(plan, verbosity)
-        migrate_outbox()
-
-
-def _after_migrate(*, using: str, plan: Plan = (), **_: object) -> None:
-    if plan and _includes_engine(using):  # Django's `flush` sends this signal too, without a plan.
-        from .upgrading import record_engine
-
-        record_engine(plan)
-
-
-def _includes_engine(database: str) -> bool:
-    """Return whether the engine is migrated together with this database."""
+    if using != db.name:
+        return
     try:
         app.presence.check_engine()
     except NotRunning:  # Tests and simulations bring their own engines.
-        return False
-    return database == db.name
+        return
+    from .upgrading import migrate_engine, migrate_outbox
+
+    migrate_engine(plan, verbosity)
+    migrate_outbox()
 
 
 def _uses_celery() -> bool:

@@ -5,20 +5,21 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
-from collections.abc import Coroutine, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
-from functools import partial
-from typing import TypeAlias
+from typing import cast
 
+from django.apps.registry import Apps
 from django.core.management import CommandError
 from django.db import connections, transaction
-from django.db.migrations import Migration
+from django.db.migrations import Migration, RunPython
 
+from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.default_engine import default_file
 from coterie._core.node.engines import open_checked_engines
 from coterie._core.node.settings import configured, resolve
-from coterie._core.sql.engine_record import EngineIdentity, EngineRecord, engine_id, run_once
+from coterie._core.sql.engine_record import EngineIdentity, engine_identity
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie._ops.migrations.format_5.records import convert_outbox_row
 from coterie._ops.migrations.runner import lacks_schema, migrate
@@ -27,24 +28,17 @@ from coterie.errors import CoterieError, InvalidConfiguration
 from .models import Outbox
 from .project import app, db
 
-__all__ = ["Plan", "migrate_engine", "migrate_outbox", "record_engine"]
-
-Plan: TypeAlias = Sequence[tuple[Migration, bool]]
-"""The migrations that one `migrate` command applies, each with whether it is applied backwards."""
+__all__ = ["migrate_engine", "migrate_outbox"]
 
 
-def migrate_engine(plan: Plan, verbosity: int) -> None:
+def migrate_engine(plan: Sequence[tuple[Migration, bool]], verbosity: int) -> None:
     """Migrate the engine, or create its schema. `plan` lists what Django is about to apply."""
-    _run(_migrate_engine(verbosity, is_from_0_2=_is_from_0_2(plan)))
-
-
-def record_engine(plan: Plan) -> None:
-    """After an upgrade from 0.2, record the engine that was migrated, as a node of 0.3 would have done.
-
-    Whoever then changes to the default engine, but forgets `data copy`, gets an error and loses no runs.
-    """
-    if _is_from_0_2(plan):
-        _run(_record_engine())
+    pending = {each.name: each for each, backwards in plan if each.app_label == "coterie" and not backwards}
+    try:
+        with ThreadPoolExecutor(1) as thread:  # The calling thread may have an event loop.
+            thread.submit(asyncio.run, _migrate_engine(pending, verbosity)).result()
+    except CoterieError as error:
+        raise CommandError(f"Coterie cannot prepare its engine: {error}") from error
 
 
 def migrate_outbox() -> None:
@@ -62,34 +56,7 @@ def migrate_outbox() -> None:
                 rows.filter(id=id_).update(body=converted)
 
 
-def _is_from_0_2(plan: Plan) -> bool:
-    names = {each.name for each, backwards in plan if each.app_label == "coterie" and not backwards}
-    return "0003_engine" in names and "0001_initial" not in names
-
-
-def _run(work: Coroutine[object, object, None]) -> None:
-    try:
-        with ThreadPoolExecutor(1) as thread:  # The calling thread may have an event loop.
-            thread.submit(asyncio.run, work).result()
-    except CoterieError as error:
-        raise CommandError(f"Coterie cannot prepare its engine: {error}") from error
-
-
-async def _record_engine() -> None:
-    named, _ = resolve({}, os.environ, extensions=app.extensions, strict=False)
-    url = named.store or named.engine
-    if not url:
-        return
-    entropy = SystemEntropy()
-    async with AsyncExitStack() as stack:
-        config = configured(app, named)
-        opened = await open_checked_engines(app.name, config, stack, clock=SystemClock(), entropy=entropy)
-        engine = EngineIdentity.of(await engine_id(opened.store, app.name, entropy), url)
-    record = EngineRecord(db.connector, db.source)
-    await run_once(db.connector, partial(record.claim, engine=engine))
-
-
-async def _migrate_engine(verbosity: int, *, is_from_0_2: bool) -> None:
+async def _migrate_engine(pending: Mapping[str, Migration], verbosity: int) -> None:
     def report(line: str) -> None:
         if verbosity:
             print(f"  Coterie: {line}", flush=True)
@@ -98,6 +65,7 @@ async def _migrate_engine(verbosity: int, *, is_from_0_2: bool) -> None:
     config = configured(app, named)
     file = default_file(app, config)
     leaves_file_behind = config.engine != named.engine and file.exists()
+    is_from_0_2 = "0003_engine" in pending and "0001_initial" not in pending
     if is_from_0_2 and (leaves_file_behind or await lacks_schema(app, config)):
         file_url = dataclasses.replace(config, engine="").engine_url(app.name)
         raise InvalidConfiguration(
@@ -107,3 +75,27 @@ async def _migrate_engine(verbosity: int, *, is_from_0_2: bool) -> None:
             "file, and run `manage.py coterie migrate` first",
         )
     await migrate(app, config, report)
+    if is_from_0_2 and (named.store or named.engine):
+        _record_engine_in(pending["0003_engine"], await _identity(config))
+
+
+async def _identity(config: NodeConfig) -> EngineIdentity:
+    entropy = SystemEntropy()
+    async with AsyncExitStack() as stack:
+        opened = await open_checked_engines(app.name, config, stack, clock=SystemClock(), entropy=entropy)
+        return await engine_identity(opened.store, app.name, config.store or config.engine, entropy)
+
+
+def _record_engine_in(migration: Migration, engine: EngineIdentity) -> None:
+    """Make the migration that creates `coterie_engine` also record `engine`, in the same transaction.
+
+    Whoever then changes to the default engine, but forgets `data copy`, gets an error and loses no runs.
+    Django's `contenttypes` adds operations to a planned migration in the same way.
+    """
+
+    def record(apps: Apps, _schema_editor: object) -> None:
+        rows = apps.get_model("coterie", "Engine").objects.using(db.name)
+        rows.create(source=db.source, engine_id=engine.id, url=engine.url)
+
+    operations = cast("list[object]", migration.operations)  # Each instance has its own list.
+    operations.append(RunPython(record))

@@ -11,7 +11,7 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import Unavailable
 from ..kernel.runtime import Runtime
 from .connector import Connector, Dialect, OwnSql, Sql, SqlResult
-from .engine_record import EngineIdentity, EngineRecord, engine_id
+from .engine_record import EngineIdentity, EngineRecord, engine_identity
 from .outbox import apply_row, is_plain_start, lane_of
 from .schema import listed
 
@@ -126,9 +126,9 @@ class TablesBinding:
     async def _identity(self) -> EngineIdentity:
         if self._engine is None:
             runtime = self.runtime
-            id_ = await engine_id(runtime.ports.store, runtime.app.name, runtime.ports.entropy)
+            ports = runtime.ports
             url = runtime.config.store or runtime.config.engine_url(runtime.app.name)
-            self._engine = EngineIdentity.of(id_, url)
+            self._engine = await engine_identity(ports.store, runtime.app.name, url, ports.entropy)
         return self._engine
 
     async def has_pending(self, path: str = "") -> bool:

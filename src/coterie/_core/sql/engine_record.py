@@ -18,7 +18,7 @@ from ..ports import Entropy, mask_url
 from ..ports.store import ABSENT, Check, Commit, Put, Store
 from .connector import Connector, Dialect, Sql
 
-__all__ = ["EngineIdentity", "EngineRecord", "engine_id", "engine_id_key", "run_once"]
+__all__ = ["EngineIdentity", "EngineRecord", "engine_id_key", "engine_identity", "run_once"]
 
 T = TypeVar("T")
 
@@ -56,13 +56,13 @@ def engine_id_key(app: str) -> str:
     return f"{app}/engine-id"
 
 
-async def engine_id(store: Store, app: str, entropy: Entropy) -> str:
-    """Return the engine's id, and create it on first use."""
+async def engine_identity(store: Store, app: str, url: str, entropy: Entropy) -> EngineIdentity:
+    """Return the identity of the engine at `url`, and create its id on first use."""
     key = engine_id_key(app)
     while True:
         entry = await store.get(key)
         if entry is not None:
-            return entry.value.decode()
+            return EngineIdentity.of(entry.value.decode(), url)
         put = Put(key, entropy.secret(16).hex().encode())
         with suppress(Conflict):  # Another process was first.
             await store.commit(Commit((put,), checks=(Check(key, ABSENT),)))
