@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -13,6 +14,10 @@ import pytest
 import servers
 from commands import Ran, coterie
 from previous_release import BOOKSHOP, begin, dump, environment, execute, finish, restore
+
+from coterie._core.node.engines import open_engine
+from coterie._core.storage.reading import read_all
+from coterie._core.system import SystemClock, SystemEntropy
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -37,6 +42,15 @@ def running(part: str, engine: str, *, old: bool) -> Iterator[subprocess.Popen[b
         assert process.stdout is not None
         assert process.stdout.readline() == b"serving\n"
         yield process
+
+
+async def timer_keys(url: str) -> list[str]:
+    engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
+    try:
+        assert engine.store is not None
+        return [entry.key for entry in await read_all(engine.store, "bookshop/runs/timer/")]
+    finally:
+        await engine.close()
 
 
 @pytest.fixture
@@ -84,7 +98,7 @@ def test_a_start_by_a_forgotten_old_process_is_refused_or_recovered(empty: str) 
         assert "Converted 2 more runs" in run(empty, "migrate").stderr
     assert node.returncode == 0
     assert run(empty, "migrate", "--check").returncode == 0
-    assert "skipping" not in run(empty, "doctor").stderr
+    assert [key for key in asyncio.run(timer_keys(empty)) if "/measure/" in key] == []
 
 
 @pytest.mark.in_ci
