@@ -49,6 +49,11 @@ WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database()
   AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
 """
 
+# asyncpg looks up each array type except text[] when a connection first uses it. Around that query, it turns
+# the session's JIT off and on again. A pooler may give these three statements to different sessions. The
+# query is then compiled, which takes seconds, and the application is left with a changed setting.
+_ARRAY_TYPES = "SELECT NULL::bigint[], NULL::boolean[], NULL::bytea[], NULL::float8[], NULL::int[]"
+
 _REFUSES_CONNECTIONS = ("53300", "57P03", "57P01", "57P02")
 """SQLSTATEs of a refused connection: too many connections, or the server is starting or stopping."""
 
@@ -89,6 +94,14 @@ async def set_up(connection: Any) -> None:
     if connection.is_pooled:
         # This has the effect of `statement_cache_size=0`, without connecting a second time.
         connection._stmt_cache_enabled = False  # noqa: SLF001
+        await _look_up_array_types(connection)
+
+
+async def _look_up_array_types(connection: Any) -> None:
+    """Make asyncpg look up the engine's array types now, in a transaction that undoes its settings."""
+    await connection.execute("BEGIN; SET LOCAL jit = off")
+    await connection.fetch(_ARRAY_TYPES)
+    await connection.execute("ROLLBACK")
 
 
 async def _is_pooled(connection: Any) -> bool:
@@ -109,6 +122,8 @@ def connect_options(config: PostgresConfig) -> dict[str, object]:
     options: dict[str, object] = {
         "dsn": config.dsn,
         "connection_class": _Connection,
+        # PgBouncer does not recognize asyncpg's spelling, and would send a SET before each transaction.
+        "server_settings": {"client_encoding": "UTF8"},
         "statement_cache_size": 100 if config.prepared else 0,
     }
     if several:
