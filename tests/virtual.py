@@ -11,6 +11,8 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial, wraps
 from typing import Any
 
+import pytest
+import servers
 from msgspec.structs import replace
 
 from coterie import App, CoterieError, StrongMap
@@ -30,6 +32,7 @@ Fault = tuple[str, float]
 * `frozen`: its node cannot reach the Store, loses its lease, and then goes ahead with the write;
 * `killed`: it takes effect, and its node dies. Another node starts.
 """
+_MAX_TEST_S = 900
 
 
 def simulate(scenario: Callable[[], Awaitable[Any]], seed: int = 0) -> Any:
@@ -59,25 +62,44 @@ def virtual(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
     @wraps(test)
     def run_test(**fixtures: Any) -> None:
-        simulate(lambda: asyncio.wait_for(test(**fixtures), 900))
+        simulate(lambda: asyncio.wait_for(test(**fixtures), _MAX_TEST_S))
 
     return run_test
 
 
-def on_cluster(app: App, nodes: int = 1) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
-    """Run an `async` test in virtual time, within a `Cluster`. It gets that as `cluster`, if it asks."""
+def on_cluster(
+    app: App, nodes: int = 1, *, needs_virtual_time: bool = False
+) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
+    """Run an `async` test within a `Cluster`, which it gets as `cluster` if it asks.
+
+    The test runs on the memory engine in virtual time, and again on PostgreSQL in real time. A test that
+    waits for long, measures time, or sleeps to let something happen `needs_virtual_time`.
+    """
+    engines = ["memory", pytest.param("postgres", marks=pytest.mark.servers("postgres"))]
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-        fixtures = dict(inspect.signature(test).parameters)
-        asks = fixtures.pop("cluster", None) is not None
+        parameters = dict(inspect.signature(test).parameters)
+        wants_cluster = parameters.pop("cluster", None) is not None
+
+        async def run_within(cluster: Cluster, fixtures: dict[str, Any]) -> None:
+            if wants_cluster:
+                fixtures["cluster"] = cluster
+            async with asyncio.timeout(_MAX_TEST_S), cluster:
+                await test(**fixtures)
 
         @wraps(test)
-        async def within(**given: Any) -> None:
-            async with Cluster(app, nodes=nodes) as cluster:
-                await (test(cluster=cluster, **given) if asks else test(**given))
+        def run_test(engine: str = "memory", **fixtures: Any) -> None:
+            if engine == "memory":
+                simulate(lambda: run_within(Cluster(app, nodes=nodes), fixtures))
+            else:
+                cluster = Cluster(app, nodes=nodes, lease_s=30, engine=servers.postgres_url())
+                asyncio.run(run_within(cluster, fixtures))
 
-        within.__signature__ = inspect.Signature([*fixtures.values()])  # type: ignore[attr-defined]
-        return virtual(within)
+        if not needs_virtual_time:
+            parameters["engine"] = inspect.Parameter("engine", inspect.Parameter.KEYWORD_ONLY)
+            pytest.mark.parametrize("engine", engines)(run_test)
+        run_test.__signature__ = inspect.Signature([*parameters.values()])  # type: ignore[attr-defined]
+        return run_test
 
     return decorate
 

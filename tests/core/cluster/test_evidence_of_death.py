@@ -125,8 +125,8 @@ async def test_a_node_whose_session_is_ended_and_cannot_return_objects(nodes: No
 
 @pytest.mark.servers("postgres")
 async def test_a_lifeline_extends_a_lease_unless_it_has_expired(postgres_url: str) -> None:
-    shorten = "UPDATE @.leases SET ends = now() + $2 * interval '1 minute' WHERE id = $1"
-    extended = "SELECT id FROM @.leases WHERE id = $1 AND ends > now() + interval '30 minutes'"
+    shorten = "UPDATE coterie.leases SET ends = now() + $2 * interval '1 minute' WHERE id = $1"
+    extended = "SELECT id FROM coterie.leases WHERE id = $1 AND ends > now() + interval '30 minutes'"
     async with Cluster(App("jobs"), nodes=1, engine=postgres_url) as cluster:
         engine = cluster.nodes[0].runtime.ports.store_engine
         with closing(engine.lifeline("jobs", "busy")) as lifeline:

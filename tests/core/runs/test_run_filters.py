@@ -25,7 +25,7 @@ from coterie.errors import InvalidArgument
 
 app = App("shop")
 
-TEXTS = ["a", "A", "a-b", "a/b", "ä", "%", "_", "\\", '"', "'; --", "@.", "$1", "{0}", "2F", "NULL"]
+TEXTS = ["a", "A", "a-b", "a/b", "ä", "%", "_", "\\", '"', "'; --", "coterie.", "$1", "{0}", "2F", "NULL"]
 VALUES = [*TEXTS, 42, "42", -1, 0.5, 2.0, 1e16, 1e-7, True, "true"]
 STATUSES = ["queued", "running", "retrying", "done", "failed"]
 TIMES = [100, 100.25, 101, 102]
@@ -135,7 +135,10 @@ CONDITIONS: dict[str, list[Any]] = {
     "error": ["OSError", "Error", "ValueError: a", *(f": {text}" for text in TEXTS)],
     "arguments": [
         *({"value": value} for value in VALUES),
-        *({name: 42} for name in ["order.items.0", "order.items.-1", "order.items.1", "value.0", "'", "@."]),
+        *(
+            {name: 42}
+            for name in ["order.items.0", "order.items.-1", "order.items.1", "value.0", "'", "coterie."]
+        ),
         {"empty": "[]"},
         {"value": 42, "order.items.0": "a"},
     ],
@@ -194,7 +197,7 @@ async def test_pages_counts_and_error_groups_agree_with_a_model(engine_url: str,
 async def test_a_filter_that_makes_no_sense_is_refused() -> None:
     filters: list[dict[str, Any]] = [
         {"workflow": "send"},
-        {"task": "send@."},
+        {"task": "send@coterie."},
         {"status": "lost"},
         {"status": 1},
         {"error": "no such customer"},

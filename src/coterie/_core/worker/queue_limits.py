@@ -13,7 +13,7 @@ A run that waits for another run in the same queue lends that run its slot. Othe
 the queue and deadlock. The borrower has a slot entry too, which counts against the limit only once the
 lender's entry is gone.
 
-On PostgreSQL, claims follow the same rules in SQL (`engines/postgres/run_functions.py`).
+On PostgreSQL, claims follow the same rules in SQL (`engines/postgres/sql/routines/runs.sql`).
 """
 
 from __future__ import annotations

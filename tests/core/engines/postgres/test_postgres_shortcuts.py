@@ -18,6 +18,7 @@ from coterie._core.engines.postgres.log import (
     pack_appends,
     pack_single_partition,
 )
+from coterie._core.engines.postgres.scripts import in_schema
 
 pytestmark = pytest.mark.servers("postgres")
 
@@ -37,7 +38,7 @@ class Database:
     batch: int = 0
 
     async def ask(self, schema: str, statement: str, values: tuple[Any, ...]) -> tuple[Any, ...]:
-        [row] = await self.connection.fetch(statement.replace("@", schema), schema, self.batch, *values)
+        [row] = await self.connection.fetch(in_schema(statement, schema), schema, self.batch, *values)
         return tuple(row)
 
     async def both(self, short: tuple[str, Any], general: tuple[str, Any]) -> tuple[Any, ...]:

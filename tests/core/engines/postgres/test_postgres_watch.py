@@ -46,11 +46,17 @@ async def test_a_lease_can_expire_with_more_entries_than_the_server_has_locks(ex
         store = engine.store
         lease = await store.grant(3600)
         await engine.database.query(
-            "INSERT INTO @.kv SELECT 'held/' || n, '', 1, $1 FROM generate_series(1, 30000) n", lease
+            "INSERT INTO coterie.kv SELECT 'held/' || n, '', 1, $1 FROM generate_series(1, 30000) n", lease
         )
         await store.end_lease(lease, due=True)
-        assert await engine.database.query("SELECT count(*) FROM @.kv") == [(30_000,)], "it is not due yet"
-        await (engine.database.query("UPDATE @.leases SET ends = now()") if expires else store.revoke(lease))
+        assert await engine.database.query("SELECT count(*) FROM coterie.kv") == [(30_000,)], (
+            "it is not due yet"
+        )
+        await (
+            engine.database.query("UPDATE coterie.leases SET ends = now()")
+            if expires
+            else store.revoke(lease)
+        )
         while (await store.scan("held/", limit=1)).entries:
             assert expires
             await asyncio.sleep(0.1)

@@ -1,15 +1,16 @@
 """The PostgreSQL engine: durable and linearizable for any number of machines that share a database.
 
-Each client batches its commits into one call of a stored procedure (`store_functions.py`). The procedure
+Each client batches its commits into one call of a stored procedure (`sql/routines/store.sql`). The procedure
 takes advisory locks only on what the batch touches, so unrelated commits run in parallel. Every batch has a
 number in a session and records its response, so it can be resent after a lost connection without being
 applied twice.
 
 Watches and log readers are fed by polling (`poller.py`, `changes.py`). NOTIFY only carries hints that trigger
 a poll sooner, so the engine stays correct when notifications are lost, as they are behind a connection
-pooler. In the SQL of this package, `@` stands for the name of the engine's schema.
+pooler.
 
-Read `store.py` first, then `lane.py` and `store_functions.py` for the path of a commit.
+Read `store.py` first, then `lane.py` and `sql/routines/store.sql` for the path of a commit. The tables
+are in `sql/tables.sql`.
 
 See docs/decisions: 6 (batches), 70 (polls and hints) and 96 (a run is a row).
 """

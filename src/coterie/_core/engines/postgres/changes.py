@@ -28,10 +28,14 @@ from ...ports.store import Change, ChangeBatch
 from ..common.feed import Feed
 from ..common.prefixes import prefix_upper_bound
 from .database import PostgresDatabase
-from .store_functions import BEYOND_ALL
 
-__all__ = ["SUBSCRIPTION_S", "ChangeLog"]
+__all__ = ["BEYOND_ALL", "SUBSCRIPTION_S", "ChangeLog"]
 
+BEYOND_ALL = "repeat(chr(1114111), 1024)"
+"""A SQL expression for a string that sorts after every key, used when a range has no upper bound.
+
+With `$1 IS NULL OR key < $1` instead, a cached plan would read to the end of the table.
+"""
 SUBSCRIPTION_S = 60.0
 """How long a subscription lasts. A client that still needs it renews it in the second half of that time."""
 
@@ -40,23 +44,23 @@ SUBSCRIPTION_S = 60.0
 # The first row holds the server's state and the value of the extra expression `also`. `lost` says whether
 # changes were pruned that the previous poll had not seen.
 _POLL = """
-WITH floor AS (SELECT seen FROM @.marks WHERE pruned ORDER BY at DESC LIMIT 1)
+WITH floor AS (SELECT seen FROM coterie.marks WHERE pruned ORDER BY at DESC LIMIT 1)
 SELECT NULL::boolean AS entry, 0::bigint AS version, json_build_object(
     'now', pg_current_snapshot()::text,
     'lost', coalesce((SELECT pg_snapshot_xmax(seen) > pg_snapshot_xmax($1::text::pg_snapshot)
       OR EXISTS (SELECT FROM pg_snapshot_xip($1::text::pg_snapshot) x WHERE pg_visible_in_snapshot(x, seen))
       FROM floor), false),
-    'epoch', (SELECT concat_ws(' ', pg_postmaster_start_time(), tableoid, id) FROM @.epoch),
+    'epoch', (SELECT concat_ws(' ', pg_postmaster_start_time(), tableoid, id) FROM coterie.epoch),
     'prunable', {prunable},
     'subscriptions', (SELECT
       coalesce(json_object_agg(prefix, ARRAY[id, date_part('epoch', ends - now())::int]), '{{}}')
-      FROM @.subscriptions)
+      FROM coterie.subscriptions)
   )::text AS key, convert_to(({also})::text, 'UTF8') AS value
-UNION ALL SELECT false, version, key, value FROM @.changes
+UNION ALL SELECT false, version, key, value FROM coterie.changes
   WHERE xid >= pg_snapshot_xmax($1::text::pg_snapshot) AND {watched}
-UNION ALL SELECT false, version, key, value FROM @.changes
+UNION ALL SELECT false, version, key, value FROM coterie.changes
   WHERE xid = ANY (ARRAY(SELECT pg_snapshot_xip($1::text::pg_snapshot))) AND {watched}
-UNION ALL SELECT true, version, key, value FROM @.entries
+UNION ALL SELECT true, version, key, value FROM coterie.entries
   WHERE key >= $3 AND key < coalesce($4, {beyond_all})
 ORDER BY entry NULLS FIRST, version
 """
@@ -64,20 +68,20 @@ _WATCHED = """cardinality($2::text[]) > 0
   AND EXISTS (SELECT FROM unnest($2::text[]) AS w (prefix) WHERE starts_with(key, prefix))"""
 # A mark records a snapshot and its time. The first node to see that the latest mark is old adds a new one and
 # prunes the change log for all nodes. A mark in the future was made before the server's clock was set back.
-_PRUNABLE = """NOT EXISTS (SELECT FROM @.marks
+_PRUNABLE = """NOT EXISTS (SELECT FROM coterie.marks
   WHERE at BETWEEN now() - interval '10 seconds' AND now() + interval '10 seconds')"""
-_BEGIN_EPOCH = "INSERT INTO @.epoch DEFAULT VALUES ON CONFLICT DO NOTHING"
+_BEGIN_EPOCH = "INSERT INTO coterie.epoch DEFAULT VALUES ON CONFLICT DO NOTHING"
 _PRUNE = f"""
-WITH mark AS (INSERT INTO @.marks SELECT clock_timestamp(), pg_current_snapshot()
-    WHERE {_PRUNABLE} AND pg_try_advisory_xact_lock(@.lock_id('prune', ''))
+WITH mark AS (INSERT INTO coterie.marks SELECT clock_timestamp(), pg_current_snapshot()
+    WHERE {_PRUNABLE} AND pg_try_advisory_xact_lock(coterie.lock_id('prune', ''))
     ON CONFLICT DO NOTHING RETURNING at),
-  m AS (SELECT * FROM @.marks WHERE at < (SELECT at FROM mark) - interval '30 seconds' AND NOT pruned
+  m AS (SELECT * FROM coterie.marks WHERE at < (SELECT at FROM mark) - interval '30 seconds' AND NOT pruned
     ORDER BY at DESC LIMIT 1),
-  d AS (DELETE FROM @.changes USING m
+  d AS (DELETE FROM coterie.changes USING m
     WHERE xid < pg_snapshot_xmax(m.seen) AND pg_visible_in_snapshot(xid, m.seen)),
-  expired AS (DELETE FROM @.subscriptions WHERE ends < now()),
-  forgotten AS (DELETE FROM @.marks WHERE at < (SELECT at FROM m))
-UPDATE @.marks SET pruned = true FROM m WHERE marks.at = m.at
+  expired AS (DELETE FROM coterie.subscriptions WHERE ends < now()),
+  forgotten AS (DELETE FROM coterie.marks WHERE at < (SELECT at FROM m))
+UPDATE coterie.marks SET pruned = true FROM m WHERE marks.at = m.at
 """  # noqa: S608 - constants
 
 
@@ -170,7 +174,7 @@ class ChangeLog:
                     watch.reset_watch()
 
     async def _subscribe(self, scope: str) -> None:
-        await self._database.query("CALL @.subscribe($1, $2)", scope, SUBSCRIPTION_S)
+        await self._database.query("CALL coterie.subscribe($1, $2)", scope, SUBSCRIPTION_S)
 
     def _reset_position(self, now: str | None, epoch: str | None) -> None:
         known = self.epoch

@@ -14,6 +14,7 @@ from ...ports.entropy import Entropy
 from .config import PostgresConfig
 from .connection import STUCK_S, error_of, tag_of, text_of
 from .pool import ConnectionPool
+from .scripts import in_schema
 
 __all__ = ["QUERIES_AT_ONCE", "AdHocQuery", "AlreadyApplied", "PostgresDatabase"]
 
@@ -68,8 +69,8 @@ class PostgresDatabase:
     async def query(
         self, statement: str, *values: object, idempotent: bool = True, listener: bool = False
     ) -> list[Any]:
-        """Like `fetch`, but first replace `@` in the statement with the name of the schema."""
-        statement = statement.replace("@", self.config.schema)
+        """Like `fetch`, but first adapt the statement to the name of the engine's schema."""
+        statement = in_schema(statement, self.config.schema)
         return await self.fetch(statement, *values, idempotent=idempotent, listener=listener)
 
     async def fetch(

@@ -119,7 +119,7 @@ class Hints:
             since = self._loop.time()
             self._spend(_POOLED_COST_S if self._pooled else _COST_S)
             with suppress(CoterieError):
-                await self._database.query("SELECT pg_notify('@', $1)", hint, listener=True)
+                await self._database.query("SELECT pg_notify('coterie', $1)", hint, listener=True)
                 self.sent += 1
                 if self._marked_busy:
                     await wait_at_most(self._is_urgent, since + _BUSY_S - self._loop.time())

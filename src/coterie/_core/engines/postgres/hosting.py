@@ -20,6 +20,7 @@ from .connection import error_of
 from .database import PostgresDatabase
 from .operations import DescribeRun, Operation, pack, unpack
 from .participant import PostgresBranch
+from .scripts import in_schema
 from .session import RECALL, PostgresSession
 
 __all__ = ["Hosting"]
@@ -34,14 +35,14 @@ SELECT pg_advisory_xact_lock(hashtextextended($1, 0)), current_setting('transact
 _IS_MARKED = "SELECT NOT pg_try_advisory_xact_lock(hashtextextended($1, 0))"
 # A message with several statements cannot have parameters. So the parameters are bound to a cursor, which
 # does not run its query until `MOVE`.
-_DECLARE = """DECLARE coterie NO SCROLL CURSOR FOR
-SELECT @.apply_within($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)"""
-_COMMIT = "MOVE coterie; COMMIT"
+_DECLARE = """DECLARE coterie_commit NO SCROLL CURSOR FOR
+SELECT coterie.apply_within($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)"""
+_COMMIT = "MOVE coterie_commit; COMMIT"
 _REFUSED = "CT003"
 # Settles an unknown outcome by claiming the batch's number. This waits for a batch that is being committed. A
 # batch that has not got that far will find its number taken, and fail.
 _SETTLE = """
-INSERT INTO @.answers AS a SELECT id, $2 FROM @.sessions WHERE id = $1
+INSERT INTO coterie.answers AS a SELECT id, $2 FROM coterie.sessions WHERE id = $1
 ON CONFLICT (session, batch) DO UPDATE SET numbers = a.numbers RETURNING numbers
 """
 
@@ -109,7 +110,7 @@ class Hosting:
     ) -> Exception | None:
         """Apply the operation and commit. Return None on success, or the error that rejects it."""
         await connection.execute("SAVEPOINT coterie")
-        declare = _DECLARE.replace("@", self._database.config.schema)
+        declare = in_schema(_DECLARE, self._database.config.schema)
         await connection.execute(declare, *key, *pack(True, [operation], describe))
         # Shield the commit: if a cancellation reached the server, it would commit without waiting for
         # standbys.

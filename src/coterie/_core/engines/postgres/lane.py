@@ -11,6 +11,7 @@ from ...errors import CoterieError, Outcome, Unavailable
 from ...ports.entropy import Entropy
 from ..common.batching import Batcher
 from .database import AlreadyApplied, PostgresDatabase
+from .scripts import in_schema
 from .session import RECALL, PostgresSession
 
 __all__ = ["BatchLane", "BatchResponse"]
@@ -92,7 +93,7 @@ class BatchLane(Generic[O]):
         return rows
 
     async def _query(self, deadline: float, statement: str, *values: object) -> list[Any]:
-        return await self._database.fetch_now(statement.replace("@", self._config.schema), values, deadline)
+        return await self._database.fetch_now(in_schema(statement, self._config.schema), values, deadline)
 
     async def close(self) -> None:
         """Give pending operations two seconds to finish, then fail them. The caller closes the database."""

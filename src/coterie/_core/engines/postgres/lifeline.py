@@ -21,18 +21,20 @@ import asyncpg
 from ...errors import CoterieError, Unavailable
 from .config import PostgresConfig
 from .connection import connect, text_of
+from .scripts import in_schema
 
 __all__ = ["SessionLifeline"]
 
-_LOCK = "SELECT pg_advisory_lock(@.lock_id('node', $1))"
+_LOCK = "SELECT pg_advisory_lock(coterie.lock_id('node', $1))"
 _FREE = """
-SELECT id FROM unnest($1::text[]) AS nodes (id) WHERE pg_try_advisory_xact_lock_shared(@.lock_id('node', id))
+SELECT id FROM unnest($1::text[]) AS nodes (id)
+WHERE pg_try_advisory_xact_lock_shared(coterie.lock_id('node', id))
 """
 _EXTEND = """
 SELECT set_config('synchronous_commit', 'off', true);
-UPDATE @.leases SET ends = clock_timestamp() + ttl_us * interval '1 microsecond'
+UPDATE coterie.leases SET ends = clock_timestamp() + ttl_us * interval '1 microsecond'
 WHERE id = {lease} AND ends > statement_timestamp() AND ends > clock_timestamp()
-  AND pg_try_advisory_xact_lock(@.lock_id('lease', '{lease}'))
+  AND pg_try_advisory_xact_lock(coterie.lock_id('lease', '{lease}'))
 """
 _PROMPT_S = 2.0
 """A slower response means that the server or the network has stalled, which may have ended other sessions."""
@@ -77,10 +79,10 @@ class SessionLifeline:
         async with asyncio.timeout_at(deadline):
             if not self._connection.is_pooled:
                 await self._connection.execute("SET idle_session_timeout = 0")  # A blocked node is idle.
-                await self._connection.execute(_LOCK.replace("@", self._config.schema), self._node_id)
+                await self._connection.execute(in_schema(_LOCK, self._config.schema), self._node_id)
 
     async def keep_alive(self, lease: int) -> None:
-        statement = _EXTEND.format(lease=lease).replace("@", self._config.schema)
+        statement = in_schema(_EXTEND, self._config.schema).format(lease=lease)
         async with self._in_use:
             if not self._is_connected:
                 return
@@ -98,7 +100,7 @@ class SessionLifeline:
             if not others or not self._is_connected or self._connection.is_pooled:
                 return ()
             try:
-                statement = _FREE.replace("@", self._config.schema)
+                statement = in_schema(_FREE, self._config.schema)
                 rows = await self._connection.fetch(statement, list(others), timeout=_TIMEOUT_S)
             except _ERRORS:
                 self.close()

@@ -33,6 +33,7 @@ from ..common.log import BaseLog
 from .database import QUERIES_AT_ONCE, PostgresDatabase
 from .lane import BatchLane, BatchResponse
 from .poller import Poller
+from .scripts import in_schema
 
 __all__ = ["PendingAppend", "PostgresLog", "pack_appends", "pack_single_partition", "unpack_appends"]
 
@@ -40,14 +41,14 @@ __all__ = ["PendingAppend", "PostgresLog", "pack_appends", "pack_single_partitio
 # both client and server, that takes half the time of one row per record. The aggregates preserve the order of
 # the subquery.
 _READ = """
-SELECT t.partitions, b.first, r.low, r.high, r.times, r.records FROM @.topics t
-LEFT JOIN @.partitions b ON b.topic = t.id AND b.partition = $2
+SELECT t.partitions, b.first, r.low, r.high, r.times, r.records FROM coterie.topics t
+LEFT JOIN coterie.partitions b ON b.topic = t.id AND b.partition = $2
 LEFT JOIN LATERAL (
   SELECT min(number) AS low, max(number) AS high, array_agg(time) AS times,
     '\\xdd'::bytea || int4send(count(*)::int) || string_agg(record, ''::bytea) AS records FROM PAGE
 ) r ON true WHERE t.name = $1
 """
-_PAGE = """(SELECT number, time, record FROM @.records
+_PAGE = """(SELECT number, time, record FROM coterie.records
     WHERE topic = t.id AND partition = $2 AND number >= $3 ORDER BY number LIMIT $4) page"""
 _MAX_PAGE_BYTES = 16 * 1024 * 1024
 # This variant also limits the size of a page in bytes. It takes 50% longer, so it is only for large records.
@@ -59,12 +60,12 @@ _READ_QUICKLY = _READ.replace("PAGE", _PAGE)
 _READ_LARGE = _READ.replace("PAGE", _SIZE_LIMITED_PAGE)
 _QUICK_LIMIT = 1000
 _BOUNDS = """
-SELECT t.id, t.partitions, b.first, b.next FROM @.topics t
-LEFT JOIN @.bounds b ON b.topic = t.id AND b.partition = $2 WHERE t.name = $1
+SELECT t.id, t.partitions, b.first, b.next FROM coterie.topics t
+LEFT JOIN coterie.bounds b ON b.topic = t.id AND b.partition = $2 WHERE t.name = $1
 """
-_APPEND_HERE = "CALL @.append_here($1, $2, $3, $4, $5, NULL, NULL)"
+_APPEND_HERE = "CALL coterie.append_here($1, $2, $3, $4, $5, NULL, NULL)"
 _APPEND = (
-    "CALL @.append($1, $2,"
+    "CALL coterie.append($1, $2,"
     " $3::text[], $4::int[], $5::bigint[], $6::int[], $7::bigint[], $8::bytea[], NULL, NULL)"
 )
 _encode = msgspec.msgpack.Encoder().encode
@@ -150,7 +151,7 @@ class PostgresLog(BaseLog):
         self._database = database
         self._poller = poller
         self._quick, self._large, self._append, self._append_here = (
-            statement.replace("@", database.config.schema)
+            in_schema(statement, database.config.schema)
             for statement in (_READ_QUICKLY, _READ_LARGE, _APPEND, _APPEND_HERE)
         )
         self.appends: BatchLane[PendingAppend] = BatchLane(
@@ -173,12 +174,12 @@ class PostgresLog(BaseLog):
         yield self._reads.usage("postgres reads")
 
     async def _create(self, topic: str, partitions: int) -> int:
-        [[found]] = await self._database.query("SELECT @.create_topic($1, $2)", topic, partitions)
+        [[found]] = await self._database.query("SELECT coterie.create_topic($1, $2)", topic, partitions)
         return int(found)
 
     async def topics(self) -> dict[str, int]:
         self._check()
-        return dict(await self._database.query("SELECT name, partitions FROM @.topics ORDER BY name"))
+        return dict(await self._database.query("SELECT name, partitions FROM coterie.topics ORDER BY name"))
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
         validate_records(records, self.guarantees)
@@ -257,7 +258,7 @@ class PostgresLog(BaseLog):
         self._check()
         self._validate_partition(topic, partition)
         [[missing]] = await self._database.query(
-            "SELECT @.trim_topic($1, $2, $3)", topic, partition, clamp_offset(before), idempotent=False
+            "SELECT coterie.trim_topic($1, $2, $3)", topic, partition, clamp_offset(before), idempotent=False
         )
         if missing:
             raise no_partition(topic, partition, max(missing, 0))
@@ -265,7 +266,7 @@ class PostgresLog(BaseLog):
     async def delete(self, topic: str) -> None:
         self._check()
         self._validate_partition(topic, 0)
-        await self._database.query("CALL @.delete_topic($1)", topic, idempotent=False)
+        await self._database.query("CALL coterie.delete_topic($1)", topic, idempotent=False)
         self._poller.changed_anything()
 
     async def close(self) -> None:

@@ -1,7 +1,8 @@
 """The migrations of the engine's schema. Only `coterie migrate` imports this module.
 
-A migration's SQL is frozen once it is released. Functions and procedures are not part of it: they hold no
-data, so they are simply replaced by the current ones afterwards.
+A migration's SQL is in `sql/migrations/`, named after the format that it leads to, and is frozen once it is
+released. Functions and procedures are not part of it: they hold no data, so they are simply replaced by the
+current ones afterwards.
 """
 
 # ruff: noqa: S608 - the statements are put together from constants
@@ -20,8 +21,8 @@ from ...errors import Conflict, Outcome, PermissionDenied, Unavailable
 from ...ports.engine import SchemaPlan, too_old_to_migrate
 from .config import PostgresConfig
 from .connection import connect, error_of
-from .functions import FORMAT, ROUTINES, ROUTINES_REVISION
 from .schema import check_sequences, lock_key, wrong_format
+from .scripts import FORMAT, ROUTINES_REVISION, in_schema, read_routines, read_script
 
 __all__ = ["PostgresMigrations"]
 
@@ -29,71 +30,27 @@ __all__ = ["PostgresMigrations"]
 class _Migration(NamedTuple):
     new_format: int
     description: str
-    sql: str
 
 
-_RUNS_AS_ROWS = """
-ALTER TABLE @.meta ADD COLUMN routines int NOT NULL DEFAULT 0;
-CREATE TABLE @.run_rows (
-  version bigint NOT NULL, lease bigint NOT NULL,
-  sort_at float8, created float8, began float8, ended float8, wake_at float8, due_at float8, deadline float8,
-  task_version int NOT NULL, rank int, attempts int, inputs int, failed_inputs int, has_slot boolean,
-  key text COLLATE "C" PRIMARY KEY, app text COLLATE "C" NOT NULL, task text COLLATE "C" NOT NULL,
-  id text NOT NULL, status text COLLATE "C" NOT NULL, ready text COLLATE "C", queue text COLLATE "C",
-  queue_key text COLLATE "C", lender text COLLATE "C", owner text COLLATE "C", batch text COLLATE "C",
-  error_type text, error_message text, attributes jsonb, arguments jsonb,
-  note bytea NOT NULL DEFAULT '', record bytea NOT NULL
-) WITH (fillfactor = 90, vacuum_index_cleanup = on,
-  autovacuum_vacuum_scale_factor = 0.005, autovacuum_vacuum_threshold = 5000,
-  autovacuum_analyze_scale_factor = 0.05, autovacuum_analyze_threshold = 1000);
-CREATE INDEX run_rows_ready ON @.run_rows (app, ready, rank, queue_key, sort_at) WHERE ready IS NOT NULL;
-CREATE INDEX run_rows_due ON @.run_rows (app, due_at, key) WHERE due_at IS NOT NULL;
-CREATE INDEX run_rows_owner ON @.run_rows (app, owner) WHERE owner IS NOT NULL;
-CREATE INDEX run_rows_slot ON @.run_rows (app, queue, queue_key) WHERE has_slot;
-CREATE INDEX run_rows_status ON @.run_rows (status, app, task, created) INCLUDE (queue, ended)
-  WHERE created IS NOT NULL;
-CREATE INDEX run_rows_lease ON @.run_rows (lease) WHERE lease <> 0;
-CREATE INDEX run_rows_batch ON @.run_rows (app, batch) WHERE batch IS NOT NULL;
-CREATE INDEX run_rows_attributes ON @.run_rows USING gin (attributes jsonb_path_ops)
-  WHERE attributes IS NOT NULL;
-
--- All entries of the Store.
-CREATE VIEW @.entries AS SELECT key, value, version, lease FROM @.kv
-  UNION ALL SELECT key, note || record, version, lease FROM @.run_rows;
-
--- For users: see docs/run-states.md. The subquery makes it read-only.
-CREATE VIEW @.runs AS SELECT app, task, task_version AS version, id, queue, status,
-    to_timestamp(created) AS created_at, to_timestamp(wake_at) AS wakes_at,
-    to_timestamp(began) AS began_at, to_timestamp(ended) AS ended_at,
-    attempts, error_type, error_message, attributes, arguments
-  FROM (SELECT * FROM @.run_rows WHERE created IS NOT NULL) AS run_rows;
-
--- The migration of the app's data converts these records, and fills in their columns.
-WITH moved AS (DELETE FROM @.kv WHERE key ~ '^[^/]+/run/[^/~][^/]*/[^/]+/$' RETURNING *)
-INSERT INTO @.run_rows (key, record, version, lease, app, task, id, task_version, status)
-  SELECT key, value, version, lease, split_part(key, '/', 1), split_part(key, '/', 3), '', 1, '' FROM moved;
-ANALYZE @.kv, @.run_rows;
-"""
-
-_MIGRATIONS = {6: _Migration(10, "runs become rows of a table", _RUNS_AS_ROWS)}
+_MIGRATIONS = {6: _Migration(10, "runs become rows of a table")}
 """The migrations by the format that they start from. Formats 7 to 9 were never released."""
 
 _NODES_ARE_RUNNING = "CT002"
 _BEFORE_MIGRATING = f"""
-LOCK TABLE @.kv IN EXCLUSIVE MODE;
+LOCK TABLE coterie.kv IN EXCLUSIVE MODE;
 DO $check$ DECLARE v_routine regprocedure; BEGIN
-  IF EXISTS (SELECT FROM @.kv JOIN @.leases ON id = lease
+  IF EXISTS (SELECT FROM coterie.kv JOIN coterie.leases ON id = lease
       WHERE key ~ '^[^/]+/member/' AND ends > clock_timestamp()) THEN
     RAISE EXCEPTION 'nodes are using this schema' USING ERRCODE = '{_NODES_ARE_RUNNING}';
   END IF;
   FOR v_routine IN SELECT oid FROM pg_proc
-      WHERE pronamespace = '@'::regnamespace AND proname = ANY (string_to_array('{{names}}', ' ')) LOOP
+      WHERE pronamespace = 'coterie'::regnamespace AND proname = ANY (string_to_array('{{names}}', ' ')) LOOP
     EXECUTE 'DROP ROUTINE ' || v_routine;
   END LOOP;
 END $check$;
 """
-_ROUTINE = re.compile(r"CREATE (FUNCTION|PROCEDURE) @\.(\w+)")
-_LOCK_TIMEOUT = "SET LOCAL lock_timeout = '10s';"
+_ROUTINE_NAME = re.compile(r"CREATE OR REPLACE \w+ coterie\.(\w+)")
+_LOCK_TIMEOUT = "SET LOCAL lock_timeout = '10s';\n"
 
 
 class PostgresMigrations:
@@ -127,21 +84,22 @@ class PostgresMigrations:
         while found < FORMAT:
             if found not in _MIGRATIONS:
                 raise too_old_to_migrate(f"the schema {schema} of {self._config.server_name}", found)
-            found, description, sql = _MIGRATIONS[found]
+            found, description = _MIGRATIONS[found]
             descriptions.append(f"schema {found}: {description}")
-            statements.append(sql)
+            statements.append(read_script(f"migrations/{found}.sql"))
         changes_format = bool(statements)
         await check_sequences(self._config, connection.fetch, in_all_rows=changes_format)
+        routines = read_routines()
         if changes_format:
-            names = " ".join(name for _, name in _ROUTINE.findall(ROUTINES))
+            names = " ".join(_ROUTINE_NAME.findall(routines))
             statements.insert(0, _BEFORE_MIGRATING.replace("{names}", names))
         elif meta["routines"] < ROUTINES_REVISION:
             descriptions.append(f"routines {ROUTINES_REVISION}: stored procedures are replaced")
         else:
             return SchemaPlan()
-        statements.append(_ROUTINE.sub(r"CREATE OR REPLACE \1 @.\2", ROUTINES))
-        statements.append(f"UPDATE @.meta SET format = {FORMAT}, routines = {ROUTINES_REVISION};")
-        sql = "".join([_LOCK_TIMEOUT, *statements]).replace("@", schema)
+        statements.append(routines)
+        statements.append(f"UPDATE coterie.meta SET format = {FORMAT}, routines = {ROUTINES_REVISION};")
+        sql = in_schema("".join([_LOCK_TIMEOUT, *statements]), schema)
         return SchemaPlan(tuple(descriptions), sql, changes_format=changes_format)
 
     @asynccontextmanager

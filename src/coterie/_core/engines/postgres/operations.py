@@ -14,9 +14,9 @@ from ...ports.store import ABSENT, Commit, KeyRange
 from ..common.commits import lease_lost
 from ..common.prefixes import prefix_upper_bound
 from .lane import BatchResponse
-from .store_functions import KIND
 
 __all__ = [
+    "KIND",
     "Busy",
     "ClaimOperation",
     "DescribeRun",
@@ -33,6 +33,12 @@ _Write: TypeAlias = tuple[int, str, bytes | None, int, str | None]
 """A write: its operation's number, the key, the value (None to delete it), a lease, and a run's columns."""
 _key_of = attrgetter("key")
 _name_of = attrgetter("name")
+
+
+class KIND:
+    """The kinds of condition in a batch, numbered as by the function `kind` in `sql/routines/store.sql`."""
+
+    CHECK, FENCE, RANGE, ALIVE, GRANT, RENEW = range(6)
 
 
 class Busy(Exception):

@@ -25,11 +25,13 @@ _HAS_ARGUMENT = (
 _PAIRS = """
 WITH RECURSIVE pairs(p_status, p_task) AS (
   SELECT status COLLATE "C", '' COLLATE "C" FROM unnest($2::text[]) status
-  UNION ALL SELECT p_status, (SELECT task FROM @.run_rows
+  UNION ALL SELECT p_status, (SELECT task FROM coterie.run_rows
       WHERE status = p_status AND app = $1 AND task > p_task AND created IS NOT NULL ORDER BY task LIMIT 1)
     FROM pairs WHERE p_task IS NOT NULL)
 """
-_OF_PAIR = "FROM @.run_rows WHERE status = p_status AND app = $1 AND task = p_task AND created IS NOT NULL"
+_OF_PAIR = (
+    "FROM coterie.run_rows WHERE status = p_status AND app = $1 AND task = p_task AND created IS NOT NULL"
+)
 
 COUNT_UP_TO = f"""{_PAIRS}
 SELECT p_task, (SELECT count(*) FROM (SELECT {_OF_PAIR} ORDER BY created LIMIT $3) first)
@@ -41,9 +43,9 @@ SELECT key, created, value FROM pairs,
 """
 # Reads about 16 MB, however large the table is.
 SAMPLE = """
-WITH size AS (SELECT least(1, 16e6 / (pg_relation_size('@.run_rows') + 1))::float8 AS share)
+WITH size AS (SELECT least(1, 16e6 / (pg_relation_size('coterie.run_rows') + 1))::float8 AS share)
 SELECT task, (count(*) / (SELECT share FROM size))::bigint
-FROM @.run_rows TABLESAMPLE SYSTEM ((SELECT 100 * share FROM size)) REPEATABLE (0)
+FROM coterie.run_rows TABLESAMPLE SYSTEM ((SELECT 100 * share FROM size)) REPEATABLE (0)
 WHERE app = $1 AND status = $2 GROUP BY task
 """
 
@@ -92,7 +94,7 @@ class Search:
     @property
     def _matches(self) -> str:
         conditions = " AND ".join(self._conditions)
-        return f"FROM @.run_rows WHERE app = $1 AND status = ANY ($2::text[]) AND {conditions}"
+        return f"FROM coterie.run_rows WHERE app = $1 AND status = ANY ($2::text[]) AND {conditions}"
 
     def find(self, limit: int) -> str:
         """Return the statement for the first `limit` rows."""
@@ -112,7 +114,9 @@ class Search:
             SELECT key FROM (SELECT DISTINCT * FROM times) times,
               LATERAL (SELECT key, created {_OF_PAIR} AND created = p_created AND {conditions} {first}) found
             {first}"""
-        return f"SELECT key, created, note || record FROM @.run_rows WHERE key = ANY (ARRAY({keys})) {first}"
+        return f"""
+        SELECT key, created, note || record FROM coterie.run_rows WHERE key = ANY (ARRAY({keys})) {first}
+        """
 
     def count(self) -> str:
         """Return the statement that counts the rows by task and status."""

@@ -1,4 +1,4 @@
-"""The `RunTable` port on PostgreSQL. The table and the claims are in `run_functions.py`."""
+"""The `RunTable` port on PostgreSQL. The claims are in `sql/routines/runs.sql`."""
 
 from __future__ import annotations
 
@@ -32,37 +32,42 @@ from .database import AdHocQuery, PostgresDatabase
 from .operations import ClaimOperation
 from .poller import Poller
 from .run_search import COUNT_UP_TO, LATEST, SAMPLE, Search
+from .scripts import in_schema
 from .store import PostgresStore
 
 __all__ = ["PostgresRunTable"]
 
 _CLAIMED = """
-SELECT key, record, version, lease FROM @.run_rows WHERE app = $1 AND owner = $2 AND note = $3
+SELECT key, record, version, lease FROM coterie.run_rows WHERE app = $1 AND owner = $2 AND note = $3
 ORDER BY rank, sort_at
 """
 _QUEUED = """
-SELECT key, sort_at FROM unnest(@.run_groups($1)) g, LATERAL (SELECT key, rank, sort_at FROM @.run_rows
+SELECT key, sort_at FROM unnest(coterie.run_groups($1)) g, LATERAL (
+  SELECT key, rank, sort_at FROM coterie.run_rows
   WHERE app = $1 AND ready = g ORDER BY rank, queue_key, sort_at LIMIT $3) AS first
 WHERE starts_with(g, $2) ORDER BY rank, sort_at LIMIT $3
 """
 _COUNT_QUEUED = """
-SELECT count(*) FROM (SELECT FROM @.run_rows
+SELECT count(*) FROM (SELECT FROM coterie.run_rows
   WHERE app = $1 AND sort_at > $3 AND starts_with(ready, $2) LIMIT $4) AS recent
 """
 _IN_GROUP = """
-SELECT rank, queue_key, sort_at, key FROM @.run_rows
+SELECT rank, queue_key, sort_at, key FROM coterie.run_rows
 WHERE app = $1 AND ready = $2 AND (rank, queue_key, sort_at, key) > ($3, $4, $5, $6)
 ORDER BY rank, queue_key, sort_at, key LIMIT $7
 """
 _TIMERS = """
-SELECT key, due_at FROM @.run_rows WHERE app = $1 AND due_at IS NOT NULL AND (due_at, key) > ($2, $3)
+SELECT key, due_at FROM coterie.run_rows WHERE app = $1 AND due_at IS NOT NULL AND (due_at, key) > ($2, $3)
 ORDER BY due_at, key LIMIT $4
 """
-_OWNERS = "SELECT DISTINCT owner FROM @.run_rows WHERE app = $1 AND owner IS NOT NULL"
-_OWNED = "SELECT key, note, error_type IS NOT NULL FROM @.run_rows WHERE app = $1 AND owner = $2 ORDER BY key"
-_SLOTS = "SELECT key, queue_key, lender FROM @.run_rows WHERE app = $1 AND queue = $2 AND has_slot"
+_OWNERS = "SELECT DISTINCT owner FROM coterie.run_rows WHERE app = $1 AND owner IS NOT NULL"
+_OWNED = """
+SELECT key, note, error_type IS NOT NULL FROM coterie.run_rows WHERE app = $1 AND owner = $2 ORDER BY key
+"""
+_SLOTS = "SELECT key, queue_key, lender FROM coterie.run_rows WHERE app = $1 AND queue = $2 AND has_slot"
 _TALLY = """
-SELECT coalesce(sum(inputs), 0), coalesce(sum(failed_inputs), 0) FROM @.run_rows WHERE app = $1 AND batch = $2
+SELECT coalesce(sum(inputs), 0), coalesce(sum(failed_inputs), 0) FROM coterie.run_rows
+WHERE app = $1 AND batch = $2
 """
 _OPEN_TRANSACTIONS = """
 SELECT virtualxid FROM pg_locks JOIN pg_stat_activity USING (pid)
@@ -132,7 +137,7 @@ class PostgresRunTable:
         self._poller.queued_runs(app)
 
     async def groups(self, app: str) -> list[str]:
-        [[groups]] = await self._database.query("SELECT @.run_groups($1)", app)
+        [[groups]] = await self._database.query("SELECT coterie.run_groups($1)", app)
         return list(groups)
 
     async def queued(self, app: str, prefix: str, *, limit: int) -> list[TimedKey]:
@@ -188,7 +193,7 @@ class PostgresRunTable:
 
     async def _search(self, statement: str, *values: object) -> list[Any]:
         """Run one search at a time, so that slow ones leave the other connections to the node's work."""
-        statement = statement.replace("@.", f"{self._database.config.schema}.")  # `@>` is an operator.
+        statement = in_schema(statement, self._database.config.schema)
         async with self._searching:
             return await self._database.fetch(AdHocQuery(statement), *values)
 

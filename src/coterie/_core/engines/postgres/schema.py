@@ -9,8 +9,8 @@ from ...errors import CorruptData, InvalidConfiguration, Outcome, Unavailable
 from ...ports.engine import format_hint
 from .config import PostgresConfig
 from .database import PostgresDatabase
-from .functions import FORMAT, SCHEMA
 from .guarantees import DurabilitySettings
+from .scripts import FORMAT, in_schema, read_routines, read_script
 
 __all__ = ["check_sequences", "inspect", "lock_key", "prepare", "wrong_format"]
 
@@ -28,10 +28,7 @@ _MAKE = """
 BEGIN ISOLATION LEVEL READ COMMITTED;
 DO $make$ BEGIN
   PERFORM pg_advisory_xact_lock({key});
-  IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = '@' AND tablename = 'meta') THEN
-    IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = '@') THEN
-      CREATE SCHEMA @;
-    END IF;
+  IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'coterie' AND tablename = 'meta') THEN
     EXECUTE $script${script}$script$;
   END IF;
 END $make$;
@@ -39,15 +36,15 @@ COMMIT;
 """
 _SEQUENCES_BEHIND = """
 SELECT name FROM (VALUES
-    ('@.version', (SELECT max(version) FROM (SELECT version FROM @.kv LIMIT {sample}) AS kv)),
-    ('@.lease', (SELECT max(id) FROM @.leases)),
-    ('@.topics_id_seq', (SELECT max(id) FROM @.topics))) AS used (name, highest)
+    ('coterie.version', (SELECT max(version) FROM (SELECT version FROM coterie.kv LIMIT {sample}) AS kv)),
+    ('coterie.lease', (SELECT max(id) FROM coterie.leases)),
+    ('coterie.topics_id_seq', (SELECT max(id) FROM coterie.topics))) AS used (name, highest)
   WHERE CASE WHEN has_sequence_privilege(name, 'USAGE, SELECT')
     THEN highest > coalesce(pg_sequence_last_value(name::regclass), 0) END
 """
 # The transaction IDs of a restored dump may be in this server's future. Watches would repeat those changes.
-_FUTURE_CHANGES = "FROM @.changes WHERE xid >= pg_snapshot_xmax(pg_current_snapshot())"
-_FUTURE_MARKS = "FROM @.marks WHERE pg_snapshot_xmax(seen) > pg_snapshot_xmax(pg_current_snapshot())"
+_FUTURE_CHANGES = "FROM coterie.changes WHERE xid >= pg_snapshot_xmax(pg_current_snapshot())"
+_FUTURE_MARKS = "FROM coterie.marks WHERE pg_snapshot_xmax(seen) > pg_snapshot_xmax(pg_current_snapshot())"
 _MIN_SERVER_VERSION = 140_000
 _LOOKALIKES = {"CockroachDB": "CockroachDB", "-YB-": "YugabyteDB"}
 """Servers that imitate PostgreSQL's protocol and version, keyed by a substring of their `version()`."""
@@ -96,7 +93,7 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
     [[made]] = await database.query("SELECT to_regclass($1) IS NOT NULL", f"{config.schema}.meta")
     if not made:
         await database.execute(_creation_script(config.schema), deadline)
-    [[found]] = await database.query("SELECT format FROM @.meta")
+    [[found]] = await database.query("SELECT format FROM coterie.meta")
     if found != FORMAT:
         raise wrong_format(config, found)
     [[was_restored]] = await database.query(
@@ -104,7 +101,7 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
     )
     if was_restored:
         script = f"DELETE {_FUTURE_CHANGES}; DELETE {_FUTURE_MARKS}"
-        await database.execute(script.replace("@", config.schema), deadline)
+        await database.execute(in_schema(script, config.schema), deadline)
 
 
 def wrong_format(config: PostgresConfig, found: int) -> CorruptData:
@@ -124,7 +121,7 @@ async def check_sequences(
     Logical replication copies no sequences. Repeated versions would let outdated writes pass their checks.
     """
     sample = "ALL" if in_all_rows else 100
-    behind = await fetch(_SEQUENCES_BEHIND.format(sample=sample).replace("@", config.schema))
+    behind = await fetch(in_schema(_SEQUENCES_BEHIND.format(sample=sample), config.schema))
     if behind:
         raise CorruptData(
             f"these sequences of {config.server_name} are behind their tables: "
@@ -139,4 +136,5 @@ def lock_key(schema: str) -> int:
 
 
 def _creation_script(schema: str) -> str:
-    return _MAKE.replace("{script}", SCHEMA).replace("{key}", str(lock_key(schema))).replace("@", schema)
+    script = read_script("tables.sql") + read_routines()
+    return in_schema(_MAKE.format(key=lock_key(schema), script=script), schema)

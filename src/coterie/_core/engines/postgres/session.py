@@ -19,17 +19,17 @@ from ...ports.entropy import Entropy
 __all__ = ["RECALL", "PostgresSession", "Query"]
 
 Query = Callable[..., Awaitable[list[Any]]]
-"""A function that runs a statement with parameters and returns the rows. `@` stands for the schema."""
+"""A function that runs a statement with parameters in the engine's schema, and returns the rows."""
 
-RECALL = "SELECT codes, numbers FROM @.answers WHERE session = $1 AND batch = $2"
+RECALL = "SELECT codes, numbers FROM coterie.answers WHERE session = $1 AND batch = $2"
 """Reads the recorded response of a batch that was applied."""
 # The server generates the id, so that a delayed copy of this statement cannot bring a deleted session back.
 # While a standby is down, the lock ensures that only one attempt waits for it.
 _OPEN = """
-INSERT INTO @.sessions SELECT gen_random_uuid(), now()
-FROM pg_advisory_xact_lock(@.lock_id('session', $2)), @.end_session($1) RETURNING id
+INSERT INTO coterie.sessions SELECT gen_random_uuid(), now()
+FROM pg_advisory_xact_lock(coterie.lock_id('session', $2)), coterie.end_session($1) RETURNING id
 """
-_CLOSE = "SELECT @.end_session($1)"
+_CLOSE = "SELECT coterie.end_session($1)"
 _MAX_BATCHES = 500
 _MAX_AGE_S = 3600.0
 """How long a session is used before it is replaced. Nodes delete sessions that are a day old."""

@@ -19,11 +19,12 @@ from ..common.batching import Batcher
 from ..common.feed import Feed, FeedWatch
 from ..common.prefixes import prefix_upper_bound
 from ..common.store import BaseStore
-from .changes import ChangeLog
+from .changes import BEYOND_ALL, ChangeLog
 from .database import PostgresDatabase
 from .hosting import Hosting
 from .lane import BatchLane, BatchResponse
 from .operations import (
+    KIND,
     Busy,
     ClaimOperation,
     DescribeRun,
@@ -35,37 +36,39 @@ from .operations import (
 )
 from .participant import PostgresBranch
 from .poller import Poller
-from .store_functions import BEYOND_ALL, KIND
+from .scripts import in_schema
 
 __all__ = ["PostgresStore"]
 
-_GET = "SELECT key, value, version, lease FROM @.kv WHERE key = $1"
-_GET_MANY = "SELECT key, value, version, lease FROM @.kv WHERE key = ANY($1::text[])"
+_GET = "SELECT key, value, version, lease FROM coterie.kv WHERE key = $1"
+_GET_MANY = "SELECT key, value, version, lease FROM coterie.kv WHERE key = ANY($1::text[])"
 _SCAN = f"""
-SELECT key, value, version, lease FROM @.kv
+SELECT key, value, version, lease FROM coterie.kv
 WHERE key >= $1 AND key > $3 AND key < coalesce($2, {BEYOND_ALL}) ORDER BY key LIMIT $4
 """  # noqa: S608 - a constant
 # A single statement sees a state that really existed at one moment, so a commit that only checks needs no
 # locks.
 _CHECK = """
-SELECT c.key, coalesce(k.version, 0) AS found, c.version, (SELECT last_value FROM @.version) AS last
+SELECT c.key, coalesce(k.version, 0) AS found, c.version, (SELECT last_value FROM coterie.version) AS last
 FROM unnest($1::text[], $2::bigint[]) AS c (key, version)
-  LEFT JOIN LATERAL (SELECT version FROM @.entries WHERE key = c.key LIMIT 1) k ON true
+  LEFT JOIN LATERAL (SELECT version FROM coterie.entries WHERE key = c.key LIMIT 1) k ON true
 ORDER BY coalesce(k.version, 0) = c.version LIMIT 1
 """
 _APPLY = """
-CALL @.apply($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, NULL, NULL, NULL, NULL)
+CALL coterie.apply($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16,
+  NULL, NULL, NULL, NULL)
 """
-_APPLY_CLAIMS = "CALL @.apply_claims($1, $2, true, $3, NULL, NULL, NULL, NULL)"
-_UPDATE_RUN = "CALL @.update_run($1, $2, $3, $4, $5, $6, $7, $8, NULL, NULL, NULL, NULL)"
-_END_LEASE = "CALL @.end_lease($1, $2)"
+_APPLY_CLAIMS = "CALL coterie.apply_claims($1, $2, true, $3, NULL, NULL, NULL, NULL)"
+_UPDATE_RUN = "CALL coterie.update_run($1, $2, $3, $4, $5, $6, $7, $8, NULL, NULL, NULL, NULL)"
+_END_LEASE = "CALL coterie.end_lease($1, $2)"
 # `end_lease` locks each entry, and by default the server has room for only a few thousand locks. So a lease
 # with more than 2,000 entries is first marked as expired, which blocks renewals, and its surplus entries are
 # then deleted by ordinary commits.
 _SURPLUS = """
-WITH surplus AS (SELECT key, version FROM @.entries WHERE lease = $1 AND lease <> 0 OFFSET 2000 LIMIT 1000),
-  ended AS (UPDATE @.leases SET ends = least(ends, clock_timestamp()), ttl_us = 0
-    WHERE id = $1 AND (NOT $2 OR ends <= clock_timestamp() AND NOT (SELECT @.resume()))
+WITH surplus AS (SELECT key, version FROM coterie.entries WHERE lease = $1 AND lease <> 0
+    OFFSET 2000 LIMIT 1000),
+  ended AS (UPDATE coterie.leases SET ends = least(ends, clock_timestamp()), ttl_us = 0
+    WHERE id = $1 AND (NOT $2 OR ends <= clock_timestamp() AND NOT (SELECT coterie.resume()))
       AND EXISTS (SELECT FROM surplus) RETURNING id)
 SELECT key, version, EXISTS (SELECT FROM ended) AS ended FROM surplus
 """
@@ -89,7 +92,6 @@ class PostgresStore(BaseStore):
         self.describe_run: DescribeRun | None = None
         """See `RunTable.describe_with`."""
         config = database.config
-        self._get_one, self._get_many = (text.replace("@", config.schema) for text in (_GET, _GET_MANY))
         self._gets: Batcher[str, Entry | None] = Batcher(
             self._get_all, config, max_batch=config.max_batch, merge_equal=True
         )
@@ -119,13 +121,14 @@ class PostgresStore(BaseStore):
 
     async def _get_all(self, keys: list[str], deadline: float) -> list[Entry | None]:
         """Read several keys in one query."""
-        statement = self._get_many
+        statement = _GET_MANY
         argument: str | list[str] = keys
         if len(keys) == 1:  # The cached plan for `ANY` may scan a growing table until it is next analyzed.
-            statement = self._get_one
+            statement = _GET
             argument = keys[0]
         if any(map(is_run_key, keys)):
             statement = _with_runs(statement)
+        statement = in_schema(statement, self._database.config.schema)
         rows = await self._database.fetch_now(statement, (argument,), deadline)
         found = {row[0]: Entry(*row) for row in rows}
         return [found.get(key) for key in keys]
@@ -169,12 +172,12 @@ class PostgresStore(BaseStore):
         schema = self._database.config.schema
         claims = [each.request for each in batch if isinstance(each, ClaimOperation)]
         if len(claims) == len(batch):
-            return _APPLY_CLAIMS.replace("@", schema), (claims,)
+            return in_schema(_APPLY_CLAIMS, schema), (claims,)
         if len(batch) == 1 and not wait:
             update = pack_run_update(batch[0], self.describe_run)
             if update is not None:
-                return _UPDATE_RUN.replace("@", schema), update
-        return _APPLY.replace("@", schema), pack(wait, batch, self.describe_run)
+                return in_schema(_UPDATE_RUN, schema), update
+        return in_schema(_APPLY, schema), pack(wait, batch, self.describe_run)
 
     def _unpack(self, operations: Sequence[Operation], response: BatchResponse) -> list[int | Exception]:
         # Notify the poller here and not in `_commit`, whose caller may have been cancelled.

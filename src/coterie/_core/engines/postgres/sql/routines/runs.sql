@@ -1,0 +1,368 @@
+-- Starting, claiming and ending runs. All other writes of a run go through `apply` in store.sql.
+--
+-- A claim is the last step of a batch of commits, so it sees the slots that the batch has freed. It skips the
+-- rows that another claim has locked. It also takes the Store's lock on each key, because a commit checks a
+-- version first, and locks the row only when it writes.
+--
+-- A claim waits for one thing only: the lock of a queue that has a limit or a rate. It takes those locks in a
+-- fixed order before it locks any row, and holds them until the end of its own statement.
+
+
+-- Inserts runs. The application calls this in its own transaction: see sql/direct_starts.py. It takes no lock
+-- that a node needs. It returns NULL, and inserts nothing, unless this engine is the one that drains the
+-- app's outbox. Otherwise it returns whether it has sent a hint.
+CREATE OR REPLACE FUNCTION coterie.insert_runs(p_app text, p_engine_id text, p_runs text) RETURNS boolean
+LANGUAGE plpgsql AS $body$
+DECLARE
+  -- For `has_open_inserts`, which holds this lock only for an instant.
+  v_locked text := pg_advisory_xact_lock_shared(coterie.lock_id('inserting', ''));
+BEGIN
+  IF NOT EXISTS (
+    SELECT FROM coterie.kv WHERE key = p_app || '/engine-id' AND value = convert_to(p_engine_id, 'UTF8')
+  ) THEN
+    RETURN NULL;
+  END IF;
+
+  INSERT INTO coterie.run_rows (key, record, version, lease, sort_at,
+      app, task, task_version, id, status, created, began, ended, wake_at, due_at, deadline,
+      ready, queue, rank, queue_key, has_slot, lender, owner, attempts, error_type, error_message,
+      attributes, arguments, batch, inputs, failed_inputs)
+    SELECT run ->> 0, decode(run ->> 1, 'base64'), nextval('coterie.version'), 0,
+      -- The server's clock orders the runs, because the clocks of the senders differ.
+      coalesce(r.wake_at, date_part('epoch', clock_timestamp())),
+      r.app, r.task, r.task_version, r.id, r.status, r.created, r.began, r.ended, r.wake_at, r.due_at,
+      r.deadline, r.ready, r.queue, r.rank, r.queue_key, r.has_slot, r.lender, r.owner, r.attempts,
+      r.error_type, r.error_message, r.attributes, r.arguments, r.batch, r.inputs, r.failed_inputs
+    FROM jsonb_array_elements(p_runs::jsonb) AS run, jsonb_populate_record(NULL::coterie.run_rows, run -> 2) r
+    ON CONFLICT DO NOTHING;
+
+  -- A transaction that notifies holds a server-wide lock while it commits, so only one open transaction at a
+  -- time does. Such a transaction also cannot be prepared.
+  IF current_setting('max_prepared_transactions') = '0'
+    AND pg_try_advisory_xact_lock(coterie.lock_id('notify', ''))
+  THEN
+    PERFORM pg_notify('coterie', 'inserted');
+    RETURN true;
+  END IF;
+  RETURN false;
+END $body$;
+
+
+-- Returns whether a transaction that has called `insert_runs` is still open.
+CREATE OR REPLACE FUNCTION coterie.has_open_inserts() RETURNS boolean LANGUAGE plpgsql AS $body$
+BEGIN
+  IF pg_try_advisory_xact_lock(coterie.lock_id('inserting', '')) THEN
+    RAISE 'release the lock' USING ERRCODE = 'CT002';
+  END IF;
+  RETURN true;
+EXCEPTION WHEN SQLSTATE 'CT002' THEN
+  RETURN false;
+END $body$;
+
+
+-- A node that inserted the key of an uncommitted row would wait for the application's transaction. Only an
+-- INSERT can notice such a row. So while any are possible, a node first tries one, and rolls it back.
+CREATE OR REPLACE FUNCTION coterie.is_key_taken(p_key text) RETURNS boolean
+LANGUAGE plpgsql SET lock_timeout = '2ms' AS $body$
+BEGIN
+  INSERT INTO coterie.run_rows (key, record, version, lease, app, task, task_version, id, status)
+    VALUES (p_key, '', 0, 0, '', '', 0, '', '');
+  RAISE 'roll back' USING ERRCODE = 'CT002';
+EXCEPTION
+  WHEN SQLSTATE 'CT002' THEN RETURN false;
+  WHEN lock_not_available OR unique_violation THEN RETURN true;
+END $body$;
+
+
+-- Returns the groups that have queued runs. It needs one index lookup for each group, however many runs it
+-- has.
+CREATE OR REPLACE FUNCTION coterie.run_groups(p_app text) RETURNS text[] LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $body$
+DECLARE
+  v_groups text[] := '{}';
+  v_group text := '';
+BEGIN
+  LOOP
+    SELECT ready INTO v_group FROM coterie.run_rows
+      WHERE app = p_app AND ready > v_group
+      ORDER BY ready LIMIT 1;
+    EXIT WHEN NOT FOUND;
+    v_groups := v_groups || v_group;
+  END LOOP;
+  RETURN v_groups;
+END $body$;
+
+
+-- Chooses and locks the next runs of one ready queue, by the rules in worker/queue_limits.py. It seeks to
+-- each rank and each key, so it never reads the runs of a key that is at its limit.
+--
+-- io_room       says how many more runs each of the node's pools can take.
+-- io_last       has, for each rank, the key that was served last.
+-- o_was_locked  says that a run was skipped because a commit holds its lock.
+CREATE OR REPLACE FUNCTION coterie.choose_runs(
+  p_app text, p_now float8, p_queue jsonb, p_groups text[], p_most int,
+  INOUT io_room jsonb, INOUT io_last jsonb, OUT o_keys text[], OUT o_was_locked boolean
+) LANGUAGE plpgsql AS $body$
+DECLARE
+  v_rank int := -1;
+  v_start text COLLATE "C";
+  v_from text COLLATE "C";
+  v_key text COLLATE "C";
+  v_has_wrapped boolean;
+  v_wanted int;
+  v_pool text;
+  v_run record;
+BEGIN
+  o_keys := '{}';
+  LOOP  -- For each rank, the lowest first.
+    SELECT min(rank) INTO v_rank FROM unnest(p_groups) g, LATERAL (
+      SELECT rank FROM coterie.run_rows
+      WHERE app = p_app AND ready = g AND rank > v_rank
+      ORDER BY rank LIMIT 1
+    ) AS first;
+    EXIT WHEN v_rank IS NULL;
+    v_start := coalesce((io_last ->> v_rank::text) || chr(1), '');  -- Right after the key served last.
+    v_from := v_start;
+    v_has_wrapped := false;
+
+    LOOP  -- For each key, in a circle that begins at `v_start`.
+      SELECT min(queue_key) INTO v_key FROM unnest(p_groups) g, LATERAL (
+        SELECT queue_key FROM coterie.run_rows
+        WHERE app = p_app AND ready = g AND rank = v_rank AND queue_key >= v_from
+        ORDER BY queue_key LIMIT 1
+      ) AS first;
+      IF v_key IS NULL OR (v_has_wrapped AND v_key >= v_start) THEN
+        EXIT WHEN v_has_wrapped OR v_start = '';
+        v_has_wrapped := true;
+        v_from := '';
+        CONTINUE;
+      END IF;
+      v_from := v_key || chr(1);
+
+      v_wanted := p_most - cardinality(o_keys);
+      IF p_queue ? 'per_key' THEN
+        -- A run that has borrowed a slot of the same key does not count.
+        SELECT least(v_wanted, (p_queue ->> 'per_key')::int - count(*)) INTO v_wanted
+          FROM coterie.run_rows s
+          WHERE app = p_app AND queue = p_queue ->> 'queue' AND queue_key = v_key AND has_slot
+            AND (SELECT has_slot AND queue_key = v_key FROM coterie.run_rows WHERE key = s.lender)
+              IS NOT true;
+        CONTINUE WHEN v_wanted <= 0;
+      END IF;
+
+      FOR v_run IN
+        SELECT key, ready FROM unnest(p_groups) g, LATERAL (
+          SELECT key, ready, sort_at FROM coterie.run_rows
+          WHERE app = p_app AND ready = g AND rank = v_rank AND queue_key = v_key
+            AND coalesce(due_at > p_now, true)
+          ORDER BY sort_at LIMIT v_wanted
+          FOR UPDATE SKIP LOCKED
+        ) AS oldest
+        ORDER BY sort_at LIMIT v_wanted
+      LOOP
+        v_pool := p_queue -> 'pools' ->> v_run.ready;
+        IF (io_room ->> v_pool)::int <= 0 THEN
+          RETURN;
+        END IF;
+        IF NOT pg_try_advisory_xact_lock(coterie.lock_id('key', v_run.key)) THEN
+          o_was_locked := true;
+          EXIT;  -- The later runs of this key must not overtake it.
+        END IF;
+        o_keys := o_keys || v_run.key;
+        io_room := io_room || jsonb_build_object(v_pool, (io_room ->> v_pool)::int - 1);
+        io_last := io_last || jsonb_build_object(v_rank, v_key);
+      END LOOP;
+      IF cardinality(o_keys) = p_most THEN
+        RETURN;
+      END IF;
+    END LOOP;
+  END LOOP;
+END $body$;
+
+
+-- The algorithm of `grant_units` in kernel/rate.py. It lowers `io_most` to what the rate allows, and then
+-- says when one more run may begin.
+CREATE OR REPLACE FUNCTION coterie.limit_rate(
+  p_interval_s float8, p_burst int, INOUT io_due float8, INOUT io_most int, OUT o_next_unit_s float8
+) LANGUAGE plpgsql AS $body$
+DECLARE
+  v_time float8 := date_part('epoch', clock_timestamp());
+  v_horizon float8 := v_time + p_interval_s * p_burst;
+BEGIN
+  io_due := least(greatest(io_due, v_time), v_horizon);  -- The rate may have been lower before.
+  IF io_due + io_most * p_interval_s > v_horizon THEN
+    io_most := floor((v_horizon - io_due) / p_interval_s + 1e-3);
+    o_next_unit_s := io_due + (io_most + 1) * p_interval_s - v_horizon;
+  END IF;
+END $body$;
+
+
+-- Claims queued runs for a node. `p_claim` is a `Claim` of ports/run_table.py.
+CREATE OR REPLACE FUNCTION coterie.claim_runs(p_claim jsonb) RETURNS json LANGUAGE plpgsql
+SET enable_bitmapscan = off SET enable_sort = off AS $body$
+DECLARE
+  v_limits CONSTANT text[] := '{concurrency, per_key, interval_s}';
+  v_soon_s CONSTANT float8 := 0.01;  -- When to try again after a lock was in the way.
+  v_app text := p_claim ->> 'app';
+  v_now float8 := p_claim ->> 'now';
+  v_room jsonb := p_claim -> 'room';
+  v_waiting text[] := coterie.run_groups(v_app);
+  v_queue jsonb;
+  v_state jsonb;
+  v_interval_s float8;
+  v_due float8;
+  v_most int;
+  v_chosen record;
+  v_runs json[] := '{}';
+  v_retry_s float8;
+  v_next_unit_s float8;
+BEGIN
+  IF NOT pg_try_advisory_xact_lock_shared(coterie.lock_id('root', '')) THEN
+    RETURN json_build_object('runs', v_runs, 'waiting', v_waiting, 'retry_s', v_soon_s);
+  END IF;
+  IF jsonb_path_exists(p_claim, '$.queues[*].queue') THEN
+    PERFORM pg_advisory_xact_lock(id) FROM (
+      SELECT coterie.lock_id('key', q ->> 'state_key') AS id
+      FROM jsonb_array_elements(p_claim -> 'queues') q
+      WHERE q ?| v_limits AND q -> 'pools' ?| v_waiting
+      ORDER BY id
+    ) AS locks;
+  END IF;
+
+  FOR at IN 0 .. jsonb_array_length(p_claim -> 'queues') - 1 LOOP
+    v_queue := p_claim -> 'queues' -> at;
+    CONTINUE WHEN NOT v_queue -> 'pools' ?| v_waiting;
+    v_state := '{"due": 0, "last": {}}';
+    IF v_queue ? 'state_key' THEN
+      v_state := coalesce(
+        (SELECT convert_from(value, 'UTF8')::jsonb FROM coterie.kv WHERE key = v_queue ->> 'state_key'),
+        v_state);
+    END IF;
+
+    -- Work out how many runs the queue's limits allow.
+    v_most := v_queue ->> 'most';
+    IF v_queue ? 'concurrency' THEN
+      -- A run that has borrowed its slot does not count.
+      SELECT least(v_most, (v_queue ->> 'concurrency')::int - count(*)) INTO v_most
+        FROM coterie.run_rows s
+        WHERE app = v_app AND queue = v_queue ->> 'queue' AND has_slot
+          AND (SELECT has_slot FROM coterie.run_rows WHERE key = s.lender) IS NOT true;
+      CONTINUE WHEN v_most <= 0;
+    END IF;
+    v_interval_s := v_queue ->> 'interval_s';
+    v_due := v_state ->> 'due';
+    v_next_unit_s := NULL;
+    IF v_interval_s IS NOT NULL THEN
+      SELECT * INTO v_due, v_most, v_next_unit_s
+        FROM coterie.limit_rate(v_interval_s, (v_queue ->> 'burst')::int, v_due, v_most);
+    END IF;
+
+    v_chosen := coterie.choose_runs(v_app, v_now, v_queue,
+      ARRAY(SELECT g FROM unnest(v_waiting) g WHERE v_queue -> 'pools' ? g),
+      v_most, v_room, v_state -> 'last');
+    v_room := v_chosen.io_room;
+    IF v_chosen.o_was_locked THEN
+      v_retry_s := least(v_retry_s, v_soon_s);
+    END IF;
+    IF cardinality(v_chosen.o_keys) = v_most THEN  -- Otherwise it is not the rate that holds runs back.
+      v_retry_s := least(v_retry_s, v_next_unit_s);
+    END IF;
+    CONTINUE WHEN v_chosen.o_keys = '{}' AND v_due >= (v_state ->> 'due')::float8;
+
+    -- The new version fences off every earlier owner, and every write that was decided before the claim.
+    WITH claimed AS (
+      UPDATE coterie.run_rows SET
+        status = 'running', ready = NULL, owner = p_claim ->> 'owner',
+        has_slot = has_slot OR v_queue ? 'queue', began = coalesce(began, v_now), due_at = deadline,
+        note = decode(p_claim ->> 'note', 'base64'), version = nextval('coterie.version')
+      WHERE key = ANY (v_chosen.o_keys)
+      RETURNING key, version, note, record
+    ), logged AS (
+      INSERT INTO coterie.changes (version, key, value)
+      SELECT version, key, note || record FROM claimed
+      WHERE EXISTS (SELECT FROM coterie.subscriptions WHERE starts_with(key, prefix))
+    )
+    SELECT v_runs || array_agg(
+        json_build_array(key, encode(record, 'hex'), version) ORDER BY array_position(v_chosen.o_keys, key))
+      INTO v_runs FROM claimed;
+
+    -- A queue without limits stores only whose turn it is, and does not wait to do so.
+    IF v_queue ?| v_limits OR (v_queue ? 'queue' AND v_chosen.io_last <> v_state -> 'last') THEN
+      v_state := jsonb_build_object(
+        'last', v_chosen.io_last,
+        'due', v_due + cardinality(v_chosen.o_keys) * coalesce(v_interval_s, 0));
+      INSERT INTO coterie.kv
+        SELECT v_queue ->> 'state_key', convert_to(v_state::text, 'UTF8'), nextval('coterie.version'), 0
+        WHERE pg_try_advisory_xact_lock(coterie.lock_id('key', v_queue ->> 'state_key'))
+        ON CONFLICT (key) DO UPDATE SET value = excluded.value, version = excluded.version;
+    END IF;
+  END LOOP;
+
+  IF cardinality(v_runs) > 0 THEN
+    v_waiting := coterie.run_groups(v_app);
+  END IF;
+  RETURN json_build_object('runs', v_runs, 'waiting', v_waiting, 'retry_s', v_retry_s, 'next_due_at', (
+    SELECT due_at FROM coterie.run_rows WHERE app = v_app AND due_at IS NOT NULL ORDER BY due_at LIMIT 1));
+END $body$;
+
+
+-- `apply` for a batch that only replaces one run's record, as the end of a task does at an ordinary rate. If
+-- anything is in the way, it reports that it could not get its locks, and `apply` then finds out what.
+-- `p_absent` are keys that must not exist, such as the run's mailbox.
+CREATE OR REPLACE PROCEDURE coterie.update_run(
+  p_session text, p_batch bigint,
+  p_key text, p_version bigint, p_value bytea, p_lease bigint, p_columns text, p_absent text[],
+  INOUT o_codes bigint[], INOUT o_numbers bigint[], INOUT o_logged text[], INOUT o_claims text[]
+) LANGUAGE plpgsql AS $body$
+DECLARE
+  r coterie.run_rows := jsonb_populate_record(NULL::coterie.run_rows, p_columns::jsonb);
+  v_locks bigint[] := coterie.locks_of_write(p_key);
+  v_has_locks boolean;
+  v_key text;
+  v_is_subscribed boolean;
+BEGIN
+  IF current_setting('transaction_isolation') <> 'read committed' THEN
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  END IF;
+  PERFORM coterie.configure_transaction();
+
+  o_codes := ARRAY[-1];
+  o_numbers := ARRAY[0];
+  v_has_locks := pg_try_advisory_xact_lock(v_locks[1])
+    AND pg_try_advisory_xact_lock_shared(v_locks[2])
+    AND pg_try_advisory_xact_lock_shared(v_locks[3])
+    AND pg_try_advisory_xact_lock_shared(coterie.lock_id('lease', p_lease::text));
+  FOREACH v_key IN ARRAY p_absent LOOP
+    v_has_locks := v_has_locks AND pg_try_advisory_xact_lock_shared(coterie.lock_id('key', v_key));
+  END LOOP;
+
+  IF v_has_locks THEN
+    o_numbers[1] := nextval('coterie.version');
+    UPDATE coterie.run_rows SET
+        note = '', record = p_value, version = o_numbers[1], lease = p_lease,
+        app = r.app, task = r.task, task_version = r.task_version, id = r.id, status = r.status,
+        sort_at = r.sort_at, created = r.created, began = r.began, ended = r.ended, wake_at = r.wake_at,
+        due_at = r.due_at, deadline = r.deadline, ready = r.ready, queue = r.queue, rank = r.rank,
+        queue_key = r.queue_key, has_slot = r.has_slot, lender = r.lender, owner = r.owner,
+        attempts = r.attempts, error_type = r.error_type, error_message = r.error_message,
+        attributes = r.attributes, arguments = r.arguments, batch = r.batch, inputs = r.inputs,
+        failed_inputs = r.failed_inputs
+      WHERE key = p_key AND version = p_version
+        AND NOT EXISTS (SELECT FROM coterie.kv WHERE key = ANY (p_absent))
+        AND (p_lease = 0 OR EXISTS (
+          SELECT FROM coterie.leases
+          WHERE id = p_lease AND ends > statement_timestamp() AND ends > clock_timestamp()))
+      RETURNING EXISTS (SELECT FROM coterie.subscriptions WHERE starts_with(key, prefix))
+      INTO v_is_subscribed;
+    IF FOUND THEN
+      o_codes[1] := 0;
+    END IF;
+    IF v_is_subscribed THEN
+      INSERT INTO coterie.changes (version, key, value) VALUES (o_numbers[1], p_key, p_value);
+      o_logged := ARRAY[p_key];
+    END IF;
+  END IF;
+
+  PERFORM coterie.record_answer(p_session, p_batch, o_codes, o_numbers);
+END $body$;
