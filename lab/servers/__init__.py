@@ -52,6 +52,7 @@ def start(
     password: str | None = None,
     token: str | None = None,
     tls: bool = False,
+    full_build: bool = False,
     settings: Mapping[str, str] | None = None,
     folder: Path | None = None,
     timeout_s: float | None = None,
@@ -66,8 +67,15 @@ def start(
     Raises:
         LabError: the engine is unknown, its program is not installed, or an option is invalid.
     """
-    find(engine, tls=tls)
-    options = Options(user=user, password=password, token=token, tls=tls, settings=dict(settings or {}))
+    find(engine, tls=tls or full_build)
+    options = Options(
+        user=user,
+        password=password,
+        token=token,
+        tls=tls,
+        full_build=full_build,
+        settings=dict(settings or {}),
+    )
     return Cluster(
         driver_of(engine),
         members=members,

@@ -28,13 +28,15 @@ class Options:
 
     Clients log in with `user` and `password`, or with a `token` (Consul). With `tls`, clients and
     members use TLS, with certificates made for the cluster. `settings` are the engine's, by its own names.
-    They override those of the lab, which keep every acknowledged write.
+    They override those of the lab, which keep every acknowledged write. `full_build` passes over a program
+    from a wheel that lacks optional features. PostgreSQL's lacks TLS, the JIT and the standard extensions.
     """
 
     user: str | None = None
     password: str | None = None
     token: str | None = None
     tls: bool = False
+    full_build: bool = False
     settings: Mapping[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -113,7 +115,7 @@ class Driver(abc.ABC):
         if site.options.token is not None and not self.takes_token:
             raise LabError(f"{self.name} knows no tokens: give user and password")
         self.site = site
-        self.binary: Binary = locate(self.name, self.recipe, tls=site.options.tls)
+        self.binary: Binary = locate(self.name, self.recipe, tls=site.options.tls or site.options.full_build)
 
     @property
     def size(self) -> int:

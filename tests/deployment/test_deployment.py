@@ -1,7 +1,7 @@
 """A Django project with default settings survives what happens to it in production.
 
-Its containers share only PgBouncer in transaction mode. The oracle uses the project's own tables, and a file
-in which the tasks record when they begin and end.
+Its containers share only PgBouncer in transaction mode, in front of an ordinary PostgreSQL with its JIT. The
+oracle uses the project's own tables, and a file in which the tasks record when they begin and end.
 """
 
 from __future__ import annotations
@@ -29,6 +29,18 @@ pytestmark = pytest.mark.servers("postgres", "pgbouncer")
 TRANSACTIONS = ("charge", "slow_charge", "refund")
 PLAIN_CELERY = ("mail", "long_import")
 """As in Celery, these tasks fail if their worker is killed. All others run again."""
+
+
+@pytest.fixture(autouse=True)
+def _ignore_the_chosen_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The servers of `make test-all POSTGRES=14` have no JIT."""
+    monkeypatch.delenv("COTERIE_LAB_POSTGRES", raising=False)
+
+
+def ordinary_postgres() -> lab.Cluster:
+    """Return Debian's PostgreSQL. Like most managed servers, it keeps statistics of its statements."""
+    settings = {"shared_preload_libraries": "pg_stat_statements", "pg_stat_statements.track": "all"}
+    return lab.start("postgres", full_build=True, settings=settings)
 
 
 class Event(NamedTuple):
@@ -154,6 +166,14 @@ async def check_operators_tools(deployment: Deployment) -> None:
         assert not list(worker.folder.iterdir())
 
 
+def check_that_nothing_was_compiled(deployment: Deployment) -> None:
+    """Compiling a statement takes the server longer than running it a thousand times."""
+    with psycopg.connect(deployment.database.url) as connection:
+        assert connection.execute("SELECT pg_jit_available()").fetchone() == (True,)
+        connection.execute("CREATE EXTENSION pg_stat_statements")
+    assert deployment.column("SELECT query FROM pg_stat_statements WHERE jit_functions > 0") == []
+
+
 def is_excused(deployment: Deployment, job: str, attempt: Event, following: Event) -> bool:
     """Return whether a task may begin again: its worker was killed, or an outage hit its own SQL."""
     if attempt.container == deployment.killed and following.time > deployment.killed_at:
@@ -197,7 +217,7 @@ def check_outcomes(deployment: Deployment, statuses: dict[str, str]) -> None:
 async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFactory) -> None:
     require_network_namespaces()
     folder = tmp_path_factory.mktemp("d")  # The path of a Unix socket must be short.
-    async with lab.start("postgres") as database, Pooler(database.addresses[0], size=20) as pooler:
+    async with ordinary_postgres() as database, Pooler(database.addresses[0], size=20) as pooler:
         with closing(Platform(folder, pooler)) as platform:
             deployment = Deployment(folder, database, platform)
             await deployment.start()
@@ -218,6 +238,7 @@ async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFact
             await deployment.web.stop()
             (folder / "finish").touch()
             check_outcomes(deployment, await deployment.final_statuses())
+            check_that_nothing_was_compiled(deployment)
 
 
 TOUR = """
@@ -250,7 +271,7 @@ async def check_remote_control(deployment: Deployment) -> None:
 
 async def test_signals_outputs_the_console_and_remote_control_work_across_containers(tmp_path: Path) -> None:
     require_network_namespaces()
-    async with lab.start("postgres") as database, Pooler(database.addresses[0], size=20) as pooler:
+    async with ordinary_postgres() as database, Pooler(database.addresses[0], size=20) as pooler:
         with closing(Platform(tmp_path, pooler)) as platform:
             await platform.manage("migrate", "--run-syncdb")
             deployment = Deployment(tmp_path, database, platform)
@@ -262,3 +283,4 @@ async def test_signals_outputs_the_console_and_remote_control_work_across_contai
             nodes = deployment.workers[0].query_console("nodes").raise_for_status().json()
             assert [node["answers"] for node in nodes] == [True, True]
             await check_remote_control(deployment)
+            check_that_nothing_was_compiled(deployment)
