@@ -107,7 +107,7 @@ install_server() {
   PIP_CONSTRAINT=constraints.txt "$BIN/python" -m lab install "$1"
 }
 
-# Only Debian's builds speak TLS.
+# Only Debian's builds speak TLS. Its PostgreSQL also has the JIT, like the servers that users deploy.
 install_tls_servers() {
   "$BIN/python" -m lab install --tls postgres redis
 }
@@ -120,6 +120,11 @@ install_python() {
     hypothesis 'psycopg[binary]' pytest pytest-asyncio pytest-rerunfailures pytest-timeout
   # django.tasks needs Django 6. Python 3.11 cannot run that, so constraints.txt names an older one.
   [ "$1" = 3.11 ] || pip_install "$place" django==6.1.4 pytest-django==4.14.0
+}
+
+# install_postgres VERSION: another major version of PostgreSQL, for `make test-all POSTGRES=VERSION`.
+install_postgres() {
+  [ -x "$VENV/postgres/$1/bin/postgres" ] || conda_install "$VENV/postgres/$1" "postgresql=$1"
 }
 
 install_varnish() {
@@ -215,7 +220,8 @@ for part in "$@"; do
   case $part in
     server-*) install_server "${part#server-}" ;;
     python-*) install_python "${part#python-}" ;;
-    server | python) fail "$0: name one, such as server-etcd or python-3.13." ;;
+    postgres-*) install_postgres "${part#postgres-}" ;;
+    server | python | postgres) fail "$0: name one, such as server-etcd, python-3.13 or postgres-14." ;;
     *)
       declare -F "install_${part//-/_}" >/dev/null || fail "$0: there is no part '$part'."
       "install_${part//-/_}"

@@ -114,3 +114,9 @@ def test_promises_name_tests_that_exist() -> None:
     assert len(places) > 100
     assert not [place for place in places if not any(ROOT.glob(place))]
     assert not set(re.findall(r"\b(test_\w+)\b(?![*.]{2}|\*)", promises)) - known
+
+
+def test_the_nightly_workflow_covers_the_oldest_and_the_newest_python() -> None:
+    declared = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    tested = re.findall(r'python: "(3\.\d+)"', (ROOT / ".github/workflows/nightly.yml").read_text())
+    assert tested == [declared[0], declared[-1]]
