@@ -4,7 +4,8 @@ A test's markers and its folder decide to which tier it belongs. The first row t
 
     end_to_end                 `make test`, although it is slow; the list is short on purpose
     exhaustive                 `make test-all`
-    neither slow nor servers   `make test`; the test takes less than about 0.25 s of CPU time
+    neither slow nor servers   `make test`, or `make test-slow` in `COSTLY_FOLDERS`; the test takes less than
+                               about 0.25 s of CPU time
     in_ci                      `make test-slow`; such as one end-to-end test of each extension
     in `FOLDERS_IN_CI`         `make test-slow`, if it needs no other servers than `CORE_SERVERS`
     any other test             `make test-all`
@@ -41,6 +42,8 @@ SERVERS = {*PROGRAMS, *PLATFORMS, "browser"}
 CORE_SERVERS = {"browser", "pgbouncer", "postgres"}
 SERVERS_IN_CI = CORE_SERVERS | {"etcd", "redis"}
 FOLDERS_IN_CI = ("celery_adapter", "core", "deployment", "django_adapter", "ops/cli", "ops/console", "tidy")
+COSTLY_FOLDERS = {"conformance", "integration", "simulation"}
+"""The folders of these names have so many quick tests that `make test` has no room for them."""
 
 _SLOW_FILE = re.compile(r'^pytestmark = (\[[^\]]*)?pytest\.mark\.(slow|exhaustive|servers\(")', re.MULTILINE)
 
@@ -61,7 +64,7 @@ def tier_of(item: pytest.Item) -> Tier:
     if item.get_closest_marker("exhaustive"):
         return "all"
     if not servers and not item.get_closest_marker("slow"):
-        return "fast"
+        return "slow" if _is_in_costly_folder(item.path, item.config) else "fast"
     if item.get_closest_marker("in_ci"):
         return "slow"
     if _is_in_ci_folder(item.path, item.config) and servers <= CORE_SERVERS:
@@ -73,13 +76,21 @@ def _is_in_ci_folder(path: Path, config: pytest.Config) -> bool:
     return any(path.is_relative_to(config.rootpath / "tests" / folder) for folder in FOLDERS_IN_CI)
 
 
+def _is_in_costly_folder(path: Path, config: pytest.Config) -> bool:
+    return not COSTLY_FOLDERS.isdisjoint(path.relative_to(config.rootpath).parts)
+
+
 def may_have_tests_of_the_tier(path: Path, config: pytest.Config) -> bool:
     """Return False if the text of a test file shows that the chosen tier would run none of its tests."""
     text = path.read_text()
+    has_quick_tests = not _SLOW_FILE.search(text)
+    is_costly = _is_in_costly_folder(path, config)
     if config.getoption("tier") == "fast":
-        return "pytest.mark.end_to_end" in text or not _SLOW_FILE.search(text)
+        return "pytest.mark.end_to_end" in text or (has_quick_tests and not is_costly)
     if config.getoption("tier") == "slow":
-        return "pytest.mark.in_ci" in text or _is_in_ci_folder(path, config)
+        return (
+            "pytest.mark.in_ci" in text or _is_in_ci_folder(path, config) or (has_quick_tests and is_costly)
+        )
     return True
 
 
@@ -237,7 +248,7 @@ class Summary:
             if count := self._left_out[tier]:
                 terminal.write_line(f"{count:7}  of the tests of `{target}`")
         if self._left_out["files"]:
-            terminal.write_line(f"{self._left_out['files']:7}  whole files, which `make test-all` runs")
+            terminal.write_line(f"{self._left_out['files']:7}  whole files, which other targets run")
         if self._left_out and not self._cpu_s:
             terminal.write_line("`.venv/bin/pytest FILE` runs the tests in a file, whatever their tier.")
         if not self._left_out:

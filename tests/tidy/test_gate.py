@@ -77,7 +77,7 @@ def run(
 
 
 def named(word: str, printed: str) -> set[str]:
-    return set(re.findall(rf"{word} tests/\w+/test_sample.py::(\S+)", printed))
+    return set(re.findall(rf"{word} tests/[\w/]+/test_sample.py::(\S+)", printed))
 
 
 def test_the_fast_tier_reports_its_cpu_time_and_what_it_left_out(tmp_path: Path) -> None:
@@ -111,6 +111,12 @@ def test_a_run_of_all_tests_lists_what_is_missing(tmp_path: Path) -> None:
 def test_ci_runs_only_the_marked_slow_tests_of_an_extension(tmp_path: Path) -> None:
     printed = run("slow", tmp_path, files={"events/test_sample.py": TESTS})
     assert named("(?:PASSED|FAILED|ERROR)", printed) == {"test_misspelt"}, printed
+
+
+def test_the_quick_tests_of_a_costly_folder_run_in_the_slow_tier(tmp_path: Path) -> None:
+    files = {"events/simulation/test_sample.py": TESTS}
+    assert named("(?:PASSED|FAILED)", run("fast", tmp_path, files=files)) == {"test_whole"}
+    assert "test_plain" in named("(?:PASSED|FAILED)", run("slow", tmp_path, files=files))
 
 
 @pytest.mark.parametrize("tier", ["fast", "slow"])

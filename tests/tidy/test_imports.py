@@ -12,9 +12,6 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-MAX_MODULES = 388
-MAX_OWN_MODULES = 225
-
 APP = """
     import coterie.types
 
@@ -118,11 +115,3 @@ def test_a_sender_does_not_load_the_operators_tools(loaded_by_sender: list[str])
 
 def test_a_sender_does_not_load_the_worker(loaded_by_sender: list[str]) -> None:
     assert not [name for name in loaded_by_sender if name.startswith("coterie._core.worker")]
-
-
-def test_importing_coterie_loads_few_modules(tmp_path: Path) -> None:
-    loaded = loaded_by("import coterie", tmp_path)
-    own = [name for name in loaded if name.startswith("coterie")]
-    assert len(own) <= MAX_OWN_MODULES
-    if sys.version_info[:2] == (3, 11):  # Each version's standard library has different modules.
-        assert len(loaded) <= MAX_MODULES

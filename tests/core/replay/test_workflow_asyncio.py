@@ -122,7 +122,7 @@ async def limited() -> str:
     return "in time"
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_step_that_a_timeout_keeps_from_beginning_is_no_forgotten_await() -> None:
     assert await limited() == "in time"
 
@@ -148,7 +148,7 @@ async def pays_later() -> None:
     await step(do, "charge", pivot=True)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_no_pivot_begins_in_a_cancelled_run() -> None:
     run = await pays_later.start()
     await asyncio.sleep(1)
@@ -165,13 +165,13 @@ async def races(timeout_s: float) -> None:
     await step(do, "last")
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_timeout_undoes_the_winner_of_first_that_it_hides() -> None:
     await races(10)
     assert [each for each in told if each.startswith("undo")] == ["undo slow", "undo quick"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_fork_replays_the_undos_and_timers_before_it() -> None:
     run = await races.start(100)
     await run.result()
@@ -191,13 +191,13 @@ async def impatient(interruptible: bool) -> float:
     return (now() - began).total_seconds()
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_timeout_waits_for_a_step_and_then_undoes_it() -> None:
     assert 50 <= await impatient(False) < 51
     assert told == ["begin book", "end book", "undo book", "begin apologise", "end apologise"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_timeout_interrupts_a_step_that_allows_it() -> None:
     assert 5 <= await impatient(True) < 6
     assert told == ["begin book", "undo book", "begin apologise", "end apologise"]
@@ -209,7 +209,7 @@ async def two_steps(has_undo: bool = True) -> None:
     await step(do, "next")
 
 
-@on_cluster(app, nodes=3)
+@on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_cancelling_a_run_lets_the_attempt_in_progress_finish_and_begins_no_other_step() -> None:
     run = await two_steps.start()
     await until(lambda: told)
@@ -218,7 +218,7 @@ async def test_cancelling_a_run_lets_the_attempt_in_progress_finish_and_begins_n
 
 
 @pytest.mark.parametrize(("has_undo", "rest"), [(False, ["begin long", "end long"]), (True, ["undo long"])])
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_step_that_a_cancel_waits_for_is_finished_or_undone_by_the_next_node(
     cluster: Cluster, has_undo: bool, rest: list[str]
 ) -> None:
@@ -284,7 +284,7 @@ async def cleans_up() -> None:
     await step(do, "after")
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_cancel_skips_no_step_of_an_uninterrupted_cleanup() -> None:
     run = await cleans_up.start()
     await until(lambda: told)
@@ -300,7 +300,7 @@ async def group_fails() -> None:
         group.create_task(step(do, "declined", 1))
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_group_of_declared_errors_fails_the_run_with_the_first() -> None:
     with pytest.raises(Declined):
         await group_fails()
@@ -317,7 +317,7 @@ async def with_anyio() -> bool:
     return scope.cancelled_caught
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_scopes_of_anyio_wait_for_a_step_too() -> None:
     assert await with_anyio()
     assert told == ["begin slow", "end slow"]
@@ -335,7 +335,7 @@ async def jittered() -> list[str]:
     return await asyncio.gather(*map(wake, "abcdef"))
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_random_jitter_in_a_workflow_is_harmless() -> None:
     assert await jittered() == [*"abcdef"]
     assert len(told) == 12
@@ -346,7 +346,7 @@ async def until_noon(noon: float) -> None:
     await sleep(max(0, noon - time.time()))
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_delay_from_the_real_clock_does_not_end_early_after_a_replay() -> None:
     run = await until_noon.start(noon := time.time() + 600)
     await asyncio.sleep(400)
@@ -365,7 +365,7 @@ async def two_alarms() -> dict[str, int]:
     return dict(await asyncio.gather(*map(alarm, sorted([100, 500], reverse=bool(told)))))
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_timers_keep_their_deadlines_if_a_replay_sets_them_in_another_order() -> None:
     run = await two_alarms.start()
     await asyncio.sleep(50)
@@ -380,7 +380,7 @@ async def rounds(left: int) -> int:
         return await rounds.continue_as_new(left - 1) if left else 0
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_no_timer_outlasts_continue_as_new() -> None:
     assert await rounds(2) == 0
 
@@ -401,7 +401,7 @@ async def listener() -> list[int]:
     return got
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_task_handles_signals_until_the_body_ends(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -433,7 +433,7 @@ async def charge_all() -> None:
     await asyncio.gather(*(step(invoice.charge, key=invoice.number) for invoice in invoices))
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_key_of_a_step_keeps_its_record_and_idempotency_key_with_its_item(cluster: Cluster) -> None:
     run = await charge_all.start()
     await asyncio.sleep(10)

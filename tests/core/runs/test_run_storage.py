@@ -24,7 +24,7 @@ from coterie._core.runs.table_storage import open_storage
 from coterie._core.storage.names import quoted
 from coterie.errors import Cancelled, Conflict
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 app = App("shop")
 CANCELLED = Cause.of(to_failure(Cancelled("by a test")))

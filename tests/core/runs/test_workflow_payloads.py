@@ -112,7 +112,7 @@ async def shows_once(number: int = 0) -> int:
     return await shows_once.continue_as_new(1)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_query_value_survives_continue_as_new_and_expires_with_the_run(cluster: Cluster) -> None:
     run = await shows_once.start()
     assert await run.result() == 1

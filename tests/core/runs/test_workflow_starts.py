@@ -61,7 +61,7 @@ async def test_start_options_do_not_clash_with_workflow_parameter_names() -> Non
         await ship.start("pot", id="8")  # type: ignore[call-arg]
 
 
-@on_cluster(app, nodes=2)
+@on_cluster(app, nodes=2, needs_virtual_time=True)
 async def test_a_transaction_starts_one_run_if_it_commits_and_none_otherwise() -> None:
     @app.transactional
     async def place(txn: Transaction, name: str) -> str:

@@ -53,7 +53,7 @@ async def errand(delay: str) -> str:
 
 
 @pytest.mark.parametrize("delay", ["signal", "sleep", "step", "mistake"])
-@on_cluster(app, nodes=2)
+@on_cluster(app, nodes=2, needs_virtual_time=True)
 async def test_a_run_times_out_wherever_it_is(delay: str) -> None:
     run = await errand.options(timeout_s=2, after_s=1).start(delay)
     await asyncio.sleep(2.5)
@@ -67,7 +67,7 @@ async def test_a_run_times_out_wherever_it_is(delay: str) -> None:
     assert done == ["first", "undo first", "first"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_run_times_out_in_its_queue() -> None:
     await errand.options(queue=single).start("signal")
     with pytest.raises(DeadlineExceeded):
@@ -91,7 +91,7 @@ async def test_a_run_that_has_timed_out_during_an_outage_begins_no_step() -> Non
 
 
 @pytest.mark.parametrize("delay", ["", "pivot"])
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_end_or_the_pivot_of_a_run_removes_its_timeout(cluster: Cluster, delay: str) -> None:
     assert await errand.options(timeout_s=2).run(delay) == delay
     assert not [

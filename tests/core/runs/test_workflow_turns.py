@@ -188,7 +188,7 @@ async def test_workflow_time_is_the_same_in_every_replay() -> None:
     assert await run_workflow(app, dated) == [True, True]
 
 
-@on_cluster(app, nodes=2)
+@on_cluster(app, nodes=2, needs_virtual_time=True)
 async def test_query_values_of_a_run_can_be_read_and_followed() -> None:
     run = await shows.start(3)
     seen: list[int] = []

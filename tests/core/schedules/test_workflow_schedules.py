@@ -45,7 +45,7 @@ hourly = app.cron("@hourly")(tidy)
 async def plain() -> None: ...
 
 
-@on_cluster(app, nodes=3)
+@on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_each_tick_has_one_run_whichever_node_dies(cluster: Cluster) -> None:
     await until(lambda: len(written) >= 5)
     await cluster.kill(0)
@@ -58,7 +58,7 @@ async def test_each_tick_has_one_run_whichever_node_dies(cluster: Cluster) -> No
     assert (await show_run(cluster.nodes[0].runtime, report.handle(time).path)).queue == "printer"
 
 
-@on_cluster(app, nodes=2)
+@on_cluster(app, nodes=2, needs_virtual_time=True)
 async def test_a_schedule_stays_paused_until_it_is_resumed(cluster: Cluster) -> None:
     await until(lambda: len(written) >= 2)
     await often.pause()

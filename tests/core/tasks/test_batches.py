@@ -99,7 +99,7 @@ def test_in_a_step_each_input_counts_once_whatever_happens_to_a_write(fault: tup
         simulate(lambda at=at: close_books_with(fault, at))
 
 
-@on_cluster(app, nodes=2)
+@on_cluster(app, nodes=2, needs_virtual_time=True)
 async def test_a_bad_input_fails_alone_and_keeps_its_position_in_the_results() -> None:
     batch = await behave.map(["one", "raise", "hiccup", "hang", "two"], chunk=4)
     one, raised, hiccup, hung, two = [each async for each in batch.results()]
@@ -123,7 +123,7 @@ def dying_after(count: int) -> Iterator[int]:
     raise ConnectionError
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_same_id_completes_a_batch_and_repeats_nothing() -> None:
     with pytest.raises(ConnectionError):
         await double.map(dying_after(7), id="june", chunk=3)
@@ -148,7 +148,7 @@ async def test_other_inputs_under_the_same_id_are_refused(others: list[int]) -> 
     assert calls == dict.fromkeys(range(9), 1)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_cancelled_batch_stops_and_keeps_its_results() -> None:
     def slowly() -> Iterator[int]:
         yield from range(1000)

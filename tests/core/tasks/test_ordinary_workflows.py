@@ -120,7 +120,7 @@ async def catch(kind: str, through: str = "step") -> str:
 
 @pytest.mark.parametrize("through", ["step", "task", "workflow"])
 @pytest.mark.parametrize("kind", ["os", "json", "unicode", "key", "dataclass", "http", "nested"])
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_an_error_keeps_its_type_and_fields_also_in_a_replay(kind: str, through: str) -> None:
     error = ERRORS[kind]()
     assert await catch(kind, through) == f"{error!r} {error}"
@@ -144,7 +144,7 @@ async def test_an_error_keeps_its_type_from_a_worker_process() -> None:
         ("final text", "FinalError", 1),
     ],
 )
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_errors_that_are_final_or_cannot_be_rebuilt(kind: str, type_name: str, attempts: int) -> None:
     assert (await catch(kind)).startswith(f"{type_name}(")
     assert len(seen) == attempts
@@ -157,7 +157,7 @@ async def test_a_stored_error_holds_no_password() -> None:
         assert not [each.key for each in await entries(cluster.store, app) if b"hunter2" in each.value]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_replay_without_the_recorded_class_parks_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     run = await catch.start("dataclass")
     await asyncio.sleep(30)
@@ -170,7 +170,7 @@ async def test_a_replay_without_the_recorded_class_parks_the_run(monkeypatch: py
     assert (await run.result()).startswith("Shortfall(")
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_retry_does_not_need_the_class_of_the_error_that_failed_the_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -182,7 +182,7 @@ async def test_a_retry_does_not_need_the_class_of_the_error_that_failed_the_run(
     assert seen == ["attempt"] * 4
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_traceback_begins_at_the_users_code(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(RemoteError) as raised:
         await failing_workflow("os")
@@ -201,7 +201,7 @@ async def throttled() -> float:
     return time.time()
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_retry_later_waits_and_uses_up_no_attempt() -> None:
     began = time.time()
     assert 90 <= await throttled() - began < 95
@@ -229,7 +229,7 @@ async def pay(takes_s: float, sibling_s: float) -> None:
 
 
 @pytest.mark.parametrize(("takes_s", "sibling_s"), [(0, 0), (5, 0), (0, 5)])
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_cancelled_step_with_an_undo_makes_no_new_attempt(takes_s: float, sibling_s: float) -> None:
     run = await pay.start(takes_s, sibling_s)
     await asyncio.sleep(1)
@@ -257,7 +257,7 @@ async def close_account(how: str) -> Decimal:
 
 
 @pytest.mark.parametrize(("how", "result"), [("child", 7), ("detached", 8)])
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_run_with_options_is_started_once_and_gives_its_result(how: str, result: int) -> None:
     assert await close_account(how) == result
     assert seen == ["acme"]
@@ -267,7 +267,7 @@ async def test_a_run_with_options_is_started_once_and_gives_its_result(how: str,
     ("how", "exists", "status"),
     [("child", False, "cancelled"), ("child", True, "done"), ("detached", False, "done")],
 )
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_cancellation_reaches_only_a_runs_own_child(how: str, exists: bool, status: str) -> None:
     if exists:
         await export.options(id="export", key="acme").start("acme")
@@ -278,7 +278,7 @@ async def test_a_cancellation_reaches_only_a_runs_own_child(how: str, exists: bo
     assert (await export.handle("export").status()).status == status
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_fork_does_not_adopt_the_child_of_the_original() -> None:
     run = await close_account.start("child")
     await run.result()
@@ -323,7 +323,7 @@ async def appointments() -> list[float]:
     return times
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_sleep_takes_a_delay_or_a_time_even_in_the_past() -> None:
     run = await appointments.start()
     await asyncio.sleep(200)
@@ -344,7 +344,7 @@ async def approval() -> None:
 
 
 @pytest.mark.parametrize("after_s", [0, 1])
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_body_knows_its_run_and_logs_each_line_once(
     after_s: int, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -363,7 +363,7 @@ async def long_history() -> None:
     await sleep(60)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_replay_lets_other_tasks_run() -> None:
     class Interleaving(list[object]):
         def append(self, item: object) -> None:
@@ -428,14 +428,14 @@ async def behind_a_semaphore(writes: bool) -> None:
         raise ConnectionError
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_retry_with_only_messages_gets_past_a_semaphore() -> None:
     await asyncio.wait_for(behind_a_semaphore(writes=False), 20)
     await asyncio.sleep(1)
     assert seen == ["b", "a"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_retry_with_writes_shows_what_it_waits_for() -> None:
     run = await behind_a_semaphore.start(writes=True)
     await asyncio.sleep(60)

@@ -203,7 +203,7 @@ async def reach_all() -> None:
     await gather((reach(customer) for customer in range(8)), limit=2)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_one_retry_continues_all_failed_branches_and_no_handled_failure() -> None:
     broken.update(f"text {n}" for n in range(8))
     broken.update(f"letter {n}" for n in (0, 1, 2, 5))
@@ -229,7 +229,7 @@ async def interrupted_by(how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["sibling", "asyncio.timeout", "timeout_s"])
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_child_that_the_failure_has_interrupted_continues_too(how: str) -> None:
     broken.add(how)
     run = await failed(await interrupted_by.options(timeout_s=10).start(how))
@@ -254,7 +254,7 @@ async def order(style: str) -> None:
 
 
 @pytest.mark.parametrize("restart", [False, True])
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_an_undone_run_is_refused_and_a_fork_starts_from_the_beginning(restart: bool) -> None:
     broken.add("ship")
     run = await failed(await order.start("undo"))
@@ -265,7 +265,7 @@ async def test_an_undone_run_is_refused_and_a_fork_starts_from_the_beginning(res
     assert len(keys["charge"]) == 2
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_cancelled_run_is_refused() -> None:
     run = await order.start("")
     await run.cancel()
@@ -274,7 +274,7 @@ async def test_a_cancelled_run_is_refused() -> None:
         await run.retry()
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_an_undo_from_before_the_failure_is_only_history() -> None:
     broken.add("ship")
     run = await failed(await order.start("race"))
@@ -283,7 +283,7 @@ async def test_an_undo_from_before_the_failure_is_only_history() -> None:
     assert done == ["lost race", "undo lost race", "charge", "ship"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_after_steps_in_an_except_block_only_a_fork_continues() -> None:
     broken.add("ship")
     run = await failed(await order.start("except"))
@@ -335,7 +335,7 @@ async def doubtful(how: str) -> None:
         ("summary", "would do so again"),
     ],
 )
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_retry_that_may_do_harm_or_cannot_help_is_refused(how: str, why: str) -> None:
     broken.add("ship")
     run = await doubtful.start(how)

@@ -127,7 +127,7 @@ async def test_an_action_without_a_filter_needs_all() -> None:
     assert (await app.runs().cancel(all=True)).changed == ["echo/later"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_an_action_is_audited_with_its_filter_and_count(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "coterie.audit")
     await echo("old")
@@ -180,7 +180,7 @@ async def test_a_task_with_a_journal_may_search_but_not_act() -> None:
 # Deleting.
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_open_runs_and_the_results_that_they_need_are_not_deleted() -> None:
     run = await order.start()
     await until_count(2, status="done")
@@ -222,7 +222,7 @@ async def test_a_deleted_run_leaves_no_keys_and_its_id_runs_again(engine_url: st
 # What a run shows.
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_children_inherit_the_attributes_that_they_do_not_set() -> None:
     await order.options(attributes={"user": "ada", "plan": "pro"})()
     assert await app.runs(attributes={"user": "ada"}).count() == 3
@@ -244,7 +244,7 @@ async def loop(turns: int) -> None:
         await loop.continue_as_new(turns - 1)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_waiting_time_is_apart_from_running_time_and_survives_a_deployment(cluster: Cluster) -> None:
     for number in range(4):
         await work.options(id=str(number)).start()
@@ -260,7 +260,7 @@ async def test_waiting_time_is_apart_from_running_time_and_survives_a_deployment
     assert (figures.waiting_s, figures.running_s) == pytest.approx((5, 5), abs=0.5)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_run_shows_its_last_error_and_its_next_attempt(cluster: Cluster) -> None:
     run = await work.options(id="flaky").start(failures=1)
     await until_count(1, status="retrying", error="OSError: busy")
@@ -279,7 +279,7 @@ async def hang() -> None:
     await asyncio.sleep(60)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_an_error_of_coterie_has_one_name_while_a_run_retries_and_after_it_has_failed() -> None:
     await hang.start()
     for status in ("retrying", "failed"):

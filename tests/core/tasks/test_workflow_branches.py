@@ -56,7 +56,7 @@ async def side_by_side() -> float:
     return (now() - began).total_seconds()
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_time_after_a_gather_is_that_of_its_last_step() -> None:
     assert 3 <= await side_by_side() < 4
 
@@ -77,7 +77,7 @@ async def many(branches: int, limit: int) -> int:
 
 
 @pytest.mark.slow
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_gather_starts_a_branch_only_when_it_has_a_free_slot() -> None:
     assert await many(1100, 50) == 1100
     assert len(set(told)) == len(told) == 1100
@@ -94,7 +94,7 @@ async def shuffled() -> list[str]:
     return sorted(await gather(step(do, name, 60 if name > "b" else 0) for name in names))
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_replay_may_call_concurrent_steps_in_another_order(cluster: Cluster) -> None:
     run = await shuffled.start()
     await asyncio.sleep(1)
@@ -104,7 +104,7 @@ async def test_a_replay_may_call_concurrent_steps_in_another_order(cluster: Clus
     assert sorted(told[4:]) == ["c", "d"], "only the steps that were in progress run again"
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_no_step_begins_in_a_run_that_has_diverged(cluster: Cluster) -> None:
     run = await members.start()
     await asyncio.sleep(1)
@@ -123,7 +123,7 @@ async def decision() -> list[Any]:
     return [list(await first(receive(yes), receive(no), sleep(600))) for _ in range(3)]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_wait_that_loses_a_race_does_not_consume_its_signal() -> None:
     run = await decision.options(after_s=1).start()
     await run.signal(no, "never")
@@ -179,7 +179,7 @@ async def race(winner: str) -> None:
 
 
 @pytest.mark.parametrize("winner", ["quick", "declined"])
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_losing_branches_are_cancelled_and_undone_once_before_first_returns(winner: str) -> None:
     with pytest.raises(Declined):
         await race(winner)
@@ -199,7 +199,7 @@ async def impatient() -> int:
     return (await first(step(ponder), sleep(1)))[0]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_slow_transaction_holds_up_no_other_branch() -> None:
     assert await impatient() == 1
 
@@ -209,7 +209,7 @@ async def two_sleeps() -> int:
     return (await first(sleep(120), sleep(60)))[0]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_shorter_sleep_wins_although_both_have_elapsed_when_a_node_checks(cluster: Cluster) -> None:
     run = await two_sleeps.start()
     await asyncio.sleep(5)
@@ -243,7 +243,7 @@ async def build() -> None:
         raise
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_cancel_runs_the_handlers_of_all_branches_before_the_undos(cluster: Cluster) -> None:
     run = await build.start()
     await asyncio.sleep(5)
@@ -273,7 +273,7 @@ async def stubborn() -> str:
     return await step(do, "goes on")
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_body_that_swallows_a_cancel_still_ends_as_cancelled_and_is_undone() -> None:
     run = await stubborn.start()
     await asyncio.sleep(1)
@@ -289,7 +289,7 @@ async def erratic(undoable: bool) -> None:
     await receive(yes)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_diverged_run_undoes_the_matching_steps_and_names_the_rest(cluster: Cluster) -> None:
     run = await erratic.start(False)
     await asyncio.sleep(1)

@@ -113,7 +113,7 @@ async def test_a_retried_step_sends_its_update_once() -> None:
     assert seen[:2] == seen[2:]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_step_continues_from_its_own_progress(cluster: Cluster) -> None:
     await copy.options(id="c").start()
     await until(lambda: "a2" in seen)

@@ -215,7 +215,7 @@ async def test_a_child_ends_before_the_step_that_waits_for_it() -> None:
     assert told == ["fail x"] * 3, "its error is not worth another attempt"
 
 
-@on_cluster(app, nodes=2)
+@on_cluster(app, nodes=2, needs_virtual_time=True)
 async def test_a_run_can_begin_later() -> None:
     began = asyncio.get_running_loop().time()
     later = await checkout.options(id="later", after_s=20).start("tea", 1)

@@ -12,7 +12,7 @@ from core.runs.real_nodes import eventually, results, running, until_status
 from coterie import App, Handle, gather, step
 from coterie._core.ports.context import current
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.end_to_end
 
 
 class Jobs:

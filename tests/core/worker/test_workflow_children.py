@@ -77,7 +77,7 @@ async def auction() -> None:
     await step(bid, timeout_s=60, undo=undo)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_child_has_one_deadline_on_whichever_node(cluster: Cluster) -> None:
     run = await auction.start()
     await asyncio.sleep(50)
@@ -230,7 +230,7 @@ async def changing() -> None:
     await sleep(60)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_keyword_arguments_of_a_step_are_not_options_and_must_not_change() -> None:
     with pytest.raises(Parked, match="'name' is both an option of step and a parameter of greet"):
         await confused()
@@ -305,7 +305,7 @@ async def draw(kind: str) -> int:
 
 
 @pytest.mark.parametrize("kind", CALLABLES)
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_any_callable_can_be_a_step_and_keeps_its_result_type(kind: str) -> None:
     assert (await queue_up(kind), len(told)) == (3, 2)
     assert await draw(kind) == 1
@@ -317,7 +317,7 @@ async def drifting() -> None:
     await sleep(600)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_plain_values_in_a_partial_with_a_client_must_stay_the_same() -> None:
     with pytest.raises(Parked, match="had other arguments"):
         await drifting()

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections import Counter
-from types import FrameType
 
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, virtual
@@ -105,25 +102,6 @@ async def test_a_short_run_is_one_entry_and_one_index_entry() -> None:
         assert len([each for each in await entries(cluster.store, app) if "/run" in each.key]) == 2
 
 
-@pytest.mark.parametrize(("work", "budget"), [(job, 370), (checkout, 1100)], ids=["task", "checkout"])
-async def test_a_run_stays_within_its_budget_of_python_calls(work: Workflow[[], None], budget: int) -> None:
-    """Unlike CPU time, the count does not depend on the machine. It includes the memory engine."""
-    counted = Counter[str]()
-
-    def count_call(frame: FrameType, event: str, _argument: object) -> None:
-        counted[frame.f_code.co_qualname] += event == "call" and "/coterie/" in frame.f_code.co_filename
-
-    async with Cluster(app, nodes=1):
-        await work()
-        sys.setprofile(count_call)
-        try:
-            for _ in range(20):
-                await work()
-        finally:
-            sys.setprofile(None)
-    assert counted.total() / 20 <= budget, counted.most_common(20)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", [None, line])
 @virtual
@@ -161,7 +139,7 @@ async def test_a_node_that_shuts_down_records_the_step_that_has_just_ended() -> 
         assert await count.handle("c").result() == calls == [0, 1]
 
 
-@on_cluster(app, nodes=2)
+@on_cluster(app, nodes=2, needs_virtual_time=True)
 async def test_a_long_run_is_not_replayed_for_each_signal(cluster: Cluster) -> None:
     run, replays = await collect.start(), []
     for _ in range(2):

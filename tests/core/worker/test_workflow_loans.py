@@ -57,7 +57,7 @@ async def visit(hosts: list[str]) -> int:
 
 
 @pytest.mark.parametrize("direct", [True, False])
-@on_cluster(app, nodes=2)
+@on_cluster(app, nodes=2, needs_virtual_time=True)
 async def test_parents_lend_their_queue_slots_to_their_children(cluster: Cluster, *, direct: bool) -> None:
     assert await asyncio.gather(*(crawl(2, direct=direct) for _ in range(3))) == [4, 4, 4]
     assert max(map(len, together)) == 2
@@ -65,14 +65,14 @@ async def test_parents_lend_their_queue_slots_to_their_children(cluster: Cluster
     assert not [each for each in stored if "/slot/" in each.key]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_lent_slot_respects_the_limit_of_each_key() -> None:
     paths = (["a", "a", "c"], ["b", "d", "c", "c"])
     assert await asyncio.gather(*(visit.options(key=path[0]).run(path) for path in paths)) == [3, 4]
     assert all(len(set(hosts)) == len(hosts) for hosts in together)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_lent_slot_counts_against_the_limit_once_its_lender_is_gone(cluster: Cluster) -> None:
     parents = [await crawl.start(1) for _ in range(2)]
     await until(lambda: len(at_work) == 2)
@@ -84,7 +84,7 @@ async def test_a_lent_slot_counts_against_the_limit_once_its_lender_is_gone(clus
     assert max(map(len, together)) == 2
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_slot_lending_continues_after_a_crash(cluster: Cluster) -> None:
     for id_ in "ab":
         await crawl.options(id=id_).start(2)

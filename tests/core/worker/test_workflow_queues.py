@@ -81,7 +81,7 @@ async def stamp(page: int) -> None:
     await step(note_time, page)
 
 
-@on_cluster(app, nodes=3)
+@on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_a_queue_runs_no_more_than_its_slots_and_a_dead_node_keeps_none(cluster: Cluster) -> None:
     runs = await print_page.start_many([(page,) for page in range(60)], id=str, queue=printers)
     again = await print_page.start_many([(page,) for page in range(60)], id=str, queue=printers)
@@ -119,7 +119,7 @@ async def test_a_parked_or_cancelled_run_frees_its_slot() -> None:
         await later.result()
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_highest_priority_goes_first_and_equal_ones_in_their_order() -> None:
     gate = await wait_long.options(id="gate", queue=single).start("gate")
     await _began("gate")
@@ -180,7 +180,7 @@ async def test_runs_that_no_node_knows_any_more_do_not_hold_up_the_others(
 
 
 @pytest.mark.slow
-@on_cluster(app, nodes=3)
+@on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_all_nodes_take_part_in_a_queue(cluster: Cluster) -> None:
     runs = await print_page.start_many([(page,) for page in range(200)], id=str, queue=printers)
     await asyncio.gather(*(run.result() for run in runs))
@@ -188,7 +188,7 @@ async def test_all_nodes_take_part_in_a_queue(cluster: Cluster) -> None:
     assert {each.node for each in shown} == {node.name for node in cluster.nodes}
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_keys_of_a_queue_take_turns() -> None:
     for customer, count in (("ada", 4), ("bob", 2), ("eve", 1)):
         for number in range(count):
@@ -212,7 +212,7 @@ async def test_no_more_runs_begin_than_the_rate_allows() -> None:
             assert more <= 20 + 20 * (last - first + 0.05)
 
 
-@on_cluster(app, nodes=2)
+@on_cluster(app, nodes=2, needs_virtual_time=True)
 async def test_a_debounced_run_has_the_last_arguments_and_begins_once_it_is_left_alone() -> None:
     runs = [await print_page.options(id="book", debounce_s=0.3).start(page) for page in range(5)]
     assert len({run.path for run in runs}) == 1
@@ -225,7 +225,7 @@ async def test_a_debounced_run_has_the_last_arguments_and_begins_once_it_is_left
     assert await (await print_page.options(id="book", debounce_s=0.01, queue=printers).start(7)).result() == 7
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_debouncing_ends_after_the_maximum_delay() -> None:
     first = await print_page.options(id="book", debounce_s=0.2, longest_s=0.5).start(0)
     async with asyncio.timeout(30):
@@ -237,7 +237,7 @@ async def test_debouncing_ends_after_the_maximum_delay() -> None:
     assert await first.result() == 1
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_retried_run_waits_for_a_slot_again() -> None:
     await wait_long.options(id="gate", queue=single).start("gate")
     await _began("gate")

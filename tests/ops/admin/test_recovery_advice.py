@@ -124,7 +124,7 @@ async def export(cluster: Cluster, path: str) -> RecordedRun:
     return msgspec.json.decode(msgspec.json.encode(recorded), type=RecordedRun)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_retry_is_advised_for_parked_retrying_and_failed_runs(cluster: Cluster) -> None:
     for name, status in {"parked": "parked", "retrying_task": "retrying", "failing_task": "failed"}.items():
         shown = await start_and_show(cluster, name)
@@ -133,13 +133,13 @@ async def test_retry_is_advised_for_parked_retrying_and_failed_runs(cluster: Clu
         assert "repeats its effects" not in shown.choices[0].effect
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_advice_says_that_a_repeatable_task_repeats_its_effects(cluster: Cluster) -> None:
     shown = await start_and_show(cluster, "repeatable_task")
     assert "repeats its effects" in shown.choices[0].effect
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_fork_is_advised_with_the_reason_if_retry_would_refuse(cluster: Cluster) -> None:
     shown = await start_and_show(cluster, "saga")
     assert [each.action for each in shown.choices] == ["fork"]
@@ -148,13 +148,13 @@ async def test_fork_is_advised_with_the_reason_if_retry_would_refuse(cluster: Cl
     assert forked.changed == ["saga/1.fork"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_refusal_names_the_command_that_helps(cluster: Cluster) -> None:
     shown = await start_and_show(cluster, "cleaning")
     assert "`fork` from the failed step" in shown.retry_refusal
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_running_run_shows_why_its_step_waits(cluster: Cluster) -> None:
     shown = await start_and_show(cluster, "backing_off")
     assert shown.status == "running"
@@ -163,7 +163,7 @@ async def test_a_running_run_shows_why_its_step_waits(cluster: Cluster) -> None:
     assert [each.action for each in shown.choices] == ["retry"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_step_that_a_retry_will_reuse_is_shown_as_done(cluster: Cluster) -> None:
     await start_and_show(cluster, "branching")
     await branching.handle("1").retry()
@@ -174,7 +174,7 @@ async def test_a_step_that_a_retry_will_reuse_is_shown_as_done(cluster: Cluster)
     }
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_an_export_omits_the_archive_of_a_failed_step(cluster: Cluster) -> None:
     await start_and_show(cluster, "branching")
     failed = await export(cluster, "branching/1")
@@ -216,14 +216,14 @@ async def test_a_bulk_retry_skips_a_run_that_has_failed_again_meanwhile(cluster:
     assert calls["mail"] == 2 * len(runs)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_run_that_is_named_twice_is_retried_once(cluster: Cluster) -> None:
     shown = await start_and_show(cluster, "failing_task")
     outcome = await retry_runs(cluster.nodes[0].runtime, (shown.run, shown.run))
     assert outcome.changed + outcome.left == [shown.run]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_parked_tick_repeats_its_effects_only_with_restart(cluster: Cluster) -> None:
     runtime = cluster.nodes[0].runtime
     await leap_day.trigger()

@@ -55,7 +55,7 @@ async def listed(cluster: Cluster, queue: str = "") -> dict[str, RunSummary]:
     return {each.run: each for each in found.runs}
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_queue_shows_its_oldest_run_even_if_that_is_not_the_next_one(cluster: Cluster) -> None:
     for id_ in "ab":
         await load.options(id=id_).start(1000)
@@ -76,7 +76,7 @@ async def test_a_queue_shows_its_oldest_run_even_if_that_is_not_the_next_one(clu
     assert not any(counts["send"].values())
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_queue_that_is_too_long_to_read_is_still_counted_exactly(cluster: Cluster) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("coterie._ops.admin.queues._FRONT", 3)
@@ -87,7 +87,7 @@ async def test_a_queue_that_is_too_long_to_read_is_still_counted_exactly(cluster
     assert (full.waiting, full.running) == (5, 2)
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_attempts_are_shown_while_they_last_and_the_error_keeps_its_type(cluster: Cluster) -> None:
     run = await send.options(id="1").start()
     await asyncio.sleep(150)
@@ -100,7 +100,7 @@ async def test_attempts_are_shown_while_they_last_and_the_error_keeps_its_type(c
     assert (await show_run(cluster.nodes[0].runtime, "send/1")).story == "has failed: KeyError: 'SMTP_HOST'"
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_children_and_waits_do_not_count_as_attempts(cluster: Cluster) -> None:
     await parent.options(id="1").start()
     await asyncio.sleep(100)

@@ -77,7 +77,7 @@ async def findings_about_runs(cluster: Cluster) -> list[Finding]:
     return [each for each in report.findings if each.area == "workflows"]
 
 
-@on_cluster(release(OldUser))
+@on_cluster(release(OldUser), needs_virtual_time=True)
 async def test_the_doctor_names_the_field_and_a_command_that_helps(cluster: Cluster) -> None:
     await cluster.app.declared(Workflow)["greet"].options(id="1", after_s=100).start(OldUser("ada", "555"))
     await deploy(cluster, release(NewUser))

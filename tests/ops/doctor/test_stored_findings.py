@@ -30,7 +30,7 @@ async def checks(cluster: Cluster) -> list[str]:
     return [each.check for each in report.findings if each.area == "workflows"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_failure_outlives_its_node_until_it_is_old(cluster: Cluster) -> None:
     await bill.start()
     await asyncio.sleep(1)
@@ -42,7 +42,7 @@ async def test_a_failure_outlives_its_node_until_it_is_old(cluster: Cluster) -> 
     assert await checks(cluster) == []
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_queue_that_an_operator_has_slowed_or_paused_is_not_stalled(cluster: Cluster) -> None:
     runtime = cluster.nodes[0].runtime
     await set_queue(runtime, "mail", per_s=0.001)
@@ -58,7 +58,7 @@ async def test_a_queue_that_an_operator_has_slowed_or_paused_is_not_stalled(clus
     assert await checks(cluster) == ["all_paused", "queue_paused"]
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_duration_of_a_run_excludes_its_time_in_the_queue(cluster: Cluster) -> None:
     await asyncio.gather(send(), send(), send())
     await asyncio.sleep(1)

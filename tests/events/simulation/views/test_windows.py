@@ -59,7 +59,7 @@ async def dead_letters() -> list[str]:
     return errors
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_the_last_window_closes_and_all_state_expires(cluster: Cluster) -> None:
     key = window.key("ada", NOON)
     await click("ada", 0, 1)

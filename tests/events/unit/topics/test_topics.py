@@ -104,7 +104,7 @@ async def test_each_group_gets_each_event_in_the_order_of_its_key() -> None:
 
 
 @pytest.mark.slow
-@on_cluster(app, nodes=3)
+@on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_partitions_move_when_nodes_come_and_go(cluster: Cluster) -> None:
     async def publish(first: int) -> None:
         for number in range(first, first + 20):
@@ -159,7 +159,7 @@ async def test_each_dead_letter_is_read() -> None:
     assert skus == ["tea", "tea", "cup"]
 
 
-@on_cluster(app, nodes=3)
+@on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_an_outage_does_not_count_as_an_attempt() -> None:
     away.append(True)
     await orders.publish(Order("tea", 0))
@@ -172,7 +172,7 @@ async def test_an_outage_does_not_count_as_an_attempt() -> None:
     await until(met)
 
 
-@on_cluster(app, nodes=3)
+@on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_publish_deduplicates_by_id_and_can_delay_an_event() -> None:
     began = datetime.now(UTC)
     await asyncio.gather(*(alerts.publish("once", id="1") for _ in range(5)))
@@ -189,7 +189,7 @@ async def test_publish_deduplicates_by_id_and_can_delay_an_event() -> None:
         await alerts.publish("never", after_s=-1)
 
 
-@on_cluster(app, nodes=3)
+@on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_a_reader_can_start_at_the_earliest_the_latest_or_a_given_time() -> None:
     await orders.publish_many(Order("tea", number) for number in range(5))
     moment = datetime.now(UTC)

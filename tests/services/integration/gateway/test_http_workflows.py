@@ -142,7 +142,7 @@ TEA = {"order": {"sku": "tea"}}
 OF_A_RUN = ("status", "follow", "result", "cancel", "query/progress", "follow/progress")
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_client_starts_signals_and_follows_a_run(cluster: Cluster) -> None:
     ada = await client(cluster, "user:ada")
     run = await ada.ok("checkout/start", arguments={**TEA, "id": "!"})
@@ -166,7 +166,7 @@ async def test_a_client_starts_signals_and_follows_a_run(cluster: Cluster) -> No
     assert await ada.refused("checkout/signal/address", **run, value="late") == 409
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_start_can_be_repeated(cluster: Cluster) -> None:
     ada, bob = await client(cluster, "user:ada"), await client(cluster, "user:bob")
     by_key = await ada.ok("checkout/start", "k", arguments=TEA)
@@ -184,7 +184,7 @@ async def test_a_start_can_be_repeated(cluster: Cluster) -> None:
     assert len(await checkout.find()) == 3
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_an_update_is_answered_once_and_a_run_is_cancelled(cluster: Cluster) -> None:
     anybody = await client(cluster)
     run = await anybody.ok("waiter/start", arguments={})
@@ -199,7 +199,7 @@ async def test_an_update_is_answered_once_and_a_run_is_cancelled(cluster: Cluste
 
 @pytest.mark.slow
 @pytest.mark.in_ci
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_only_listed_and_permitted_operations_are_reachable(cluster: Cluster) -> None:
     ada, clerk = await client(cluster, "user:ada"), await client(cluster, "service:clerk")
     stranger, other = await client(cluster), await client(cluster, "service:other")
@@ -244,7 +244,7 @@ async def test_a_start_uses_the_latest_version(cluster: Cluster) -> None:
     assert (await ada.ok("note/follow", id="7"))["id"] == "7"
 
 
-@on_cluster(app)
+@on_cluster(app, needs_virtual_time=True)
 async def test_a_client_learns_only_of_declared_errors(cluster: Cluster) -> None:
     ada = await client(cluster, "user:ada")
     ada.web.headers["Coterie-Timeout"] = "300"
