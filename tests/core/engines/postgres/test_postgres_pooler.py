@@ -11,9 +11,12 @@ import pytest
 from core.runs.real_nodes import running
 from lab.servers.pooler import Pooler
 from postgres_tools import engine_at
+from servers import shared
 
 from coterie import App
+from coterie._core.engines.postgres.participant import PostgresParticipant
 from coterie._core.ports.log import Record
+from coterie._core.system import SystemEntropy
 
 pytestmark = pytest.mark.servers("postgres", "pgbouncer")
 
@@ -57,3 +60,15 @@ async def test_the_engine_changes_no_setting_of_a_pooled_session() -> None:
         await use_every_part_of_the_engine(url)
         assert "SET client_encoding" not in server.members[0].log.read_text()
         assert changed_settings(url) == set()
+
+
+async def test_a_participant_of_two_phase_commit_resets_no_pooled_session() -> None:
+    async with Pooler(shared("postgres").addresses[0], size=1) as pooler:
+        url = f"postgresql://postgres@{pooler.address}/coterie"
+        with psycopg.connect(url, autocommit=True) as application:
+            application.execute("SET statement_timeout = '77s'")
+            participant = PostgresParticipant(url, entropy=SystemEntropy())
+            branch = await participant.begin()
+            await branch.close()
+            await participant.close()
+            assert application.execute("SHOW statement_timeout").fetchone() == ("77s",)

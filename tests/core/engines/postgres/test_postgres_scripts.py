@@ -9,7 +9,8 @@ from pathlib import Path
 
 import lab
 import pytest
-from core.runs.real_nodes import running
+from core.runs.real_nodes import query, running
+from servers import fresh_name
 
 from coterie import App
 from coterie._core.engines import postgres
@@ -19,6 +20,7 @@ from coterie._core.engines.postgres.scripts import in_schema, read_routines
 from coterie._core.ports.run_table import RunColumns
 
 FOLDER = Path(postgres.__file__).with_name("sql")
+OBJECTS = ("SCHEMA", "ALL TABLES IN SCHEMA", "ALL SEQUENCES IN SCHEMA", "ALL ROUTINES IN SCHEMA")
 
 app = App("shop")
 
@@ -43,6 +45,25 @@ async def test_a_schema_that_psql_has_loaded_is_current_and_runs_tasks() -> None
         assert not plan.sql
         async with running(app, server.url):
             assert await double(21) == 42
+
+
+@pytest.mark.servers("postgres")
+async def test_a_migration_lets_the_role_of_the_nodes_call_new_routines(postgres_url: str) -> None:
+    role = fresh_name("nodes")
+    schema = postgres_url.partition("?schema=")[2]
+    async with app.connect(postgres_url):
+        pass
+    for statement in (
+        f"CREATE ROLE {role} LOGIN",
+        *(f"GRANT ALL ON {objects} {schema} TO {role}" for objects in OBJECTS),
+        "REVOKE EXECUTE ON FUNCTION record_answer FROM PUBLIC",
+        f"REVOKE EXECUTE ON FUNCTION record_answer FROM {role}",
+        "UPDATE meta SET routines = 1",
+    ):
+        await query(postgres_url, statement)
+    await PostgresMigrations(postgres_url).apply()
+    async with running(app, postgres_url.replace("postgres@", f"{role}@")):
+        assert await double(21) == 42
 
 
 def test_only_the_name_of_the_schema_is_replaced() -> None:

@@ -49,7 +49,20 @@ DO $check$ DECLARE v_routine regprocedure; BEGIN
   END LOOP;
 END $check$;
 """
-_ROUTINE_NAME = re.compile(r"CREATE OR REPLACE \w+ coterie\.(\w+)")
+# Some databases do not give EXECUTE to PUBLIC, so nodes could not call a new routine. Routines run with the
+# privileges of their caller, so this lets no role do more than it could before.
+_GRANT_ROUTINES = """
+DO $grant$ DECLARE v record; BEGIN
+  FOR v IN SELECT routine.oid::regprocedure AS routine, grantee::regrole AS role
+      FROM pg_proc routine, pg_class kv, aclexplode(kv.relacl)
+      WHERE pronamespace = 'coterie'::regnamespace AND proname = ANY (string_to_array('{names}', ' '))
+        AND kv.oid = 'coterie.kv'::regclass AND privilege_type = 'UPDATE' AND grantee <> 0
+        AND NOT has_function_privilege(grantee, routine.oid, 'EXECUTE') LOOP
+    EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', v.routine, v.role);
+  END LOOP;
+END $grant$;
+"""
+_ROUTINE = re.compile(r"^CREATE (FUNCTION|PROCEDURE) coterie\.(\w+)", re.MULTILINE)
 _LOCK_TIMEOUT = "SET LOCAL lock_timeout = '10s';\n"
 
 
@@ -90,14 +103,15 @@ class PostgresMigrations:
         changes_format = bool(statements)
         await check_sequences(self._config, connection.fetch, in_all_rows=changes_format)
         routines = read_routines()
+        names = " ".join(name for _, name in _ROUTINE.findall(routines))
         if changes_format:
-            names = " ".join(_ROUTINE_NAME.findall(routines))
             statements.insert(0, _BEFORE_MIGRATING.replace("{names}", names))
         elif meta["routines"] < ROUTINES_REVISION:
             descriptions.append(f"routines {ROUTINES_REVISION}: stored procedures are replaced")
         else:
             return SchemaPlan()
-        statements.append(routines)
+        statements.append(_ROUTINE.sub(r"CREATE OR REPLACE \1 coterie.\2", routines))
+        statements.append(_GRANT_ROUTINES.replace("{names}", names))
         statements.append(f"UPDATE coterie.meta SET format = {FORMAT}, routines = {ROUTINES_REVISION};")
         sql = in_schema("".join([_LOCK_TIMEOUT, *statements]), schema)
         return SchemaPlan(tuple(descriptions), sql, changes_format=changes_format)

@@ -137,7 +137,7 @@ class PostgresParticipant:
         config = self._config
         if self._pool is None:
             self._pool = asyncpg.create_pool(
-                min_size=0, max_size=_MAX_CONNECTIONS, init=set_up, **connect_options(config)
+                min_size=0, max_size=_MAX_CONNECTIONS, init=set_up, reset=_reset, **connect_options(config)
             )
         with connect_errors(config):
             await self._pool
@@ -195,3 +195,9 @@ class PostgresParticipant:
         if self._pool is not None:
             self._pool.terminate()
         await asyncio.sleep(0)  # asyncio finishes closing transports in the next event loop iteration.
+
+
+async def _reset(connection: Any) -> None:
+    """Reset a released connection. Behind a pooler, `RESET ALL` would reach a session of the application."""
+    if not connection.is_pooled:
+        await connection.reset()

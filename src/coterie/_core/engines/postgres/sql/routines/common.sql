@@ -8,7 +8,7 @@
 
 
 -- Applies the settings that every writing routine needs. They last only until the end of the transaction.
-CREATE OR REPLACE FUNCTION coterie.configure_transaction() RETURNS void LANGUAGE plpgsql AS $body$
+CREATE FUNCTION coterie.configure_transaction() RETURNS void LANGUAGE plpgsql AS $body$
 DECLARE
   v_ignored text;  -- An assignment is cheaper than PERFORM.
 BEGIN
@@ -30,7 +30,7 @@ END $body$;
 
 
 -- Returns the id of an advisory lock. A hash collision is harmless: two commits merely wait for each other.
-CREATE OR REPLACE FUNCTION coterie.lock_id(p_kind text, p_name text) RETURNS bigint
+CREATE FUNCTION coterie.lock_id(p_kind text, p_name text) RETURNS bigint
 LANGUAGE sql IMMUTABLE AS $body$
   SELECT hashtextextended('coterie' || p_kind || p_name, 7)
 $body$;
@@ -39,7 +39,7 @@ $body$;
 -- The last step of every batch, which makes it apply exactly once. Each batch has a number within its
 -- session, under which this records its response. If the response is lost and the batch is resent, it finds
 -- its number taken and rolls back with SQLSTATE CT001. The client then reads the recorded response.
-CREATE OR REPLACE FUNCTION coterie.record_answer(
+CREATE FUNCTION coterie.record_answer(
   p_session text, p_batch bigint, p_codes bigint[], p_numbers bigint[]
 ) RETURNS void LANGUAGE plpgsql AS $body$
 BEGIN
@@ -54,7 +54,7 @@ END $body$;
 
 -- Deletes a session, and all abandoned ones. It deletes their responses explicitly, because a foreign key
 -- would make each batch 20% more expensive.
-CREATE OR REPLACE FUNCTION coterie.end_session(p_id text) RETURNS void LANGUAGE plpgsql AS $body$
+CREATE FUNCTION coterie.end_session(p_id text) RETURNS void LANGUAGE plpgsql AS $body$
 DECLARE
   v_id text;
 BEGIN

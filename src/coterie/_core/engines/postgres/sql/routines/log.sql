@@ -4,7 +4,7 @@
 -- Appends records to several partitions. A "place" is a partition together with the number of records to
 -- append to it. The response for each place is the offset of its first record. If the partition does not
 -- exist, the response is code 1 and the topic's number of partitions.
-CREATE OR REPLACE PROCEDURE coterie.append(
+CREATE PROCEDURE coterie.append(
   p_session text, p_batch bigint,
   p_topics text[], p_partitions int[], p_counts bigint[],
   p_places int[], p_ordinals bigint[], p_records bytea[],
@@ -49,7 +49,7 @@ END $body$;
 
 
 -- `append` for a single partition, with the same response.
-CREATE OR REPLACE PROCEDURE coterie.append_here(
+CREATE PROCEDURE coterie.append_here(
   p_session text, p_batch bigint,
   p_topic text, p_partition int, p_records bytea[],
   INOUT o_codes bigint[], INOUT o_numbers bigint[]
@@ -85,7 +85,7 @@ END $body$;
 
 
 -- Creates a topic unless it exists, and returns its number of partitions.
-CREATE OR REPLACE FUNCTION coterie.create_topic(p_name text, p_partitions int) RETURNS int
+CREATE FUNCTION coterie.create_topic(p_name text, p_partitions int) RETURNS int
 LANGUAGE plpgsql AS $body$
 DECLARE
   v_topic record;
@@ -102,7 +102,7 @@ BEGIN
 END $body$;
 
 
-CREATE OR REPLACE PROCEDURE coterie.delete_topic(p_name text) LANGUAGE plpgsql AS $body$
+CREATE PROCEDURE coterie.delete_topic(p_name text) LANGUAGE plpgsql AS $body$
 DECLARE
   v_topic bigint;
 BEGIN
@@ -122,7 +122,7 @@ END $body$;
 
 -- Deletes a partition's records before an offset, and returns 0. It returns -1 if the topic does not exist,
 -- and the topic's number of partitions if the partition does not.
-CREATE OR REPLACE FUNCTION coterie.trim_topic(p_name text, p_partition int, p_before bigint) RETURNS int
+CREATE FUNCTION coterie.trim_topic(p_name text, p_partition int, p_before bigint) RETURNS int
 LANGUAGE plpgsql AS $body$
 DECLARE
   v_topic record;

@@ -11,7 +11,7 @@
 -- Inserts runs. The application calls this in its own transaction: see sql/direct_starts.py. It takes no lock
 -- that a node needs. It returns NULL, and inserts nothing, unless this engine is the one that drains the
 -- app's outbox. Otherwise it returns whether it has sent a hint.
-CREATE OR REPLACE FUNCTION coterie.insert_runs(p_app text, p_engine_id text, p_runs text) RETURNS boolean
+CREATE FUNCTION coterie.insert_runs(p_app text, p_engine_id text, p_runs text) RETURNS boolean
 LANGUAGE plpgsql AS $body$
 DECLARE
   -- For `has_open_inserts`, which holds this lock only for an instant.
@@ -49,7 +49,7 @@ END $body$;
 
 
 -- Returns whether a transaction that has called `insert_runs` is still open.
-CREATE OR REPLACE FUNCTION coterie.has_open_inserts() RETURNS boolean LANGUAGE plpgsql AS $body$
+CREATE FUNCTION coterie.has_open_inserts() RETURNS boolean LANGUAGE plpgsql AS $body$
 BEGIN
   IF pg_try_advisory_xact_lock(coterie.lock_id('inserting', '')) THEN
     RAISE 'release the lock' USING ERRCODE = 'CT002';
@@ -62,7 +62,7 @@ END $body$;
 
 -- A node that inserted the key of an uncommitted row would wait for the application's transaction. Only an
 -- INSERT can notice such a row. So while any are possible, a node first tries one, and rolls it back.
-CREATE OR REPLACE FUNCTION coterie.is_key_taken(p_key text) RETURNS boolean
+CREATE FUNCTION coterie.is_key_taken(p_key text) RETURNS boolean
 LANGUAGE plpgsql SET lock_timeout = '2ms' AS $body$
 BEGIN
   INSERT INTO coterie.run_rows (key, record, version, lease, app, task, task_version, id, status)
@@ -76,7 +76,7 @@ END $body$;
 
 -- Returns the groups that have queued runs. It needs one index lookup for each group, however many runs it
 -- has.
-CREATE OR REPLACE FUNCTION coterie.run_groups(p_app text) RETURNS text[] LANGUAGE plpgsql STABLE
+CREATE FUNCTION coterie.run_groups(p_app text) RETURNS text[] LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $body$
 DECLARE
   v_groups text[] := '{}';
@@ -99,7 +99,7 @@ END $body$;
 -- io_room       says how many more runs each of the node's pools can take.
 -- io_last       has, for each rank, the key that was served last.
 -- o_was_locked  says that a run was skipped because a commit holds its lock.
-CREATE OR REPLACE FUNCTION coterie.choose_runs(
+CREATE FUNCTION coterie.choose_runs(
   p_app text, p_now float8, p_queue jsonb, p_groups text[], p_most int,
   INOUT io_room jsonb, INOUT io_last jsonb, OUT o_keys text[], OUT o_was_locked boolean
 ) LANGUAGE plpgsql AS $body$
@@ -182,7 +182,7 @@ END $body$;
 
 -- The algorithm of `grant_units` in kernel/rate.py. It lowers `io_most` to what the rate allows, and then
 -- says when one more run may begin.
-CREATE OR REPLACE FUNCTION coterie.limit_rate(
+CREATE FUNCTION coterie.limit_rate(
   p_interval_s float8, p_burst int, INOUT io_due float8, INOUT io_most int, OUT o_next_unit_s float8
 ) LANGUAGE plpgsql AS $body$
 DECLARE
@@ -198,7 +198,7 @@ END $body$;
 
 
 -- Claims queued runs for a node. `p_claim` is a `Claim` of ports/run_table.py.
-CREATE OR REPLACE FUNCTION coterie.claim_runs(p_claim jsonb) RETURNS json LANGUAGE plpgsql
+CREATE FUNCTION coterie.claim_runs(p_claim jsonb) RETURNS json LANGUAGE plpgsql
 SET enable_bitmapscan = off SET enable_sort = off AS $body$
 DECLARE
   v_limits CONSTANT text[] := '{concurrency, per_key, interval_s}';
@@ -309,7 +309,7 @@ END $body$;
 -- `apply` for a batch that only replaces one run's record, as the end of a task does at an ordinary rate. If
 -- anything is in the way, it reports that it could not get its locks, and `apply` then finds out what.
 -- `p_absent` are keys that must not exist, such as the run's mailbox.
-CREATE OR REPLACE PROCEDURE coterie.update_run(
+CREATE PROCEDURE coterie.update_run(
   p_session text, p_batch bigint,
   p_key text, p_version bigint, p_value bytea, p_lease bigint, p_columns text, p_absent text[],
   INOUT o_codes bigint[], INOUT o_numbers bigint[], INOUT o_logged text[], INOUT o_claims text[]

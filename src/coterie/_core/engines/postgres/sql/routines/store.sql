@@ -12,18 +12,18 @@
 
 -- Returns the number that stands for a kind of condition in a batch. The planner replaces each call with a
 -- constant. Granting and renewing a lease are also encoded as conditions.
-CREATE OR REPLACE FUNCTION coterie.kind(p_name text) RETURNS int LANGUAGE sql IMMUTABLE AS $body$
+CREATE FUNCTION coterie.kind(p_name text) RETURNS int LANGUAGE sql IMMUTABLE AS $body$
   SELECT array_position('{check, fence, range, alive, grant, renew}', p_name) - 1
 $body$;
 
 
-CREATE OR REPLACE FUNCTION coterie.group_of(p_key text) RETURNS text LANGUAGE sql IMMUTABLE AS $body$
+CREATE FUNCTION coterie.group_of(p_key text) RETURNS text LANGUAGE sql IMMUTABLE AS $body$
   SELECT split_part(p_key, '/', 1) || '/' || split_part(p_key, '/', 2) || '/' || split_part(p_key, '/', 3)
 $body$;
 
 
 -- Returns the locks that a write needs: the first one exclusively, and the other two in shared mode.
-CREATE OR REPLACE FUNCTION coterie.locks_of_write(p_key text) RETURNS bigint[]
+CREATE FUNCTION coterie.locks_of_write(p_key text) RETURNS bigint[]
 LANGUAGE sql IMMUTABLE AS $body$
   SELECT ARRAY[
     coterie.lock_id('key', p_key),
@@ -34,7 +34,7 @@ $body$;
 
 
 -- Returns the locks that each operation of a batch needs. The parameters are those of `apply`.
-CREATE OR REPLACE FUNCTION coterie.locks_of_batch(
+CREATE FUNCTION coterie.locks_of_batch(
   c_op int[], c_kind int[], c_name text[], c_number bigint[], w_op int[], w_key text[]
 ) RETURNS TABLE (op int, id bigint, exclusive boolean) LANGUAGE sql STABLE AS $body$
   SELECT op,
@@ -60,7 +60,7 @@ $body$;
 
 
 -- Waits for locks, in a fixed order to avoid deadlocks.
-CREATE OR REPLACE FUNCTION coterie.take(p_ids bigint[], p_exclusive boolean[]) RETURNS void
+CREATE FUNCTION coterie.take(p_ids bigint[], p_exclusive boolean[]) RETURNS void
 LANGUAGE plpgsql AS $body$
 DECLARE
   v_lock record;
@@ -80,7 +80,7 @@ END $body$;
 
 -- Returns the earliest end of a lease after an outage. The 60 and the 2 seconds are GRACE_S and RECONNECT_S
 -- in engines/common/commits.py.
-CREATE OR REPLACE FUNCTION coterie.end_after_outage(p_ttl_us bigint) RETURNS timestamptz
+CREATE FUNCTION coterie.end_after_outage(p_ttl_us bigint) RETURNS timestamptz
 LANGUAGE sql AS $body$
   SELECT clock_timestamp() + (least(p_ttl_us / 1e6, 60) + 2) * interval '1 s'
 $body$;
@@ -89,7 +89,7 @@ $body$;
 -- No client can renew a lease while the server is down. So any code that decides whether a lease has expired
 -- calls this first, before it takes a lock. After a restart or a promotion, one caller extends the leases and
 -- gets true, while the other callers wait.
-CREATE OR REPLACE FUNCTION coterie.resume() RETURNS boolean LANGUAGE plpgsql AS $body$
+CREATE FUNCTION coterie.resume() RETURNS boolean LANGUAGE plpgsql AS $body$
 BEGIN
   IF EXISTS (SELECT FROM coterie.started WHERE at = pg_postmaster_start_time()) THEN
     RETURN false;
@@ -124,7 +124,7 @@ END $body$;
 -- o_numbers  has the version, the id of the granted lease, or the value that the failed condition found.
 -- o_logged   lists the keys whose changes were logged because a client has subscribed to them.
 -- o_claims   are the results of the claims.
-CREATE OR REPLACE PROCEDURE coterie.apply(
+CREATE PROCEDURE coterie.apply(
   p_session text, p_batch bigint, p_wait boolean, p_relaxed boolean, p_ends int[],
   c_op int[], c_kind int[], c_name text[], c_number bigint[], c_end text[],
   w_op int[], w_key text[], w_value bytea[], w_lease bigint[], w_row text[], p_claims text[],
@@ -325,7 +325,7 @@ END $body$;
 
 
 -- `apply` for a batch that has only claims, as on a node that was idle.
-CREATE OR REPLACE PROCEDURE coterie.apply_claims(
+CREATE PROCEDURE coterie.apply_claims(
   p_session text, p_batch bigint, p_relaxed boolean, p_claims text[],
   INOUT o_codes bigint[], INOUT o_numbers bigint[], INOUT o_logged text[], INOUT o_claims text[]
 ) LANGUAGE plpgsql AS $body$
@@ -354,7 +354,7 @@ END $body$;
 
 
 -- Runs one commit inside an application's transaction: see hosting.py.
-CREATE OR REPLACE FUNCTION coterie.apply_within(
+CREATE FUNCTION coterie.apply_within(
   p_session text, p_batch bigint, p_wait boolean, p_relaxed boolean, p_ends int[],
   c_op int[], c_kind int[], c_name text[], c_number bigint[], c_end text[],
   w_op int[], w_key text[], w_value bytea[], w_lease bigint[], w_row text[], p_claims text[]
@@ -379,7 +379,7 @@ END $body$;
 
 
 -- Makes commits log their changes under a prefix, for some seconds.
-CREATE OR REPLACE PROCEDURE coterie.subscribe(p_prefix text, p_seconds float) LANGUAGE plpgsql AS $body$
+CREATE PROCEDURE coterie.subscribe(p_prefix text, p_seconds float) LANGUAGE plpgsql AS $body$
 BEGIN
   IF current_setting('transaction_isolation') <> 'read committed' THEN
     COMMIT;
@@ -400,7 +400,7 @@ END $body$;
 
 
 -- Deletes a lease and its entries. With `p_due`, it does so only if the lease has not been renewed.
-CREATE OR REPLACE PROCEDURE coterie.end_lease(p_lease bigint, p_due boolean) LANGUAGE plpgsql AS $body$
+CREATE PROCEDURE coterie.end_lease(p_lease bigint, p_due boolean) LANGUAGE plpgsql AS $body$
 DECLARE
   v_keys text[];
   v_version bigint;
