@@ -59,9 +59,13 @@ class Table:
     async def claim_as_rival(self, claim: Claim) -> None:
         await self.as_rival("SELECT coterie.claim_runs($1::text::jsonb)", msgspec.json.encode(claim).decode())
 
-    async def is_waiting_for_the_rival(self) -> bool:
-        waiting = "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
-        return bool(await self.as_rival(waiting))
+    async def wait_until_blocked_or_done(self, work: asyncio.Future[Any]) -> None:
+        blocked = "SELECT count(*) FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+
+        async def has_reached_the_server() -> bool:
+            return work.done() or bool(await self.as_rival(blocked))
+
+        await eventually(has_reached_the_server)
 
 
 @pytest.fixture
@@ -101,11 +105,7 @@ async def test_a_limit_counts_the_slots_of_an_uncommitted_claim(table: Table, li
     await table.queue("b")
     await table.claim_as_rival(request("rival", most=1, **{limit: 1}))
     claiming = asyncio.create_task(table.claim(request("one", **{limit: 1})))
-
-    async def has_reached_the_server() -> bool:
-        return claiming.done() or await table.is_waiting_for_the_rival()
-
-    await eventually(has_reached_the_server)
+    await table.wait_until_blocked_or_done(claiming)
     await table.rival.execute("COMMIT")
     assert await claiming == []
 
@@ -142,12 +142,46 @@ async def test_a_claim_fences_off_a_write_that_was_decided_before_it(table: Tabl
 
 
 @pytest.mark.parametrize("put", [Put, JournalPut])
-async def test_each_write_of_a_run_fences_off_the_next_one_from_that_version(table: Table, put: Any) -> None:
+@pytest.mark.parametrize("more", [(), (Put("shop/map/stock", b""),)], ids=["alone", "with another key"])
+async def test_each_write_of_a_run_fences_off_the_next_one_from_that_version(
+    table: Table, put: Any, more: tuple[Put, ...]
+) -> None:
     fence = (Check(key_of("a"), await table.queue("a")),)
-    commit = Commit((put(key_of("a"), table.record("a", attempts=1)), Put("shop/map/stock", b"")), (), fence)
+    commit = Commit((put(key_of("a"), table.record("a", attempts=1)), *more), (), fence)
     await table.engine.store.commit(commit)
     with pytest.raises(Conflict):
         await table.engine.store.commit(commit)
+
+
+@pytest.mark.parametrize("locked", [key_of("a"), MAILBOX], ids=["record", "mailbox"])
+async def test_the_end_of_a_run_waits_for_a_commit_that_has_locked_what_it_checks(
+    table: Table, locked: str
+) -> None:
+    checks = (Check(key_of("a"), await table.queue("a")), Check(MAILBOX, ABSENT))
+    await table.as_rival("SELECT pg_advisory_xact_lock(coterie.lock_id('key', $1))", locked)
+    commit = Commit((Put(key_of("a"), table.record("a", status="done")),), (), checks)
+    writing = asyncio.ensure_future(table.engine.store.commit(commit))
+    await table.wait_until_blocked_or_done(writing)
+    assert not writing.done()
+    await table.rival.execute("COMMIT")
+    await writing
+
+
+async def test_a_claimed_run_is_due_at_its_deadline(table: Table) -> None:
+    await table.queue("a", due_at=NOW + 1, deadline=NOW + 60)
+    result = await table.engine.run_table.claim(request("one"))()
+    assert result.next_due_at == NOW + 60
+
+
+async def test_a_claim_that_takes_a_run_waits_for_the_disk_and_is_applied_only_once(table: Table) -> None:
+    await table.queue("a")
+    await table.as_rival("INSERT INTO coterie.sessions VALUES ('rival', now())")
+    call = "CALL coterie.apply_claims('rival', 1, true, $1, NULL, NULL, NULL, NULL)"
+    claims = [msgspec.json.encode(request("rival")).decode()]
+    await table.as_rival(call, claims)
+    assert await table.as_rival("SHOW synchronous_commit") == "on"
+    with pytest.raises(asyncpg.PostgresError, match="was applied before"):
+        await table.as_rival(call, claims)
 
 
 async def test_a_write_waits_for_an_uncommitted_claim_and_is_then_refused(table: Table) -> None:
@@ -155,7 +189,7 @@ async def test_a_write_waits_for_an_uncommitted_claim_and_is_then_refused(table:
     await table.claim_as_rival(request("rival"))
     commit = Commit((Put(key_of("a"), table.record("a")), Put("shop/map/stock", b"")), (), fence)
     writing = asyncio.ensure_future(table.engine.store.commit(commit))
-    await eventually(table.is_waiting_for_the_rival)
+    await table.wait_until_blocked_or_done(writing)
     await table.rival.execute("COMMIT")
     with pytest.raises(Conflict):
         await writing
