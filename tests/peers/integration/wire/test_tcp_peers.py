@@ -119,7 +119,7 @@ async def test_a_peer_that_vanishes_cancels_its_calls(wires: Wires) -> None:
     await eventually(lambda: wires.listener.pending == 6)
     raw.vanish()
     await eventually(lambda: wires.listener.pending == 0)
-    assert wires.answers.cancelled == 6
+    await eventually(lambda: wires.answers.cancelled == 6)
 
 
 async def test_a_peer_that_half_closes_is_dropped_and_its_calls_are_cancelled(wires: Wires) -> None:
