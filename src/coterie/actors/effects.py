@@ -92,7 +92,7 @@ class Effects:
         except UNREADABLE as error:
             raise method.spec.bad_argument(target, str(error)) from error
         key = self._key(method, name)
-        due = self._boottime() + after_s
+        due = self._boottime() + max(after_s, 0.0)
         id_ = derived_id(self._id, key)
         reminder = Reminder(id_, actor.key, target, actor.resources.payload_hook.encode(body), due, every_s)
         self.writes[key] = encode(reminder)
@@ -125,7 +125,7 @@ class Effects:
     ) -> None:
         _check_times(after_s, every_s)
         method = self._method(method_name)
-        self.timers[method.name] = ActorTimer(method, args, after_s, every_s)
+        self.timers[method.name] = ActorTimer(method, args, max(after_s, 0.0), every_s)
 
     def cancel_timer(self, method_name: str) -> None:
         self.timers[self._method(method_name).name] = None
@@ -154,7 +154,7 @@ class Effects:
 
 
 def _check_times(after_s: object, every_s: object) -> None:
-    if not isinstance(after_s, int | float) or not 0 <= after_s < math.inf:
-        raise InvalidArgument(f"after_s must be 0 or more seconds, not {after_s!r}")
+    if not isinstance(after_s, int | float) or not after_s < math.inf:
+        raise InvalidArgument(f"after_s must be a finite number of seconds, got {after_s!r}")
     if every_s is not None and not (isinstance(every_s, int | float) and _MIN_PERIOD_S <= every_s < math.inf):
         raise InvalidArgument(f"every_s must be at least {_MIN_PERIOD_S} seconds, not {every_s!r}")

@@ -37,10 +37,10 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         at = self.at
         queue = self.queue
-        if not _is_time(self.after_s) or (self.after_s and at is not None):
-            raise InvalidArgument(
-                f"after_s must be 0 or more seconds, and cannot be combined with at; got {self.after_s!r}"
-            )
+        if not _is_delay(self.after_s):
+            raise InvalidArgument(f"after_s must be a finite number of seconds, got {self.after_s!r}")
+        if self.after_s and at is not None:
+            raise InvalidArgument("after_s cannot be combined with at")
         _check_type("at", at, datetime, "at=datetime.fromtimestamp(seconds, UTC)")
         _check_type("queue", queue, Queue, 'declare it with mails = app.queue("mails"), and pass queue=mails')
         if at is not None and at.tzinfo is None:
@@ -72,6 +72,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
             )
         self._check_debouncing()
         check_attributes(self.attributes)
+        if self.after_s < 0:  # A delay that was computed from a time in the past.
+            msgspec.structs.force_setattr(self, "after_s", 0.0)
 
     def _check_debouncing(self) -> None:
         wait_s = self.debounce_s
@@ -105,6 +107,10 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         if isinstance(self.expires, datetime):
             return max(1.0, self.expires.timestamp())
         return begins_at + self.expires
+
+
+def _is_delay(seconds: object) -> bool:
+    return isinstance(seconds, int | float) and seconds < math.inf
 
 
 def _is_time(seconds: object) -> bool:

@@ -228,11 +228,12 @@ def receive(signal: Signal[R], *, timeout_s: float | None = None) -> Coro[object
     """Wait until the run receives `signal`, and return its value, or None after `timeout_s`.
 
     Signals that arrived earlier are returned first, in order. A long wait uses no memory. A wait that is
-    cancelled consumes no signal.
+    cancelled consumes no signal. A negative `timeout_s` counts as 0.
     """
     body = body_here("receive(...)")
-    if timeout_s is not None and not 0 <= timeout_s <= FOREVER_S:
-        raise InvalidArgument(f"a workflow waits for 0 s to 100 years, not for {timeout_s!r} s")
+    if timeout_s is not None:
+        _check_sleep(timeout_s)
+        timeout_s = max(timeout_s, 0.0)
     return body.expect_await(f"signal {signal.name}", body.receive(signal, timeout_s))
 
 

@@ -40,10 +40,10 @@ def staged_at(key: str) -> float:
 
 
 def checked_delay(after_s: float) -> float:
-    """Return the delay of an event; raise `InvalidArgument` if it is out of range."""
-    if not issubclass(type(after_s), int | float) or not 0 <= after_s <= _MAX_DELAY_S:
-        raise InvalidArgument(f"an event is published after 0 s to 10 years, not {after_s!r} s")
-    return float(after_s)
+    """Return the delay of an event, or 0 if it is negative. Raises `InvalidArgument` if it is too long."""
+    if not issubclass(type(after_s), int | float) or not after_s <= _MAX_DELAY_S:
+        raise InvalidArgument(f"after_s must be a number of seconds up to 10 years, got {after_s!r}")
+    return max(float(after_s), 0.0)
 
 
 class TopicOutbox:
