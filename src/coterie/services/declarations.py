@@ -211,7 +211,6 @@ class RateLimit(SharedRate):
             burst = max(1, round(rate))
         allowed = Rate(rate=rate, per=per, burst=burst)
         super().__init__(checked_name("a rate limit", name), allowed, when_unsure=when_unsure)
-        app.use(ServiceBlock)
         app.use(LimitBlock)
         app.declare("rate limit", self, SharedRate)
 

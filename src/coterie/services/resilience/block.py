@@ -20,6 +20,7 @@ class LimitBlock(Extension):
 
     async def open(self) -> None:
         runtime = self.runtime
+        events = runtime.bindings.get(PolicyEvents)  # Only an app with services or clients has listeners.
         for name, limit in runtime.app.declared(SharedRate).items():
             runtime.bindings[RateBinding, limit] = RateBinding(
                 limit,
@@ -28,5 +29,5 @@ class LimitBlock(Extension):
                 clock=runtime.ports.clock,
                 entropy=runtime.ports.entropy,
                 operations=runtime.operations,
-                listener=runtime.bindings[PolicyEvents].emit,
+                listener=None if events is None else events.emit,
             )

@@ -12,24 +12,35 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from contextlib import suppress
 from typing import Literal, TypeAlias
 
 import msgspec
 
 from coterie._core.cluster.leases import StoreLease
 from coterie._core.codec.records import record_decoder
+from coterie._core.concurrency.stepping import within
 from coterie._core.concurrency.synchronous.blocking import Synchronous
 from coterie._core.effects.records import OperationId, digest_of
 from coterie._core.effects.steps import RecordedStep, recording
 from coterie._core.kernel.operations import Operations
 from coterie._core.kernel.rate import Rate, grant_units
 from coterie._core.ports.clock import Clock
-from coterie._core.ports.context import bound
+from coterie._core.ports.context import bound, current
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.store import Check, Commit, Put, Store, version_of
 from coterie._core.ranges import check_choice
 from coterie._core.storage.contention import Attempts
-from coterie.errors import Conflict, InvalidArgument, LeaseLost, Outcome, RateLimited, Unavailable
+from coterie._core.tasks.running_step import RunningStep
+from coterie.errors import (
+    Conflict,
+    DeadlineExceeded,
+    InvalidArgument,
+    LeaseLost,
+    Outcome,
+    RateLimited,
+    Unavailable,
+)
 
 from .events import Listener, PolicyEvent, PolicyEventKind
 
@@ -47,7 +58,7 @@ _decode = record_decoder(float, "a rate limit")
 class _Batch:
     """The rate limit units that this node has reserved for one key, and not yet spent."""
 
-    __slots__ = ("lock", "next_size", "refused_until", "since", "units")
+    __slots__ = ("lock", "next_size", "outage", "queue", "refused_until", "since", "units")
 
     def __init__(self) -> None:
         self.units = 0.0
@@ -55,7 +66,12 @@ class _Batch:
         self.next_size = 1
         """How many units to reserve next. The size doubles when a batch is spent quickly."""
         self.refused_until = 0.0
+        self.outage: Unavailable | None = None
+        """The last error of the Store for this key."""
         self.lock = asyncio.Lock()
+        """Held while the node reserves units in the Store."""
+        self.queue = asyncio.Lock()
+        """Held by the first of the callers that are waiting for a permit."""
 
 
 class SharedRate(Synchronous):
@@ -75,10 +91,16 @@ class SharedRate(Synchronous):
         return f"RateLimit({self.name!r}, {self.rate})"
 
     async def acquire(self, key: str = "", *, units: int = 1) -> None:
-        """Consume `units` of the rate limit for `key`.
+        """Take a permit for `units` of the rate limit for `key`.
 
-        Raises `RateLimited` if there are too few; `retry_after_s` says when to come back. Raises
-        `Unavailable` if the Store does not answer and the limit is `closed`.
+        A task or a step waits for its permit, until its timeout or its cancellation. Other code, such as a
+        request, a handler or an actor, gets `RateLimited` instead. Its `retry_after_s` says when to return.
+
+        Each attempt needs a permit of its own, because it calls the limited system again. So code that is
+        retried waits for a new permit where an earlier attempt got one.
+
+        Raises `DeadlineExceeded` if a wait outlasts the current deadline, and `Unavailable` if the Store does
+        not answer and the limit is `closed`.
         """
         binding = bound(RateBinding, self)
         if not 1 <= units <= self.rate.burst:
@@ -90,6 +112,10 @@ class SharedRate(Synchronous):
             raise InvalidArgument(
                 f"{self.name}: a key is text of at most {_MAX_KEY} characters, not {key!r:.60}"
             )
+        if isinstance(current().work, RunningStep):
+            # A refusal would restart the task. A wait has only one outcome, so it needs no record.
+            await binding.wait(key, units)
+            return
         execution = recording()
         if execution is None:
             await binding.acquire(key, units)
@@ -99,6 +125,9 @@ class SharedRate(Synchronous):
             if step.record is None:
                 await binding.acquire(key, units)
                 await step.record_read(b"")
+                return
+        # A replay must not be refused, since it has to take the recorded path.
+        await binding.wait(key, units)
 
 
 class RateBinding:
@@ -113,7 +142,7 @@ class RateBinding:
         clock: Clock,
         entropy: Entropy,
         operations: Operations | None = None,
-        listener: Listener = lambda _event: None,
+        listener: Listener | None = None,
     ) -> None:
         self._limit = limit
         self._store = store
@@ -137,11 +166,42 @@ class RateBinding:
             await self._take(key, units)
             operation.result = self.unsure == unsure
 
+    async def wait(self, key: str, units: int) -> None:
+        """Take `units` as soon as the limit allows it. On each node, callers are served in order."""
+
+        def late() -> DeadlineExceeded:
+            return DeadlineExceeded(
+                f"the rate limit {self._limit.name!r} had no permit before the deadline",
+                outcome=Outcome.NOT_APPLIED,
+            )
+
+        await within(self._wait(key, units), current().deadline, late)
+
+    async def _wait(self, key: str, units: int) -> None:
+        batch = self._batch_of(key)
+        if not batch.queue.locked():
+            with suppress(RateLimited):
+                await self.acquire(key, units)
+                return
+        # Only the first in the queue asks, so a thousand waiters cost no more than one.
+        async with batch.queue:
+            while True:
+                try:
+                    await self.acquire(key, units)
+                except RateLimited as refusal:
+                    await asyncio.sleep(refusal.retry_after_s or self._limit.rate.interval_s)
+                else:
+                    return
+
     async def _take(self, key: str, units: int) -> None:
         batch = self._batch_of(key)
         if self._spend(batch, units):
             return
+        earlier_outage = batch.outage
         async with batch.lock:
+            if batch.outage is not None and batch.outage is not earlier_outage:
+                self._decide_unsure(batch.outage)  # Otherwise the callers would time out one after another.
+                return
             if self._spend(batch, units):  # Another call has taken a batch meanwhile.
                 return
             now = self._clock.monotonic()
@@ -149,7 +209,8 @@ class RateBinding:
             if wait_s <= 0:
                 wait_s = await self._fetch(key, batch, units)
             if wait_s > 0:
-                self._listener(PolicyEvent(PolicyEventKind.LIMITED, self._limit.name))
+                if self._listener is not None:
+                    self._listener(PolicyEvent(PolicyEventKind.LIMITED, self._limit.name))
                 raise RateLimited(
                     f"the rate limit {self._limit.name!r} is used up" + (f" for {key[:80]!r}" if key else ""),
                     retry_after_s=wait_s,
@@ -184,13 +245,9 @@ class RateBinding:
         try:
             granted, wait_s = await self._reserve(self._prefix + key, units, size)
         except Unavailable as error:
-            self.unsure += 1
-            if self._limit.when_unsure == "open":
-                return 0.0
-            raise Unavailable(
-                f"nobody can tell whether the rate limit {self._limit.name!r} is used up: {error.message}",
-                outcome=Outcome.NOT_APPLIED,
-            ) from error
+            batch.outage = error
+            self._decide_unsure(error)
+            return 0.0
         now = self._clock.monotonic()
         if not granted:
             # If even one unit is refused, so is any larger request.
@@ -205,6 +262,15 @@ class RateBinding:
         batch.units = left + granted - units
         batch.since = now
         return 0.0
+
+    def _decide_unsure(self, outage: Unavailable) -> None:
+        """Return if the limit is `open` during an outage of the Store, and otherwise raise `Unavailable`."""
+        self.unsure += 1
+        if self._limit.when_unsure == "closed":
+            raise Unavailable(
+                f"nobody can tell whether the rate limit {self._limit.name!r} is used up: {outage.message}",
+                outcome=Outcome.NOT_APPLIED,
+            ) from outage
 
     async def _reserve(self, stored: str, least: int, most: int) -> tuple[int, float]:
         """Reserve `least` to `most` units in the Store. Return `(units, 0)`, or `(0, seconds to wait)`."""

@@ -10,8 +10,8 @@ from virtual import FaultyCluster, until, virtual
 
 from coterie import App, SchedulePolicy
 from coterie._core.schedules import TickRecord
-from coterie.errors import RateLimited, RemoteError
-from coterie.services import RateLimit, client, quorum, service
+from coterie.errors import RemoteError
+from coterie.services import client, quorum, service
 
 
 class Office(FaultyCluster):
@@ -19,7 +19,6 @@ class Office(FaultyCluster):
         app = App("office")
         self.paid = paid = app.map("paid", int)
         self.open = invoices = ["a", "b", "c"]
-        self.limit = RateLimit(app, "mail", rate=1, per=3600)
         self.attempts = 0
         self.function: Callable[[], Awaitable[object]]
 
@@ -130,27 +129,6 @@ async def test_a_stream_or_a_quorum_writes_only_for_a_caller_that_does_not_run_a
         assert await c.payments() == {"all": 1}
 
 
-@virtual
-async def test_the_answers_of_a_rate_limit_are_replayed() -> None:
-    async with Office() as c:
-        waits: list[float | None] = []
-
-        async def send() -> None:
-            for number in "12":
-                try:
-                    await c.limit.acquire()
-                    await c.pay(f"sent {number}")
-                except RateLimited as error:
-                    waits.append(error.retry_after_s)
-                    await c.pay(f"held {number}")
-            c.fail_once()
-
-        assert (await c.tick(send)).status == "done"
-        assert await c.payments() == {"held 2": 1, "sent 1": 1}
-        assert waits[0] == waits[1] == pytest.approx(3600, abs=1)
-
-
-@pytest.mark.slow
 @virtual
 async def test_a_method_that_exits_fails_and_its_node_keeps_running() -> None:
     async with Office() as c:
