@@ -19,7 +19,7 @@ INTERNAL = {
     "Declarations": "errors payload_hook presence authorizer state",
     "Extensible": "extensions",
     "Handle": "__init__ staged result_for",
-    "Lease": "__init__ node_lease checks fences when_lost lose end",
+    "Lease": "__init__ node_lease occupants checks fences when_lost lose end",
     "Lockable": "__init__",
     "MapValues": "*",
     "MountedNode": "__init__",

@@ -55,7 +55,7 @@ class _Group:
 
     def __init__(self, url: str) -> None:
         app = App("group")
-        self.cluster = Cluster(app, nodes=CONSUMERS, engine=url, lease_s=0)
+        self.cluster = Cluster(app, nodes=CONSUMERS, engine=url, lease_s=30)
         self._topic = Topic(app, "ticks", int, key=str, partitions=_PARTITIONS)
         self._topic.subscribe_events(group="bench")(self._handle)
         self._owners: dict[int, str] = {}

@@ -28,6 +28,7 @@ __all__ = [
     "close_if_lost",
     "close_with_thread",
     "discard",
+    "in_any_transaction",
     "in_test_case",
     "in_transaction",
     "is_testing",
@@ -60,6 +61,11 @@ def in_transaction(connection: BaseDatabaseWrapper) -> bool:
     if connection.in_atomic_block:
         return len(connection.atomic_blocks) > in_test_case(connection)
     return connection.connection is not None and not connection.autocommit
+
+
+def in_any_transaction() -> bool:
+    """Return whether user code has a transaction open on any of the current thread's connections."""
+    return any(map(in_transaction, connections.all(initialized_only=True)))
 
 
 @contextmanager

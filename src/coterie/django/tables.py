@@ -13,6 +13,7 @@ from coterie._core.sql.connector import Isolation
 from coterie._core.sql.steps import SqlStep
 from coterie._core.sql.tables import AnyHandle, AnyWorkflow, BaseTables
 
+from .connections import in_any_transaction
 from .connector import DjangoConnector
 
 __all__ = ["DjangoTables"]
@@ -31,6 +32,7 @@ class DjangoTables(BaseTables):
 
     def __init__(self, app: App, using: str = "default") -> None:
         super().__init__(app, using, DjangoConnector(using))
+        app.presence.is_in_transaction = in_any_transaction
 
     @overload
     def transaction(self, function: Callable[P, R], /) -> SqlStep[P, R]: ...

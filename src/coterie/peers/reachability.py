@@ -25,7 +25,8 @@ class Reachability:
     """Detects a wrong address or a blocking firewall.
 
     The problem is logged, and stored in the node's record for `coterie status`. The check stops after its
-    first success. Failure detection reports any later outages.
+    first success. Failure detection reports any later outages. A node on a loopback address, which is the
+    default, is not checked: other hosts reach it through the engine.
     """
 
     def __init__(self, runtime: Runtime, membership: Membership) -> None:
@@ -36,9 +37,15 @@ class Reachability:
     async def check(self) -> None:
         """Keep checking until a node on another host has reached this node."""
         membership = self._membership
+        if is_loopback(self._runtime.address):
+            return
         asked: list[Member] = []
         while me := membership.me:
-            members = [each for each in membership.view.members.values() if each.address]
+            members = [
+                each
+                for each in membership.view.members.values()
+                if each.address and not is_loopback(each.address)
+            ]
             peers = [
                 m for m in members if m.machine not in {"", me.machine} and m.state is MemberState.SERVING
             ]
@@ -50,9 +57,7 @@ class Reachability:
             if "" in answers:
                 await self._report(me, "")
                 return
-            if is_loopback(me.address):
-                await self._report(me, f"it is a loopback address, and {peers[0].name} is on another host")
-            elif any(answers):
+            if any(answers):
                 await self._report(me, next(filter(None, answers)))
             elif peers == asked:  # If these peers were dead, they would have lost their leases by now.
                 await self._report(me, f"it gets no answer from {', '.join(m.name for m in peers)}")

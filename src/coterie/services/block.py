@@ -7,6 +7,7 @@ import copy
 import dataclasses
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -14,7 +15,7 @@ import msgspec
 
 from coterie import NodeConfig
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.cluster.node_requests import NodeRequest, is_on_foreign_loopback
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Block, Ports, Runtime
 from coterie._core.node.extensions import Extension
@@ -82,7 +83,7 @@ class ServiceBlock(Extension):
         self._settings = runtime.config.of(ServiceSettings)
         membership = runtime.block(MembershipBlock)
         self.directory: ServiceDirectory = ServiceDirectory(
-            membership.membership, lambda: membership.suspected
+            membership.membership, lambda: membership.suspected, partial(is_on_foreign_loopback, runtime)
         )
         membership.on_change.append(self.directory.refresh)
         self.dispatcher: CallDispatcher | None = None

@@ -36,6 +36,8 @@ class ServiceEndpoint(msgspec.Struct, frozen=True):
     weight: float = 1.0
     suspected: bool = False
     """Whether the node is suspected to be dead, in which case callers prefer other nodes."""
+    is_on_foreign_loopback: bool = False
+    """Whether the address belongs to the loopback interface of another host or container."""
 
 
 class ServiceDirectory:
@@ -44,7 +46,13 @@ class ServiceDirectory:
     The Store decides which nodes are members. A node that is merely suspected to be dead stays listed.
     """
 
-    def __init__(self, membership: Membership, suspected: Callable[[], Collection[str]] = tuple) -> None:
+    def __init__(
+        self,
+        membership: Membership,
+        suspected: Callable[[], Collection[str]] = tuple,
+        is_on_foreign_loopback: Callable[[Member], bool] = lambda _member: False,
+    ) -> None:
+        self._is_on_foreign_loopback = is_on_foreign_loopback
         self._membership = membership
         self._suspected = suspected
         self._serving: Mapping[str, Sequence[ServiceEndpoint]] | None = None
@@ -56,7 +64,12 @@ class ServiceDirectory:
             found: dict[str, list[ServiceEndpoint]] = {}
             for member, offer in self._offers():
                 endpoint = ServiceEndpoint(
-                    member.id, member.address, member.zone, offer.weight, member.id in self._suspected()
+                    member.id,
+                    member.address,
+                    member.zone,
+                    offer.weight,
+                    member.id in self._suspected(),
+                    self._is_on_foreign_loopback(member),
                 )
                 for service in offer.services:
                     found.setdefault(service, []).append(endpoint)

@@ -8,4 +8,4 @@ class _Form:
 
 class BlockingRateLimit(_Form):
     def acquire(self, key: str = "", *, units: int = 1) -> None:
-        """Consume `units` of the rate limit for `key`."""
+        """Take a permit for `units` of the rate limit for `key`."""

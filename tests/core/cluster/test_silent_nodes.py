@@ -8,9 +8,9 @@ import threading
 import pytest
 from virtual import FaultyCluster, until, virtual
 
-from coterie import App, Task, Tick
+from coterie import App, NodeConfig, Task, Tick
 
-DEFAULT_LEASES = 0
+DEFAULT_LEASE_S = NodeConfig().lease_s
 
 
 def cut_off(cluster: FaultyCluster, index: int, seconds: float) -> None:
@@ -38,7 +38,7 @@ def endless_task(app: App, attempts: list[None]) -> Task[[], None]:
 async def test_a_run_moves_after_30_seconds_of_silence(app: App) -> None:
     attempts: list[None] = []
     export = endless_task(app, attempts)
-    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASE_S) as cluster:
         await export.start()  # It begins on the first node.
         await asyncio.sleep(38)
         cut_off(cluster, 0, 35)
@@ -53,7 +53,7 @@ async def test_a_run_moves_after_30_seconds_of_silence(app: App) -> None:
 async def test_after_an_outage_a_node_gets_its_full_time_again(app: App, outage_s: int) -> None:
     attempts: list[None] = []
     export = endless_task(app, attempts)
-    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASE_S) as cluster:
         await export.start()
         await asyncio.sleep(35)
         cut_off(cluster, 0, outage_s + 25)
@@ -68,7 +68,7 @@ async def test_after_an_outage_a_node_gets_its_full_time_again(app: App, outage_
 async def test_a_node_that_does_not_return_from_an_outage_loses_its_run(app: App) -> None:
     attempts: list[None] = []
     export = endless_task(app, attempts)
-    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASE_S) as cluster:
         await export.start()
         cut_off(cluster, 0, 85)
         cut_off(cluster, 1, 45)
@@ -79,7 +79,7 @@ async def test_a_node_that_does_not_return_from_an_outage_loses_its_run(app: App
 async def test_the_runs_of_a_node_that_has_stopped_move_at_once(app: App) -> None:
     attempts: list[None] = []
     export = endless_task(app, attempts)
-    async with FaultyCluster(app, nodes=1, lease_s=DEFAULT_LEASES) as cluster:
+    async with FaultyCluster(app, nodes=1, lease_s=DEFAULT_LEASE_S) as cluster:
         await export.start()
         await until(lambda: attempts)
         await cluster.stop(0)
@@ -88,7 +88,7 @@ async def test_the_runs_of_a_node_that_has_stopped_move_at_once(app: App) -> Non
 
 
 @virtual
-async def test_a_silent_leader_is_replaced_within_seconds() -> None:
+async def test_a_silent_leader_is_replaced_after_30_seconds() -> None:
     app = App("jobs")
     terms: list[None] = []
 
@@ -97,11 +97,13 @@ async def test_a_silent_leader_is_replaced_within_seconds() -> None:
         terms.append(None)
         await asyncio.Event().wait()
 
-    async with FaultyCluster(app, nodes=1, lease_s=DEFAULT_LEASES) as cluster:
+    async with FaultyCluster(app, nodes=1, lease_s=DEFAULT_LEASE_S) as cluster:
         await until(lambda: terms)
         await cluster.add()
-        cut_off(cluster, 0, 10)
-        await until(lambda: len(terms) == 2, within_s=4)
+        cut_off(cluster, 0, 60)
+        await asyncio.sleep(26)
+        assert len(terms) == 1
+        await until(lambda: len(terms) == 2, within_s=6)
 
 
 @virtual
@@ -117,7 +119,7 @@ async def test_a_tick_outlasts_the_lease_of_its_node() -> None:
         await asyncio.sleep(40)
         await reports.put("daily", "sent", fence=tick)
 
-    async with FaultyCluster(app, nodes=1, lease_s=DEFAULT_LEASES) as cluster:
+    async with FaultyCluster(app, nodes=1, lease_s=DEFAULT_LEASE_S) as cluster:
         await report.trigger()
         await until(lambda: reports.get("daily"))
     assert len(attempts) == 1
@@ -128,7 +130,7 @@ async def test_a_node_that_keeps_stalling_still_takes_over_in_the_end() -> None:
     app = App("jobs")
     attempts: list[None] = []
     export = endless_task(app, attempts)
-    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASE_S) as cluster:
         await export.start()
         cut_off(cluster, 0, 240)
         for _ in range(6):
@@ -138,7 +140,7 @@ async def test_a_node_that_keeps_stalling_still_takes_over_in_the_end() -> None:
 
 
 @virtual
-async def test_a_thread_that_outlasts_the_drain_delays_its_run_only_by_the_short_lease(app: App) -> None:
+async def test_a_thread_that_outlasts_the_drain_delays_its_run_only_by_a_few_seconds(app: App) -> None:
     attempts: list[None] = []
     may_end = threading.Event()
 
@@ -147,7 +149,7 @@ async def test_a_thread_that_outlasts_the_drain_delays_its_run_only_by_the_short
         attempts.append(None)
         may_end.wait()
 
-    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASES) as cluster:
+    async with FaultyCluster(app, nodes=2, lease_s=DEFAULT_LEASE_S) as cluster:
         await export.start()
         try:
             await until(lambda: attempts)

@@ -8,6 +8,10 @@ A commit that got no response may still reach the Store later, so finding its en
 After such a commit, the node writes nothing new under that lease, and revokes the lease as soon as it holds
 nothing else under it. From then on the Store rejects the commit. Until then, the node checks for the entry at
 each renewal and deletes it, because it would block a lock that is not in use.
+
+An entry with a thread inside is *occupied*. The node never deletes such an entry or revokes its lease. It
+even keeps trying to renew a lease that it has reported as lost, because the engine may have kept the lease
+through an outage.
 """
 
 from __future__ import annotations
@@ -20,19 +24,25 @@ from typing import TypeVar
 import msgspec
 
 from ..concurrency.background import Background, wait_at_most
+from ..concurrency.threads import Occupants
 from ..errors import Conflict, CoterieError, LeaseLost, NotRunning, Outcome, outcome_of
 from ..ports.clock import Clock
 from ..ports.entropy import Entropy
 from ..ports.store import Check, Commit, Put, Store, version_of
 from ..storage.commits import erase, items_per_commit
+from .lease_lifeline import LeaseLifeline
 from .leases import StoreLease
 
-__all__ = ["NodeLease", "NodeLeases"]
+__all__ = ["STOPPING", "NodeLease", "NodeLeases"]
 
 T = TypeVar("T")
 
+STOPPING = "the node is stopping"
+"""The reason for which a node loses what it still holds when it stops."""
 _IDLE_RENEWALS = 10
 """The lease is revoked after this many consecutive renewals during which nothing was held."""
+_OCCUPIED_POLL_S = 0.1
+"""How often the node checks whether the threads have left an entry that is waiting to be deleted."""
 
 
 class _Member(msgspec.Struct, frozen=True):
@@ -44,15 +54,18 @@ class _Member(msgspec.Struct, frozen=True):
 class NodeLease:
     """A lease and the entries written under it, each with a callback for when the entry is lost."""
 
-    def __init__(self, store: Store, lease: StoreLease) -> None:
+    def __init__(self, store: Store, lease: StoreLease, lifeline: LeaseLifeline | None) -> None:
         self.id: int = lease.id
         self.usable: bool = True
         """Whether new entries may be written under the lease."""
         self.ended: bool = False
         self.lost: int = 0
         """How many entries were held or waited for when the lease ended."""
+        self.occupants: dict[str, Occupants] = {}
+        """The threads inside each lock that is held, by the key of its entry."""
         self._store = store
         self._lease = lease
+        self._lifeline = lifeline
         self._members: dict[Hashable, _Member] = {}
         self._deleting: dict[str, int | None] = {}
         """The version to delete, by key. None means any version, for a key that is never written again."""
@@ -65,6 +78,10 @@ class NodeLease:
     def valid(self) -> bool:
         """Whether the lease is certain not to have ended yet."""
         return not self.ended and self._lease.valid
+
+    @property
+    def _is_occupied(self) -> bool:
+        return any(self.occupants.values())
 
     async def commit(self, key: str, commit: Commit) -> int:
         """Apply a commit that writes `key` under the lease, and return the entry's version.
@@ -119,7 +136,7 @@ class NodeLease:
             self._wake.set()
 
     def delete(self, key: str, version: int | None = None) -> None:
-        """Detach the entry, and delete it in the background if it still has `version`."""
+        """Detach the entry, and delete it in the background once it is unoccupied, if it has `version`."""
         self.detach(key)
         self._deleting[key] = version
         self._wake.set()
@@ -134,12 +151,25 @@ class NodeLease:
         self._wake.set()
         members, self._members = self._members, {}
         self.lost = len(members)
+        # If threads keep the lease alive, the other locks and requests must not last as long.
+        self._deleting |= {name: None for name in members if isinstance(name, str)}
         for member in members.values():
             member.on_lost(reason)
 
-    async def revoke(self) -> None:
-        """Revoke the lease. All entries written under it are gone when this returns."""
+    async def release(self) -> None:
+        """Free all entries of an ended lease, except the occupied ones, which are left to expire."""
+        if self._is_occupied:
+            await self._delete()
+            return
         await self._lease.revoke()
+        if self._lifeline is not None:
+            self._lifeline.remove()
+
+    def close(self) -> None:
+        """Stop without contacting the Store."""
+        self.lose(STOPPING)
+        if self._lifeline is not None and not self._is_occupied:
+            self._lifeline.close()
 
     def _expire_later(self) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(self._lease.valid_for_s, self._expire)
@@ -155,7 +185,10 @@ class NodeLease:
         idle = 0
         self._wake.set()  # If this loop is restarting after a failure, deletions may be pending.
         while not self.ended:
-            await wait_at_most(self._wake, self._lease.renewal_in_s)
+            wait_s = self._lease.renewal_in_s
+            if self._deleting:
+                wait_s = min(wait_s, _OCCUPIED_POLL_S)
+            await wait_at_most(self._wake, wait_s)
             self._wake.clear()
             idle = 0 if self._members or self._deleting else idle + 1
             if idle >= _IDLE_RENEWALS or not (self.usable or self._members):
@@ -169,8 +202,24 @@ class NodeLease:
                 await self._delete()
             except LeaseLost:
                 self.lose("the Store has expired its lease")
-        with suppress(CoterieError):  # If revoking fails, the lease expires by itself.
-            await self.revoke()
+        with suppress(LeaseLost):
+            await self._outlast_threads()
+        self.occupants.clear()
+        # After an error, this method runs again. The lease may not expire soon, since a restart extends it.
+        await self.release()
+
+    async def _outlast_threads(self) -> None:
+        while self._is_occupied:
+            if not self._lease.renewal_in_s:
+                await self._lease.renew()
+            await self._delete()
+            await asyncio.sleep(_OCCUPIED_POLL_S)
+
+    async def watch_other_processes(self) -> None:
+        """While this lease lasts, end the leases of dead processes, for which its requests may be waiting."""
+        while self._lifeline is not None and not self.ended:
+            await asyncio.sleep(self._lifeline.poll_s)
+            await self._lifeline.revoke_leases_of_the_dead()
 
     async def _detect_deleted_entries(self) -> None:
         """Notify the holders of entries that have been deleted by force."""
@@ -194,7 +243,7 @@ class NodeLease:
             # An entry with a different value or lease belongs to another attempt.
             if entry is not None and (entry.value, entry.lease) == (put.value, self.id):
                 self._deleting[put.key] = entry.version
-        deleting = sorted(self._deleting.items())
+        deleting = sorted(each for each in self._deleting.items() if not self.occupants.get(each[0]))
         await erase(self._store, [key for key, version in deleting if version is None])
         for key, version in deleting:
             if not self._lease.renewal_in_s:  # A renewal is due, and takes priority.
@@ -204,13 +253,22 @@ class NodeLease:
                     await erase(self._store, [key], (Check(key, version),))
             if self._deleting[key] == version:
                 del self._deleting[key]
+                self.occupants.pop(key, None)
 
 
 class NodeLeases:
     """A node's current lease for new entries, and its older leases while they still have entries."""
 
-    def __init__(self, store: Store, clock: Clock, entropy: Entropy, lease_s: float) -> None:
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock,
+        entropy: Entropy,
+        lease_s: float,
+        new_lifeline: Callable[[], LeaseLifeline | None] = lambda: None,
+    ) -> None:
         self.store: Store = store
+        self._new_lifeline = new_lifeline
         self.random: Callable[[], float] = entropy.random
         self._clock = clock
         self._lease_s = lease_s
@@ -231,16 +289,21 @@ class NodeLeases:
             self._check_open()
             if self._all and self._all[-1].usable and self._all[-1].valid:
                 return self._all[-1]
-            self._lost = self.lost
-            self._all = [node_lease for node_lease in self._all if not node_lease.ended]
+            self._lost += sum(each.lost for each in self._all if each.ended and not each.occupants)
+            self._all = [each for each in self._all if not each.ended or each.occupants]
             lease = await StoreLease.grant(self.store, self._clock, self._lease_s)
             if self._closed:
                 with suppress(CoterieError):  # If revoking fails, the lease expires by itself.
                     await lease.revoke()
             self._check_open()
-            node_lease = NodeLease(self.store, lease)
+            lifeline = self._new_lifeline()
+            node_lease = NodeLease(self.store, lease, lifeline)
             self._all.append(node_lease)
             self._background.run("the lease of what this node holds", node_lease.keep)
+            if lifeline is not None:
+                self._background.run("watching for dead holders of locks", node_lease.watch_other_processes)
+                await lifeline.hold(lease.id)
+                await lifeline.revoke_leases_of_the_dead()
             return node_lease
 
     def _check_open(self) -> None:
@@ -248,15 +311,15 @@ class NodeLeases:
             raise NotRunning("this node is leaving; it takes no more locks or idempotent calls")
 
     async def release(self) -> None:
-        """Revoke all leases. Everything that this node held is free when this returns."""
+        """Free everything that this node holds, except the locks that still have a thread inside."""
         held = self._all  # Also those that have just ended, because `close` interrupts their revocation.
         await self.close()
-        await asyncio.gather(*(node_lease.revoke() for node_lease in held))
+        await asyncio.gather(*(node_lease.release() for node_lease in held))
 
     async def close(self) -> None:
         """Stop without contacting the Store, as a crash would. Idempotent."""
         self._closed = True
         node_leases, self._all = self._all, []
         for node_lease in node_leases:
-            node_lease.lose("the node stops")
+            node_lease.close()
         await self._background.stop()

@@ -21,13 +21,26 @@ from ..kernel.settings.addresses import is_loopback
 from ..ports.wire import Channel, Failure, Wire
 from .members import Member, members_of
 
-__all__ = ["PING", "TIMEOUT_S", "NodeRequest", "NodeResponses"]
+__all__ = [
+    "PEER_SETTINGS_HINT",
+    "PING",
+    "TIMEOUT_S",
+    "NodeRequest",
+    "NodeResponses",
+    "is_on_foreign_loopback",
+    "is_reachable_peer",
+]
 
 Q = TypeVar("Q")
 A = TypeVar("A")
 
 TIMEOUT_S: ContextVar[float] = ContextVar("coterie.node_requests.timeout_s", default=2.0)
 """The default timeout of `ask_all`. The console lowers it, because it repeats its requests frequently."""
+
+PEER_SETTINGS_HINT = (
+    "the nodes listen only on the loopback address of another host or container. Give them "
+    "COTERIE_LISTEN=0.0.0.0:7400, and give all processes the same COTERIE_CLUSTER_KEY"
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -50,19 +63,22 @@ class NodeRequest(Generic[Q, A]):
     """A kind of request between nodes, with a body of type `Q` and a response of type `A`.
 
     For example: `PING = NodeRequest[None, str]("ping")`.
+
+    If the body or the response `has_payloads`, the engine holds them as the app's payload codec encodes them.
     """
 
     __orig_class__: object
     """Set by Python to the generic class with its type arguments."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, has_payloads: bool = False) -> None:
         self.name = name
+        self._has_payloads = has_payloads
         self.target: str = f"_node.{name}"
         """The name of the request on the wire and in permission checks."""
 
     def about(self, subject: str) -> NodeRequest[Q, A]:
         """Return a request with the same types for one declaration, so that each has its own handler."""
-        question = NodeRequest[Q, A](f"{self.name} {subject}")
+        question = NodeRequest[Q, A](f"{self.name} {subject}", has_payloads=self._has_payloads)
         question.__orig_class__ = self.__orig_class__
         return question
 
@@ -90,7 +106,7 @@ class NodeRequest(Generic[Q, A]):
 
         Unless the member is a peer, the request goes through the engine, and gets extra time for delivery.
         """
-        if not _is_reachable_peer(runtime, member):
+        if not is_reachable_peer(runtime, member):
             return await self._ask_through_engine(runtime, member, body, timeout_s)
         try:
             return await self.ask(runtime.channels[member.address], body, timeout_s=timeout_s)
@@ -103,7 +119,9 @@ class NodeRequest(Generic[Q, A]):
 
     async def _ask_through_engine(self, runtime: Runtime, member: Member, body: Q, timeout_s: float) -> A:
         wait_s = timeout_s + DELIVERY_S
-        responding = runtime.inbox.request(member.id, self.target, _encode(body), timeout_s=wait_s)
+        responding = runtime.inbox.request(
+            member.id, self.target, _encode(body), timeout_s=wait_s, has_payloads=self._has_payloads
+        )
         return await self._decode_response(responding, member.name)
 
     async def _decode_response(self, responding: Awaitable[bytes], sender: str) -> A:
@@ -154,11 +172,19 @@ class NodeRequest(Generic[Q, A]):
         return answers
 
 
-def _is_reachable_peer(runtime: Runtime, member: Member) -> bool:
+def is_reachable_peer(runtime: Runtime, member: Member) -> bool:
+    """Return whether this process can expect to connect to `member` directly."""
     if not runtime.has_peers or not member.address or member.unreachable:
         return False
-    # The loopback address of another container leads nowhere, or to the wrong node.
-    return not is_loopback(member.address) or member.machine == runtime.machine
+    return not is_on_foreign_loopback(runtime, member)
+
+
+def is_on_foreign_loopback(runtime: Runtime, member: Member) -> bool:
+    """Return whether `member` listens on the loopback address of another host or container, as by default.
+
+    From this process, that address leads nowhere, or to the wrong node.
+    """
+    return member.machine != runtime.machine and is_loopback(member.address)
 
 
 PING = NodeRequest[None, str]("ping")

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from ..errors import InvalidArgument
 from ..ports.context import CURRENT, current, enter, leave
 from .synchronous import has_loop
+from .synchronous.presence import join_only_app
 from .threads import ProgramThreads
 
 __all__ = ["deadline", "remaining_s"]
@@ -29,6 +30,7 @@ def deadline(seconds: float) -> Iterator[float]:
     """
     if not 0 <= seconds < float("inf"):
         raise InvalidArgument(f"a deadline must be a finite number of seconds ahead, not {seconds!r}")
+    join_only_app()
     until = _now() + seconds
     here = CURRENT.get(None)
     if here is not None and here.deadline is not None and here.deadline < until:

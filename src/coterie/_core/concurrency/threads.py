@@ -28,6 +28,7 @@ __all__ = [
     "ATTEMPT_THREADS",
     "SPARE_THREADS",
     "AttemptThreads",
+    "Occupants",
     "ProgramThreads",
     "Threads",
     "end_idle_threads",
@@ -149,7 +150,9 @@ class ProgramThreads(Threads):
         return self.track(super().submit(with_current_execution(partial(fn, *args, **kwargs))))
 
     def track(self, future: Future[T]) -> Future[T]:
-        """Register `future` with the current attempt, if any, so that the attempt lasts until it is done."""
+        """Register `future` with the current attempt and locks, so that those last until it is done."""
+        for occupants in _OCCUPIED.get():
+            occupants.add(future)
         if (started := ATTEMPT_THREADS.get()) is not None:
             started.add(self, future)
             self.attempts.add(future)
@@ -245,6 +248,53 @@ class AttemptThreads:
 
 ATTEMPT_THREADS: ContextVar[AttemptThreads | None] = ContextVar("coterie_threads", default=None)
 """The threads started by the current attempt."""
+
+
+class Occupants:
+    """The threads that are inside one lock. It is true while there are any.
+
+    Unlike a task, a thread cannot be cancelled, so its lock must not end before the thread has left. A thread
+    is inside if it has taken the lock with `.sync`, or runs a function that the lock's block has started.
+    """
+
+    def __init__(self) -> None:
+        self.holder: ProgramThreads | None = None
+        """If a thread has taken the lock and not released it: the pool of the node that serves the thread."""
+        self._functions: set[Future[Any]] = set()
+
+    def __bool__(self) -> bool:
+        return self.holder is not None or bool(self._functions)
+
+    def add(self, future: Future[Any]) -> None:
+        """Count a function on a thread as inside until it has finished."""
+        self._functions.add(future)
+        future.add_done_callback(self._functions.discard)
+
+    def clear(self) -> None:
+        """Record that the holder has finished its work. What it has left running is outside the lock."""
+        self.holder = None
+        self._functions.clear()
+
+    @contextmanager
+    def block(self) -> Generator[None, None, None]:
+        """Track the threads of the lock's `with` block. They stay inside if the block is interrupted."""
+        _OCCUPIED.set((*_OCCUPIED.get(), self))
+        try:
+            yield
+        except BaseException as error:
+            # A node that stops leaves the blocks of its threads on their behalf, although they continue.
+            is_stopping = self.holder is not None and self.holder.is_closed
+            if not (is_stopping and isinstance(error, asyncio.CancelledError)):
+                self.holder = None
+            raise
+        else:
+            self.clear()
+        finally:
+            _OCCUPIED.set(tuple(each for each in _OCCUPIED.get() if each is not self))
+
+
+_OCCUPIED: ContextVar[tuple[Occupants, ...]] = ContextVar("coterie_occupied", default=())
+"""The occupants of each lock whose block the current code is in."""
 
 
 _own_pools: dict[int, Threads] = {}

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol, TypeAlias
 
+from ..concurrency.synchronous.presence import join_only_app
 from ..errors import PermissionDenied
 from ..ports.context import CURRENT, Call, Metadata, Principal, current, enter, leave
 from ..telemetry.audit import AuditLogger
@@ -130,6 +131,7 @@ def default_authorizer() -> Authorizer:
 
 def _call() -> Call:
     """Return the current call. Like any handle, this raises in a workflow body, which has no call."""
+    join_only_app()
     call = current()
     call.bindings.get(Principal)  # The result is unused: in a workflow body, the lookup raises.
     return call

@@ -8,7 +8,8 @@ There are two kinds of message, both under `<app>/inbox/`:
 
 Nodes watch the hints and their own requests. The sender of a request polls for the response. Any message may
 be lost, so messages are not synced to disk, and all work that a hint announces is also found by polling.
-Messages that nobody deletes expire. See decision 94.
+A sender that gives up deletes its request, which cancels the handler. Messages that nobody deletes expire.
+See decision 94.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from functools import partial
 
 import msgspec
 
+from ..codec import PLAIN_PAYLOADS, PayloadHook
 from ..concurrency.background import Background, backoff_s
 from ..errors import CoterieError, DeadlineExceeded, Unavailable
 from ..ports.entropy import Entropy
@@ -46,6 +48,8 @@ _FLUSH_S = 1.0
 class _Request(msgspec.Struct, frozen=True):
     target: str
     body: bytes
+    has_payloads: bool = False
+    """Whether the payload codec is applied to this body, and to that of the response."""
 
 
 class _Response(msgspec.Struct, frozen=True):
@@ -67,7 +71,9 @@ class Inbox:
         app: str,
         node_id: str,
         handlers: Mapping[str, Callable[[bytes], Awaitable[bytes]]],
+        payload_hook: PayloadHook,
     ) -> None:
+        self._payload_hook = payload_hook
         self._store = store
         self._entropy = entropy
         self._node_id = node_id
@@ -80,8 +86,8 @@ class Inbox:
         self._hint_listeners: dict[str, Callable[[str, str], None]] = {}
         self._unsent_hints: dict[str, bytes] = {}
         self._sending: asyncio.Task[None] | None = None
-        self._in_progress: set[str] = set()
-        """The keys of the requests that this node is handling."""
+        self._in_progress: dict[str, asyncio.Task[None]] = {}
+        """The tasks that are handling requests, by the key of the request."""
 
     def listen(self) -> None:
         """Start receiving messages, including those that were sent a moment ago."""
@@ -92,9 +98,12 @@ class Inbox:
         )
 
     async def flush(self) -> None:
-        """Wait briefly until the hints have been sent. A process may exit right after it starts a task."""
+        """Wait briefly until hints and responses have been sent, because the process may be about to exit."""
+        tasks = list(self._in_progress.values())
         if self._sending is not None:
-            await asyncio.wait([self._sending], timeout=_FLUSH_S)
+            tasks.append(self._sending)
+        if tasks:
+            await asyncio.wait(tasks, timeout=_FLUSH_S)
 
     async def close(self) -> None:
         """Stop sending and receiving. Idempotent."""
@@ -132,12 +141,15 @@ class Inbox:
 
     # Requests.
 
-    async def request(self, node_id: str, target: str, body: bytes, *, timeout_s: float) -> bytes:
+    async def request(
+        self, node_id: str, target: str, body: bytes, *, timeout_s: float, has_payloads: bool = False
+    ) -> bytes:
         """Send a request to a node, and return the response. The node may handle the request twice.
 
         Raises `DeadlineExceeded` if there is no response in time, and `Unavailable` if the handler fails.
         """
-        request = _Request(target, body)
+        hook = self._payload_hook if has_payloads else PLAIN_PAYLOADS
+        request = _Request(target, hook.encode(body), has_payloads)
         try:
             async with asyncio.timeout(timeout_s):
                 if node_id == self._node_id:
@@ -148,14 +160,14 @@ class Inbox:
             raise DeadlineExceeded(f"the node did not respond within {timeout_s:g} s") from None
         if response.error:
             raise Unavailable(response.error)
-        return response.body
+        return hook.decode_result(response.body)
 
     async def _exchange(self, node_id: str, request: _Request) -> _Response:
         id_ = self._entropy.identifier()
         request_key = f"{self._requests}{node_id}/{id_}"
         response_key = self._responses + id_
-        await self._write({request_key: msgspec.msgpack.encode(request)})
         try:
+            await self._write({request_key: msgspec.msgpack.encode(request)})
             return await self._poll(response_key)
         finally:
             self._background.run("deleting a request", partial(self._delete, request_key, response_key))
@@ -164,9 +176,10 @@ class Inbox:
         polls = 0
         while True:
             await asyncio.sleep(backoff_s(polls, first_s=0.005, longest_s=0.1))
-            entry = await self._store.get(key)
-            if entry is not None:
-                return msgspec.msgpack.decode(entry.value, type=_Response)
+            with suppress(Unavailable):  # The request is on its way, so an error must not say `not_applied`.
+                entry = await self._store.get(key)
+                if entry is not None:
+                    return msgspec.msgpack.decode(entry.value, type=_Response)
             polls += 1
 
     async def _delete(self, *keys: str) -> None:
@@ -175,9 +188,16 @@ class Inbox:
 
     def _on_requests(self, batch: ChangeBatch) -> None:
         for change in batch.changes:
-            if change.value is not None and change.key not in self._in_progress:
-                self._in_progress.add(change.key)
-                self._background.run("responding to a request", partial(self._respond, change))
+            task = self._in_progress.get(change.key)
+            if change.value is None and task is not None:
+                task.cancel()
+            elif change.value is not None and task is None:
+                task = self._background.run("responding to a request", partial(self._respond, change))
+                task.add_done_callback(partial(self._forget, change.key))
+                self._in_progress[change.key] = task
+
+    def _forget(self, key: str, _task: asyncio.Task[None]) -> None:
+        del self._in_progress[key]
 
     async def _respond(self, change: Change) -> None:
         response_key = self._responses + change.key.rpartition("/")[2]
@@ -188,13 +208,14 @@ class Inbox:
             if len(response) > self._store.guarantees.max_value_bytes:
                 response = msgspec.msgpack.encode(_Response(error="the response is too large for the engine"))
             await self._write({response_key: response}, replacing=(Check(change.key, change.version),))
-        self._in_progress.discard(change.key)
 
     async def _handle(self, request: _Request) -> _Response:
         if request.target not in self._handlers:
             return _Response(error=f"the node does not answer {request.target!r}")
+        hook = self._payload_hook if request.has_payloads else PLAIN_PAYLOADS
         try:
-            return _Response(await self._handlers[request.target](request.body))
+            response = await self._handlers[request.target](hook.decode(request.body))
+            return _Response(hook.encode(response))
         except CoterieError as error:
             return _Response(error=error.message)
         except Exception as error:  # noqa: BLE001 - the sender is waiting, whatever it is

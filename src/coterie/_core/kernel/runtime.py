@@ -43,7 +43,8 @@ B = TypeVar("B", bound="Block")
 
 _log = logging.getLogger("coterie.threads")
 
-_TAKEOVER_S = 30.0
+_EXIT_S = 3.0
+"""How long a process with running threads gets to exit, before other nodes repeat their work."""
 _LEAVE_S = 5.0
 """How long the blocks may take to release what they hold in the Store."""
 
@@ -119,10 +120,8 @@ class Runtime:
         self.id: str = ports.entropy.identifier()
         """The node's id, which changes at each start, unlike its name."""
         self.name: str = name or f"{socket.gethostname()[:59]}-{self.id[-4:].lower()}"
-        self.lease_s: float = config.lease_s or ports.store.guarantees.lease_s
-        """How long a silent node keeps its locks and leaderships. By default, longer than a failover."""
-        self.takeover_s: float = config.lease_s or max(_TAKEOVER_S, self.lease_s)
-        """How long a silent node keeps its runs, unless there is evidence that it has died."""
+        self.lease_s: float = config.lease_s
+        """How long a silent node keeps its runs, locks and partitions."""
         self.machine: str = this_machine()
         """Published as `Member.machine`."""
         self.addresses: dict[str, str] = {}
@@ -149,7 +148,12 @@ class Runtime:
         self.answers: dict[str, Callable[[bytes], Coroutine[Any, Any, bytes]]] = {}
         """This node's handler for each `NodeRequest`, by the request's target."""
         self.inbox: Inbox = Inbox(
-            ports.store, ports.entropy, app=app.name, node_id=self.id, handlers=self.answers
+            ports.store,
+            ports.entropy,
+            app=app.name,
+            node_id=self.id,
+            handlers=self.answers,
+            payload_hook=app.payload_hook,
         )
         self.channels: Channels = Channels(ports.wire)
         self._stack = AsyncExitStack()
@@ -241,17 +245,18 @@ class Runtime:
         self.threads.close()
         # Otherwise another node would repeat the work of these threads while they are still running.
         if self.node and self.threads.attempts:
+            exit_s = min(_EXIT_S, self.lease_s)
             _log.warning(
-                "threads are still running, so other nodes wait up to %g s for this process to exit",
-                self.lease_s,
+                "threads are still running, so other nodes wait up to %g s for this process to exit", exit_s
             )
-            await _within(_LEAVE_S, self._leave_later())
+            await _within(_LEAVE_S, self._leave_later(exit_s))
         else:
             await _within(_LEAVE_S, self._leave())
 
-    async def _leave_later(self) -> None:
+    async def _leave_later(self, exit_s: float) -> None:
         for block in reversed(self.blocks):
-            await block.leave_later()
+            with suppress(CoterieError):
+                await block.leave_later(exit_s)
         await self.inbox.flush()
 
     async def _leave(self) -> None:
@@ -315,7 +320,7 @@ class Block:
     works_offline: ClassVar[bool] = False
     """Whether a node with this block stays ready for traffic while it cannot reach the engine."""
     connects_peers: ClassVar[bool] = False
-    """Whether this block makes nodes call each other. A silent node then leaves the member list sooner."""
+    """Whether this block makes nodes call each other."""
 
     serves_without_a_node: ClassVar[bool] = False
     """Whether the node-only lifecycle methods also run in a process that serves HTTP but is not a member."""
@@ -357,8 +362,8 @@ class Block:
     async def leave(self) -> None:
         """Release what the node holds in the Store, so that other nodes need not wait for its leases."""
 
-    async def leave_later(self) -> None:
-        """Called in place of `leave` if threads are still at work. The process gets `lease_s` to exit."""
+    async def leave_later(self, exit_s: float) -> None:
+        """Called in place of `leave` if threads are still at work. The process gets `exit_s` to exit."""
 
     async def close(self) -> None:
         """Stop without notifying the Store or other nodes, as a crash would.

@@ -16,21 +16,6 @@ from .leaders import LeaderFunction
 __all__ = ["CoordinationBlock"]
 
 
-def _coordination_of(runtime: Runtime) -> Coordination:
-    """Create the `Coordination` for the Store of `runtime`."""
-    ports = runtime.ports
-    return Coordination(
-        ports.store,
-        runtime.app.name,
-        clock=ports.clock,
-        entropy=ports.entropy,
-        node=runtime.name,
-        lease_s=runtime.lease_s,
-        operations=runtime.operations,
-        payload_hook=runtime.app.payload_hook,
-    )
-
-
 class CoordinationBlock(Block):
     """Binds the node's `Coordination`, and runs the functions declared with `@app.leader`."""
 
@@ -40,7 +25,7 @@ class CoordinationBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         ports = runtime.ports
-        self.coordination: Coordination = _coordination_of(runtime)
+        self.coordination: Coordination = Coordination(runtime)
         runtime.bindings[Coordination] = self.coordination
         self._functions = Background(ports.entropy.random, longest_pause_s=10.0)
 
@@ -66,6 +51,9 @@ class CoordinationBlock(Block):
     async def leave(self) -> None:
         await self._functions.stop()
         await self.coordination.release()
+
+    async def leave_later(self, exit_s: float) -> None:
+        await self.leave()
 
     async def close(self) -> None:
         # Close first, so that the leader functions do not write to the Store when they are stopped.

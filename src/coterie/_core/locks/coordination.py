@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from functools import partial
+from typing import Literal, TypeAlias
 from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
-from ..codec import PLAIN_PAYLOADS, PayloadHook
+from ..cluster.lease_lifeline import LeaseLifeline
+from ..cluster.node_lease import NodeLeases
+from ..codec import PayloadHook
 from ..effects import check_attempt, recording
 from ..errors import InvalidArgument
 from ..kernel.operations import Operations
 from ..kernel.requirement import Requirement
+from ..kernel.runtime import Runtime
 from ..ports.clock import Clock
 from ..ports.context import current
 from ..ports.entropy import Entropy
@@ -21,55 +26,50 @@ from .lease import Lease
 from .queueing import LockQueues, QueueSpec, held
 from .sections import begin_section
 
-__all__ = ["DEFAULT_WAIT_S", "NEEDS", "Coordination", "bound"]
+__all__ = ["NEEDS", "Coordination", "WaitTime", "bound"]
 
 NEEDS = Requirement(what="coordination (locks, elections, schedules)", several_keys=True)
 """The guarantees that all coordination features require of the engine."""
 
-DEFAULT_WAIT_S = 30.0
-"""The default time to wait for a lock, in seconds."""
+WaitTime: TypeAlias = float | Literal["auto"] | None
+"""How long to wait for a lock: seconds, None for no limit, or `"auto"` for long enough to outlast a crash."""
+
+_MIN_AUTO_WAIT_S = 60.0
+_STORE_WAIT_S = 30.0
+"""How long a request that does not wait for other holders gives the Store to answer."""
 
 
 class Coordination:
     """The per-node object through which the handles of locks and elections do their work.
 
-    The locks that a node holds become free `lease_s` seconds after the node dies.
+    The locks that a node holds become free at the latest one lease after the node dies.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        app: str,
-        *,
-        clock: Clock,
-        entropy: Entropy,
-        node: str,
-        lease_s: float = 3.0,
-        operations: Operations | None = None,
-        payload_hook: PayloadHook = PLAIN_PAYLOADS,
-    ) -> None:
-        self.payload_hook: PayloadHook = payload_hook
-        self.store = store
-        self.app = app
-        self.clock = clock
-        self.entropy = entropy
-        self.node = node
-        self.operations: Operations = operations or Operations()
-        self.queues: LockQueues = LockQueues(
-            store,
-            f"{app}/lock/",
-            clock=clock,
-            entropy=entropy,
-            node=node,
-            lease_s=lease_s,
+    def __init__(self, runtime: Runtime) -> None:
+        ports = runtime.ports
+        self.payload_hook: PayloadHook = runtime.app.payload_hook
+        self.store: Store = ports.store
+        self.app: str = runtime.app.name
+        self.clock: Clock = ports.clock
+        self.entropy: Entropy = ports.entropy
+        self.node: str = runtime.name
+        self.operations: Operations = runtime.operations
+        node_leases = NodeLeases(
+            ports.store, ports.clock, ports.entropy, runtime.lease_s, partial(LeaseLifeline.of, runtime)
         )
-        self._id = entropy.identifier()[-6:].lower()
+        self.queues: LockQueues = LockQueues(
+            node_leases, f"{self.app}/lock/", clock=ports.clock, entropy=ports.entropy, node=self.node
+        )
+        self._threads = runtime.threads
+        self._auto_wait_s = max(_MIN_AUTO_WAIT_S, 2 * runtime.lease_s)
+        self._id = ports.entropy.identifier()[-6:].lower()
         self._owners = 0
         self._tasks: WeakKeyDictionary[asyncio.Task[object], _Owner] = WeakKeyDictionary()
 
-    async def acquire(self, spec: QueueSpec, wait_s: float | None = DEFAULT_WAIT_S) -> Lease:
+    async def acquire(self, spec: QueueSpec, wait_s: WaitTime, *, for_thread: bool) -> Lease:
         """Wait for a lock, within the call's deadline and `wait_s`, and return the lease.
 
+        With `for_thread`, this task acts on behalf of a thread, which is inside the lock until it leaves.
         Raises `InvalidArgument` if this task already holds the lock, because the task would wait for itself.
         """
         owner = self._owner()
@@ -81,13 +81,14 @@ class Coordination:
                 hint="no lock can be taken twice: pass the lease on to what needs it",
             )
         request = spec
-        if wait_s == 0:  # Do not wait for other holders, but give the Store time to answer.
+        timeout_s = self._auto_wait_s if wait_s == "auto" else wait_s
+        if timeout_s == 0:
             request = replace(spec, waits=False)
-            wait_s = DEFAULT_WAIT_S
+            timeout_s = _STORE_WAIT_S
 
         async def take(mark: bytes | None = b"") -> Lease:
             with self.operations.begin("acquire", spec.path, spec) as operation:
-                until = _wait_until(wait_s)
+                until = _wait_until(timeout_s)
                 operation.result = lease = await self.queues.acquire(
                     request, until=until, owner=owner.name, mark=mark
                 )
@@ -113,12 +114,14 @@ class Coordination:
                 for each in taken:
                     await self.queues.release(spec, each)
                 raise
+        if for_thread:
+            lease.occupants.holder = self._threads
         owner.leases.append((spec, lease))
         return lease
 
-    async def enter(self, spec: QueueSpec, wait_s: float | None) -> Lease:
+    async def enter(self, spec: QueueSpec, wait_s: WaitTime, *, for_thread: bool) -> Lease:
         """Acquire a lock for an `async with` block in this task. Use `leave` to exit the block."""
-        lease = await self.acquire(spec, wait_s)
+        lease = await self.acquire(spec, wait_s, for_thread=for_thread)
         body = AsyncExitStack()
         await body.enter_async_context(held(self.queues, spec, lease))
         self._owner().bodies.append((spec, body))
@@ -133,7 +136,7 @@ class Coordination:
         raise InvalidArgument(f"this task does not hold {spec}")
 
     async def release(self) -> None:
-        """Release all locks of this node, so that other nodes need not wait for a lease to expire."""
+        """Release this node's locks, except those with a thread inside, which are left to expire."""
         await self.queues.node_leases.release()
 
     async def close(self) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from ..kernel.declarations import Declarations, checked_function, checked_name
+from .coordination import WaitTime
 from .election import Election
 from .leaders import LeaderFunction
 from .lease import Lease
@@ -27,17 +28,17 @@ class NamedLocks(dict[str, Lockable | ReadWriteLock]):
 class CoordinationDeclarations(Declarations):
     """The part of `App` for work that nodes must not do at the same time."""
 
-    def lock(self, name: str, *, wait_s: float | None = 30.0) -> Lock:
+    def lock(self, name: str, *, wait_s: WaitTime = "auto") -> Lock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
         return self._named("lock", Lock(name, wait_s=wait_s))
 
-    def read_write_lock(self, name: str, *, wait_s: float | None = 30.0) -> ReadWriteLock:
+    def read_write_lock(self, name: str, *, wait_s: WaitTime = "auto") -> ReadWriteLock:
         """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
         lock = ReadWriteLock(name, wait_s=wait_s)
         lock.read.presence = lock.write.presence = self.presence
         return self._named("read-write lock", lock)
 
-    def semaphore(self, name: str, places: int, *, wait_s: float | None = 30.0) -> Semaphore:
+    def semaphore(self, name: str, places: int, *, wait_s: WaitTime = "auto") -> Semaphore:
         """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`."""
         return self._named("semaphore", Semaphore(name, places, wait_s=wait_s))
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from ..cluster.node_lease import NodeLease
+from ..concurrency.threads import Occupants
 from ..effects import Execution, Section
 from ..ports.store import Check, Fence
 
@@ -49,6 +50,7 @@ class Lease:
         """The node's lease. This lease ends when the node's lease does, at the latest."""
         self.key: str = key
         """The key of the Store entry that represents this lease."""
+        self.occupants: Occupants = Occupants()
         self._fence = fence
         self._ended = asyncio.Event()
         self._on_lost: list[Callable[[], None]] = []

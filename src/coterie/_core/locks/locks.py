@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from ..concurrency.synchronous import Synchronous, sync_types
 from ..errors import InvalidArgument
-from .coordination import DEFAULT_WAIT_S, bound
+from .coordination import WaitTime, bound
 from .lease import Lease
 from .lock_machine import Mode
 from .names import checked_name
 from .queueing import QueueSpec
 from .sections import end_section
+from .transactions import is_in_transaction
 
 __all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
 
@@ -23,11 +25,34 @@ _MAX_PLACES = 500
 class Lockable(Synchronous):
     """Base class for locks held with `async with`. The `with` block is cancelled if the lease is lost."""
 
-    def __init__(self, spec: QueueSpec, wait_s: float | None) -> None:
-        if wait_s is not None and not wait_s >= 0:
-            raise InvalidArgument(f"wait_s must be at least 0, or None for any time, not {wait_s}")
+    def __init__(self, spec: QueueSpec, wait_s: WaitTime) -> None:
+        is_seconds = isinstance(wait_s, int | float) and wait_s >= 0
+        if not is_seconds and wait_s not in {"auto", None}:
+            raise InvalidArgument(f"wait_s must be at least 0, 'auto', or None for no limit, got {wait_s!r}")
         self._spec = spec
         self._wait_s = wait_s
+        self._is_for_thread = False
+        self._is_thread_in_transaction = False
+
+    def _for_this_thread(self) -> Self:
+        handle = copy.copy(self)
+        handle._is_for_thread = True  # noqa: SLF001 - a copy of this object
+        handle._is_thread_in_transaction = is_in_transaction(self.presence)  # noqa: SLF001 - likewise
+        return handle
+
+    def _refuse_in_transaction(self) -> None:
+        """Refuse an exclusive lock that would end before the commit, so that the next holder saw old rows."""
+        spec = self._spec
+        if spec.reads or spec.kind == "semaphore":
+            return
+        is_open = self._is_thread_in_transaction if self._is_for_thread else is_in_transaction(self.presence)
+        if is_open:
+            raise InvalidArgument(
+                f"cannot take {spec} inside a transaction, because it would be released before the commit",
+                hint="lock the rows instead, with select_for_update() or with_for_update(), or take the lock "
+                "first and begin the transaction inside it. With ATOMIC_REQUESTS, that needs a view with "
+                "@transaction.non_atomic_requests",
+            )
 
     if TYPE_CHECKING:
 
@@ -42,7 +67,8 @@ class Lockable(Synchronous):
         return f"{type(self).__name__}({self.name!r})"
 
     async def __aenter__(self) -> Lease:
-        return await bound().enter(self._spec, self._wait_s)
+        self._refuse_in_transaction()
+        return await bound().enter(self._spec, self._wait_s, for_thread=self._is_for_thread)
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
@@ -55,10 +81,12 @@ class Lockable(Synchronous):
         Raises the same errors as `async with`. Nothing is cancelled if the lease is lost, so check
         `lease.lost`.
         """
-        return await bound().acquire(self._spec, self._wait_s)
+        self._refuse_in_transaction()
+        return await bound().acquire(self._spec, self._wait_s, for_thread=self._is_for_thread)
 
     async def release(self, lease: Lease) -> None:
         """Release a lease that `acquire` returned. Does nothing if the lease has already ended."""
+        lease.occupants.clear()
         try:
             await end_section(lease, well=sys.exception() is None)
         finally:
@@ -71,16 +99,22 @@ class Lock(Lockable):
         async with app.lock("restock") as lease:
             await stock.put("tea", 10, fence=lease)
 
-    Raises `DeadlineExceeded` if the lock is not free before the call's deadline, or within `wait_s` seconds
-    (None means no limit, and 0 means only if the lock is free now). If the lease is lost, the `with` block is
-    cancelled and `LeaseLost` is raised. The lock is not reentrant: a task that requests a lock it already
-    holds gets `InvalidArgument`.
+    Raises `DeadlineExceeded` if the lock is not free before the call's deadline, or within `wait_s` seconds.
+    None means no limit, and 0 means only if the lock is free now. `"auto"` is a minute, or two leases if that
+    is longer, so that the wait outlasts a holder that has crashed.
+
+    If the lease is lost, the `with` block is cancelled and `LeaseLost` is raised. A thread cannot be
+    cancelled, so it gets that error only when it leaves the block.
+
+    Raises `InvalidArgument` if the task already holds the lock. It also does so inside Django's `atomic` or a
+    `@db.transaction`, where the lock would end before the commit. A transaction of the application's own
+    SQLAlchemy session has the same problem, but cannot be detected.
 
     The lock does not guarantee that nobody else holds it while the `with` block runs. A process can be paused
     until its lease has expired, and only `fence=lease` prevents it from writing after that.
     """
 
-    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
+    def __init__(self, name: str, *, wait_s: WaitTime = "auto") -> None:
         super().__init__(QueueSpec("lock", checked_name("a lock", name)), wait_s)
 
 
@@ -92,7 +126,7 @@ class ReadWriteLock(Synchronous):
     without releasing the lock.
     """
 
-    def __init__(self, name: str, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
+    def __init__(self, name: str, *, wait_s: WaitTime = "auto") -> None:
         self.name: str = checked_name("a read-write lock", name)
         self.read: Lockable = Lockable(QueueSpec("rwlock", name, Mode.SHARED, mixed=True), wait_s)
         """The lock for readers, which other readers can share: `async with lock.read as lease:`."""
@@ -115,7 +149,7 @@ class Semaphore(Lockable):
     with `fence=lease` is refused only once that lease itself has ended.
     """
 
-    def __init__(self, name: str, places: int, *, wait_s: float | None = DEFAULT_WAIT_S) -> None:
+    def __init__(self, name: str, places: int, *, wait_s: WaitTime = "auto") -> None:
         if type(places) is not int or not 1 <= places <= _MAX_PLACES:
             raise InvalidArgument(f"a semaphore has 1 to {_MAX_PLACES} places, not {places!r}")
         self.places: int = places

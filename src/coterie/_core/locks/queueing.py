@@ -14,7 +14,7 @@ from functools import partial
 import msgspec
 
 from ..cluster.leases import QUEUE_FENCE
-from ..cluster.node_lease import NodeLease, NodeLeases
+from ..cluster.node_lease import STOPPING, NodeLease, NodeLeases
 from ..concurrency.background import backoff_s
 from ..concurrency.stepping import within
 from ..effects import Execution, current_scope, digest_of
@@ -146,17 +146,16 @@ class LockQueues:
 
     def __init__(
         self,
-        store: Store,
+        node_leases: NodeLeases,
         prefix: str,
         *,
         clock: Clock,
         entropy: Entropy,
         node: str,
-        lease_s: float,
     ) -> None:
-        self.store = store
+        self.store: Store = node_leases.store
         self.prefix = prefix
-        self.node_leases: NodeLeases = NodeLeases(store, clock, entropy, lease_s)
+        self.node_leases = node_leases
         self._clock = clock
         self._entropy = entropy
         self._node = node
@@ -198,7 +197,7 @@ class LockQueues:
                 del self._askers[spec.path]
 
     async def release(self, spec: QueueSpec, lease: Lease) -> None:
-        """Release a lease, in the background if the Store is unavailable.
+        """Release a lease, in the background if the Store is unavailable or a thread is still inside.
 
         Does nothing if already released.
         """
@@ -209,7 +208,11 @@ class LockQueues:
         lost = bool(lease.reason)
         assert isinstance(node_lease, NodeLease)  # noqa: S101 - every lock has one
         lease.end()
+        if lease.occupants:
+            node_lease.delete(key)
+            return
         node_lease.detach(key)
+        node_lease.occupants.pop(key, None)
         if lost or node_lease.ended:
             return  # The entry is already gone, or will vanish with the node's lease.
         try:
@@ -311,6 +314,8 @@ class LockQueues:
         fence = QUEUE_FENCE + self.entries(spec) if spec.fenced else None
         lease = Lease(spec.name, node_lease, key, version, fence=fence, behind=granted.behind)
         lease.mark = mark
+        lease.when_lost(partial(_log_loss, spec, lease))
+        node_lease.occupants[key] = lease.occupants
         node_lease.attach(key, lease.lose, Check(key, version))
         return lease
 
@@ -423,6 +428,18 @@ def _execution_id() -> bytes:
     return digest_of(scope.pages.prefix) if isinstance(scope, Execution) else b""
 
 
+def _log_loss(spec: QueueSpec, lease: Lease) -> None:
+    if lease.occupants:
+        _log.error(
+            "lost %s, because %s. A thread is still inside and cannot be stopped, so there may soon be two "
+            "holders. Writes with fence=lease stay safe",
+            spec,
+            lease.reason,
+        )
+    elif lease.reason != STOPPING:
+        _log.warning("lost %s, because %s", spec, lease.reason)
+
+
 def _not_free(spec: QueueSpec) -> DeadlineExceeded:
     return DeadlineExceeded(
         f"{spec} was not free in time",
@@ -453,7 +470,8 @@ async def held(queues: LockQueues, spec: QueueSpec, lease: Lease) -> AsyncIterat
     lease.when_lost(cancel)
     try:
         try:
-            yield lease
+            with lease.occupants.block():
+                yield lease
             if lease.over or not lease.lost:
                 await end_section(lease, well=True)
         except asyncio.CancelledError as error:

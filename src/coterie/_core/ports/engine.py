@@ -98,6 +98,8 @@ class Lifeline(Protocol):
     """How often to call `find_broken`."""
     grace_s: float
     """How long a node whose lock was released gets to show that it is alive."""
+    is_certain: bool
+    """Whether a released lock proves that the process has ended. A lost connection, for one, does not."""
 
     async def hold(self) -> None:
         """Take this node's lock, unless it is held. Raises `Unavailable` if that is not possible."""

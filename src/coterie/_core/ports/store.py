@@ -189,8 +189,6 @@ class StoreGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     max_commit_keys: int = 128
     """The maximum total number of puts, deletes, checks, ranges and fences in one commit."""
     min_lease_s: float = 1.0
-    lease_s: float = 3.0
-    """The default duration of a node's lease. It is longer than a failover of the engine takes."""
     max_keys: int = 0
     """How many keys the engine handles well, or 0 for no limit. `coterie doctor` warns above this number."""
     notes: tuple[str, ...] = ()

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from functools import partial
 
+from ..concurrency.background import Background
 from ..errors import CoterieError
 from ..kernel.declarations import Declarations
 from ..kernel.requirement import Requirement
@@ -21,10 +22,7 @@ _CHECK_S = 2.0
 
 
 class TablesBlock(Block):
-    """Checks Coterie's tables, and gives steps and relays access to each declared database.
-
-    The relays are not started here: each runs as a leader function.
-    """
+    """Checks Coterie's tables, gives steps access to each declared database, and runs its relay."""
 
     name = "tables"
     order = 60
@@ -33,6 +31,7 @@ class TablesBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.databases: list[TablesBinding] = []
+        self._relays = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
@@ -55,10 +54,22 @@ class TablesBlock(Block):
             await binding.call(partial(check_tables, binding.connector))
             await self.runtime.with_engine(binding.claim_outbox)
 
+    async def run(self) -> None:
+        if self.runtime.node:
+            for tables in self.runtime.app.declared(BaseTables).values():
+                self._relays.run(f"watching the outbox of {tables.source}", tables.relay)
+
+    async def retire(self) -> None:
+        await self._relays.stop()
+
+    async def leave(self) -> None:
+        await self._relays.stop()
+
     async def unfinished(self) -> Iterable[str]:
         return [f"the outbox of {each.source}" for each in self.databases if await each.has_pending()]
 
     async def close(self) -> None:
+        await self._relays.stop()
         for binding in self.databases:
             await binding.close()
 

@@ -37,7 +37,7 @@ from ..errors import (
 )
 from ..maps.draft import Draft
 from ..ports.run_table import BeingInserted
-from ..ports.store import Entry
+from ..ports.store import Entry, version_of
 from ..runs.causes import clipped
 from ..runs.keys import RunKeys
 from ..storage.contention import Attempts
@@ -114,8 +114,11 @@ class Relay:
         self._next_retry = 0.0
         """When to check next for failed rows to retry, on the event loop's clock."""
 
-    async def run(self) -> NoReturn:
-        """Relay rows, and delete step records that are no longer needed, until cancelled."""
+    async def run(self, is_standby: Callable[[], bool]) -> None:
+        """Relay rows, and delete step records that are no longer needed.
+
+        Returns once another relay has moved rows, but only if this node `is_standby()`.
+        """
         background = Background(self._runtime.ports.entropy.random, longest_pause_s=5.0)
         wake = partial(asyncio.get_running_loop().call_soon_threadsafe, self._wakeup.set)
         self._wakers.add(wake)
@@ -124,7 +127,7 @@ class Relay:
             background.run("checking which engine drains the outbox", self._keep_checking_engine)
             if self._tables.connector.dialect is Dialect.POSTGRESQL:
                 background.run("listening for rows in the outbox", self._keep_listening)
-            await self._keep_moving()
+            await self._keep_moving(is_standby)
         finally:
             self._wakers.discard(wake)
             await background.stop()
@@ -143,7 +146,7 @@ class Relay:
             except InvalidConfiguration as error:
                 _log.error("this node no longer drains the outbox: %s", error)
 
-    async def _keep_moving(self) -> NoReturn:
+    async def _keep_moving(self, is_standby: Callable[[], bool]) -> None:
         await self._load_receipt()
         polls = 0
         while True:
@@ -153,7 +156,12 @@ class Relay:
                     polls = 0
                     continue
             except (Conflict, LeaseLost):  # Another relay, or a concurrent change to one of the runs.
-                await self._load_receipt()
+                if await self._load_receipt() and is_standby():
+                    return
+            # If the other relay is always faster, there is never a conflict.
+            is_quiet = polls > 0 and polls % _QUIET_POLLS == 0
+            if is_quiet and is_standby() and await self._load_receipt():
+                return
             pause_s = backoff_s(polls, first_s=_FIRST_POLL_S, longest_s=_POLL_S)
             if self._is_listening and polls >= _QUIET_POLLS:
                 pause_s = _QUIET_POLL_S
@@ -169,9 +177,14 @@ class Relay:
                     pass
                 return
 
-    async def _load_receipt(self) -> None:
-        self._receipt = await self._store.get(self._key)
-        self._applied = [] if self._receipt is None else _read_receipt(self._receipt.value)
+    async def _load_receipt(self) -> bool:
+        """Read the receipt, and return whether it differs from the last one that this relay has seen."""
+        stored = await self._store.get(self._key)
+        if version_of(stored) == version_of(self._receipt):
+            return False
+        self._receipt = stored
+        self._applied = [] if stored is None else _read_receipt(stored.value)
+        return True
 
     async def _move(self) -> bool:
         """Apply one batch, setting aside the rows that fail. Return False if there were no rows."""

@@ -41,6 +41,7 @@ from ..effects import (
 )
 from ..errors import Cancelled, Diverged, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from ..kernel.declarations import Declarations
+from ..locks.transactions import open_transaction
 from ..ports.context import CURRENT, acting, bound, current
 from ..ports.entropy import Entropy
 from ..replay.commands import Arguments, Coro
@@ -382,7 +383,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
                     return _read_cause(failure) if result is None else hook.decode_result(result)
             if record is None and self._connector.dialect is Dialect.POSTGRESQL:
                 sql.execute(f"SELECT {_LIMIT_IDLING}", idle_ms=self._idle_ms)
-            with self._detect_idle_abort(time):
+            with self._detect_idle_abort(time), open_transaction():
                 encoded = encode_result(sql.call(self._function, given.positional, given.keywords))
                 update = "UPDATE coterie_step SET result = :result WHERE step_key = :key AND failure IS NULL"
                 if (

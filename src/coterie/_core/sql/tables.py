@@ -25,7 +25,6 @@ from msgspec.structs import replace
 from ..concurrency.synchronous import sync_types, unwrapped
 from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel.declarations import Declarations, checked_name
-from ..locks.leaders import LeaderFunction
 from ..maps.staged import Destinations, Staged
 from ..ports.context import bound
 from ..ranges import Range
@@ -40,7 +39,8 @@ from .binding import TablesBinding
 from .connector import Connector, Connectors, Dialect, Isolation
 from .direct_starts import DirectStarts, Insertion, can_insert
 from .outbox import OutboxRow, checked_start, of_message, of_signal, of_start
-from .relay import CHANNEL, Relay
+from .relay import CHANNEL
+from .relay_duty import RelayDuty
 from .steps import SqlStep
 
 __all__ = ["AnyHandle", "AnyWorkflow", "AsyncTables", "BaseTables", "Tables"]
@@ -81,13 +81,13 @@ class BaseTables:
         self._direct = DirectStarts(app, connector, self.source)
         app.declare("own tables", self, BaseTables)
         app.state(Connectors)[name] = connector
-        app.declare("leader", LeaderFunction(checked_name("its relay", f"outbox-{name}"), self._relay))
 
     def __repr__(self) -> str:
         return f"<tables {self.name}>"
 
-    async def _relay(self, _lease: object) -> NoReturn:
-        await Relay(bound(TablesBinding, self.connector), self._wakers).run()
+    async def relay(self) -> NoReturn:
+        """Drain the outbox whenever this node is needed for that, until cancelled."""
+        await RelayDuty(bound(TablesBinding, self.connector), self._wakers).run()
 
     def _transaction(
         self, function: Callable[..., object] | None, isolation: Isolation | None, idle_s: float

@@ -124,7 +124,7 @@ async def _try_to_write(runtime: Runtime, facts: Facts) -> None:
     store = runtime.ports.store
     try:
         async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
-            await store.revoke(await store.grant(store.guarantees.lease_s))
+            await store.revoke(await store.grant(runtime.lease_s))
     except (*OUTAGES, TimeoutError) as error:
         facts.unwritable = getattr(error, "message", "it did not answer in time")
     except CoterieError:  # An operator's database login may be read-only.

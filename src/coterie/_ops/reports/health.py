@@ -12,7 +12,7 @@ import msgspec
 from coterie._core.cluster.members import EventKind, MemberEvent, MemberState
 from coterie._core.cluster.membership import Member, MembershipBlock
 from coterie._core.cluster.membership.absence import Absence
-from coterie._core.cluster.node_requests import PING, NodeRequest
+from coterie._core.cluster.node_requests import PING, NodeRequest, is_on_foreign_loopback
 from coterie._core.concurrency.background import Background, wait_at_most
 from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Block, Runtime
@@ -157,7 +157,8 @@ class HealthBlock(Block):
     def _peers(self) -> list[Member]:
         if not self.runtime.has_peers:
             return []
-        return [each for each in self._membership.members if each.address and each.id != self.runtime.id]
+        others = (each for each in self._membership.members if each.id != self.runtime.id)
+        return [each for each in others if each.address and not is_on_foreign_loopback(self.runtime, each)]
 
     async def _probe(self, peers: list[Member]) -> None:
         slow: dict[str, float] = {}

@@ -21,7 +21,6 @@ def guarantees(voters: int, *, in_memory: bool = False) -> StoreGuarantees:
         "A commit holds about 380 KB. Only Consul 1.7.3 was tested.",
         max_value_bytes=256 * 1024,
         max_commit_keys=48,  # A transaction has 64 steps. Stamps, leases and fences need the others.
-        lease_s=20.0,
     )
 
 

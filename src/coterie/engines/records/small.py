@@ -62,7 +62,6 @@ def small_store(
     *notes: str,
     max_value_bytes: int,
     max_commit_keys: int,
-    lease_s: float,
 ) -> StoreGuarantees:
     """Return the guarantees of a server that keeps all data in memory, and cannot page through its keys."""
     return StoreGuarantees(
@@ -72,7 +71,6 @@ def small_store(
         scope=SharingScope.NETWORK,
         max_value_bytes=max_value_bytes,
         max_commit_keys=max_commit_keys,
-        lease_s=lease_s,
         max_keys=10_000,
         notes=("It is for members, locks, leaders, schedules and configuration: up to 10,000 keys.", *notes),
     )

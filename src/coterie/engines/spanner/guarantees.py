@@ -21,7 +21,6 @@ def guarantees(*, emulator: bool) -> StoreGuarantees:
         consistency=Consistency.LINEARIZABLE,
         durability=Durability.NONE if emulator else Durability.MACHINE_LOSS,
         scope=SharingScope.NETWORK,
-        lease_s=10.0,
         notes=(EXPERIMENTAL, f"A commit holds {MAX_COMMIT_BYTES >> 20} MiB."),
     )
 

@@ -20,7 +20,6 @@ def guarantees(voters: int) -> StoreGuarantees:
         "A commit holds about 1 MB. The servers must not have forceSync=no, which clients cannot see.",
         max_value_bytes=512 * 1024,
         max_commit_keys=128,
-        lease_s=10.0,
     )
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 import msgspec
 
 from coterie._core.cluster.membership import EventKind, Member, MemberEvent, MembershipBlock, MemberState
-from coterie._core.cluster.node_requests import PING, NodeRequest
+from coterie._core.cluster.node_requests import PING, NodeRequest, is_on_foreign_loopback
 from coterie._core.concurrency.background import Background
 from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Block, Runtime
@@ -64,7 +64,7 @@ class DetectionBlock(Block):
             config=DetectionConfig.every(runtime.config.gossip_s),
         )
         membership.followers.append(self._sync)
-        detector.sync({each.id: _as_peer(each) for each in membership.members if each.address})
+        detector.sync({each.id: _as_peer(each) for each in membership.members if self._is_peer(each)})
         detector.start()
 
     def datagram(self, body: bytes, peer: str) -> None:
@@ -72,8 +72,12 @@ class DetectionBlock(Block):
         if self.detector is not None:
             self.detector.datagram(body, peer)
 
+    def _is_peer(self, member: Member) -> bool:
+        """Return whether `member` takes part. A node that could never be reached would always look dead."""
+        return bool(member.address) and not is_on_foreign_loopback(self.runtime, member)
+
     def _sync(self, event: MemberEvent) -> None:
-        if self.detector is not None and event.member.address:
+        if self.detector is not None and self._is_peer(event.member):
             known = None if event.kind is EventKind.LEFT else _as_peer(event.member)
             self.detector.sync({event.member.id: known})
 
@@ -121,7 +125,9 @@ class DetectionBlock(Block):
         unresponsive_id = ""
         while True:
             await asyncio.sleep(period_s)
-            serving = [m for m in self._membership.members if m.address and m.state is MemberState.SERVING]
+            serving = [
+                m for m in self._membership.members if self._is_peer(m) and m.state is MemberState.SERVING
+            ]
             if len(serving) < 2:
                 self._membership.suspect(frozenset())
                 continue

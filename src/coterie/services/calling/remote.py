@@ -12,6 +12,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
+from coterie._core.cluster.node_requests import PEER_SETTINGS_HINT
 from coterie._core.codec.values import UNENCODABLE
 from coterie._core.codec.versions import fields_with_defaults
 from coterie._core.effects.error_registry import ErrorRegistry
@@ -391,10 +392,13 @@ class Remote:
 
     def _no_endpoint(self, endpoints: Sequence[ServiceEndpoint], why: str) -> Unavailable:
         if endpoints:
+            hint = "they may just have died: look at `coterie status`"
+            if all(each.is_on_foreign_loopback for each in endpoints):
+                hint = PEER_SETTINGS_HINT
             return Unavailable(
                 f"none of the {len(endpoints)} nodes that offer {self._service} can be reached"
                 + (f" ({why})" if why else ""),
-                hint="they may just have died: look at `coterie status`",
+                hint=hint,
                 outcome=Outcome.NOT_APPLIED,
             )
         return Unavailable(

@@ -20,6 +20,7 @@ from typing import Any, ParamSpec, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from coterie._core.concurrency.stepping import within
+from coterie._core.concurrency.synchronous.presence import join_only_app
 from coterie._core.ports.context import CURRENT, enter, leave
 from coterie._core.ports.entropy import Entropy
 from coterie._core.system.entropy import SystemEntropy
@@ -136,6 +137,7 @@ class Guard:
             raise InvalidArgument(f"priority must be from 0 to {LEVELS - 1}, not {priority!r}")
         time = self._time or self._bind_to_loop()
         now = time()
+        join_only_app()  # Handles could not find their node from within the deadline that is entered below.
         here = CURRENT.get(None)
         inherited = None if here is None else here.deadline
         until = inherited

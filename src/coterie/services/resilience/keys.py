@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from coterie._core.concurrency.synchronous.presence import join_only_app
 from coterie._core.ports.context import current, enter, leave
 from coterie.errors import InvalidArgument
 
@@ -30,6 +31,7 @@ def idempotency_key(key: str) -> Iterator[None]:
     first call's reply, for as long as that reply is retained. Other methods ignore the key. The called
     services do not pass the key on to their own calls.
     """
+    join_only_app()
     current()  # Raises an error outside of a node.
     entered = enter(key=check_key(key))
     try:

@@ -38,8 +38,19 @@ from .host.process import Process
 from .network.loop import SimulationLoop
 from .standin import StandIn
 
-__all__ = ["WIRE_PORT", "HostWatcher", "connected", "load_app", "open_ports", "run_edge", "run_node"]
+__all__ = [
+    "SHORT_LEASE_S",
+    "WIRE_PORT",
+    "HostWatcher",
+    "connected",
+    "load_app",
+    "open_ports",
+    "run_edge",
+    "run_node",
+]
 
+SHORT_LEASE_S = 3.0
+"""A lease that faults of a few seconds outlast, so that a short simulation sees work move between nodes."""
 WIRE_PORT = 7400
 DATA = "/simulated"
 """The data folder of simulated nodes. In the default folder they could read the files of real nodes."""
@@ -141,7 +152,7 @@ async def run_node(
     engine: StandIn,
     app: App | str,
     *,
-    lease_s: float = 3.0,
+    lease_s: float = SHORT_LEASE_S,
     watch: HostWatcher | None = None,
     edge_maps: str = "",
 ) -> None:
@@ -224,13 +235,13 @@ async def _forgiving(watch: HostWatcher) -> AsyncGenerator[None, None]:
 
 @asynccontextmanager
 async def connected(
-    engine: StandIn, app: App | str, *, watch: HostWatcher | None = None
+    engine: StandIn, app: App | str, *, lease_s: float = SHORT_LEASE_S, watch: HostWatcher | None = None
 ) -> AsyncGenerator[App, None]:
     """Connect the app as a client, so that its handles work in the `async with` block."""
     loaded = load_app(engine, app)
     watch = watch or HostWatcher()
     async with open_ports(engine) as ports:
-        config = NodeConfig(name=socket.gethostname(), http="off", cluster_key=_CLUSTER_KEY)
+        config = NodeConfig(name=socket.gethostname(), http="off", lease_s=lease_s, cluster_key=_CLUSTER_KEY)
         while True:
             caller = connect(
                 loaded,

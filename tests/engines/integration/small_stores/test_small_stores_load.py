@@ -18,13 +18,14 @@ from coterie._core.ports.store import Commit, Put
 pytestmark = [pytest.mark.servers, pytest.mark.exhaustive]
 
 NODES, WRITERS = 30, 64
+LEASE_S = 20
 
 
 async def write(url: str) -> None:
     """Write for three times the length of a lease, and print how many commits that were."""
     async with client(url) as store:
         loop = asyncio.get_running_loop()
-        end = loop.time() + 3 * store.guarantees.lease_s
+        end = loop.time() + 3 * LEASE_S
 
         async def one(key: str) -> int:
             done = 0
@@ -41,7 +42,7 @@ async def test_idle_nodes_keep_their_leases_while_another_client_writes(name: st
     async with lab.start(name, members=3) as cluster, AsyncExitStack() as stack:
         members = []
         for number in range(NODES):
-            config = NodeConfig(name=f"idle-{number}", store=cluster.url, listen="127.0.0.1:0", http="off")
+            config = NodeConfig(name=f"idle-{number}", store=cluster.url, http="off", lease_s=LEASE_S)
             await (node := Node(App("idle"), config)).start()
             stack.push_async_callback(node.close)
             members.append(node.runtime.block(MembershipBlock).membership)

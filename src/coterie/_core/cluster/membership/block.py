@@ -8,6 +8,7 @@ import os
 import socket
 from collections.abc import Callable, Iterable, Mapping
 
+from ...kernel.inbox import DELIVERY_S
 from ...kernel.runtime import Block, Runtime
 from ...ports.store import Put
 from ...storage.versions import format_key
@@ -41,11 +42,9 @@ class MembershipBlock(Block):
         """Callbacks that receive the id of a node that has just become suspected."""
         self.on_change: list[Callable[[], None]] = []
         """Callbacks that invalidate caches. They run first whenever the members or the suspicions change."""
-        # Peers route calls by the member list, so a silent peer has to leave it long before its runs move.
-        self._lease_s = runtime.lease_s if runtime.has_peers else runtime.takeover_s
+        self._lease_s = max(runtime.lease_s, runtime.ports.store.guarantees.min_lease_s)
         # An outage that makes any lease expire delays this node's renewal by more than half of a lease.
-        max_gap_s = max(runtime.takeover_s, runtime.ports.store.guarantees.min_lease_s) / 2
-        contact = EngineContact(runtime.ports.clock.boottime, max_gap_s)
+        contact = EngineContact(runtime.ports.clock.boottime, max_gap_s=self._lease_s / 2)
         self.membership: Membership = Membership(
             runtime.ports.store,
             f"{runtime.app.name}/member/",
@@ -96,7 +95,7 @@ class MembershipBlock(Block):
             return
         _log.warning("waiting for the lease of the previous %r on %s to expire", member.name, member.host)
         try:
-            async with asyncio.timeout(2 * max(self._lease_s, runtime.ports.store.guarantees.lease_s)):
+            async with asyncio.timeout(2 * self._lease_s + DELIVERY_S):
                 while member.id in self.membership.view.members:
                     await self.membership.wait_changed()
         except TimeoutError:
@@ -150,8 +149,8 @@ class MembershipBlock(Block):
         await self.membership.leave()
         await self.liveness.leave()
 
-    async def leave_later(self) -> None:
-        await self.membership.leave_in(self.runtime.lease_s)
+    async def leave_later(self, exit_s: float) -> None:
+        await self.membership.leave_in(exit_s)
 
     async def close(self) -> None:
         await self.membership.close()

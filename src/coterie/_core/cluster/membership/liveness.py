@@ -4,12 +4,11 @@ Moving the runs of a healthy node repeats their steps, which is worse than waiti
 
 * *Evidence* is a broken `Lifeline`, or a report from failure detection. The node gets time to object, and is
   then evicted, which leaves a tombstone.
-* *Silence* is the expiry of a lease of `takeover_s`. Usually that is the node's membership lease. Peers have
-  a short membership lease, so they also keep a heartbeat entry under a long lease.
+* *Silence* is the expiry of the node's membership lease.
 * During an outage of the engine all leases expire, which says nothing about the nodes. So a node believes in
-  another's silence only if it has itself been in contact with the engine for all of `takeover_s`. That also
+  another's silence only if it has itself been in contact with the engine for all of `lease_s`. That also
   holds for a node that has just started, since it cannot know whether there was an outage. A node whose
-  contact keeps breaking waits until its periods of contact add up to twice `takeover_s`.
+  contact keeps breaking waits until its periods of contact add up to twice `lease_s`.
 
 See decision 94.
 """
@@ -25,11 +24,9 @@ from functools import partial
 from typing import NoReturn
 
 from ...concurrency.background import Background, wait_at_most
-from ...errors import CoterieError, LeaseLost
+from ...errors import CoterieError
 from ...kernel.runtime import Runtime
 from ...ports.engine import HasLifelines, Lifeline
-from ...ports.store import Commit, Put
-from ..leases import StoreLease
 from ..members import EventKind, Member, MemberEvent, MemberState
 from .membership import Membership
 
@@ -80,8 +77,6 @@ class Liveness:
         self._runtime = runtime
         self._membership = membership
         self._contact = contact
-        self._heartbeats = f"{runtime.app.name}/heartbeat/"
-        self._heartbeat_lease: StoreLease | None = None
         self._background = Background(ports.entropy.random)
         self._lifeline: Lifeline | None = None
         self._has_lifeline_failed = False
@@ -94,9 +89,6 @@ class Liveness:
     async def start(self) -> None:
         """Take this node's lifeline, and start watching the others. Call this before the node joins."""
         runtime = self._runtime
-        if runtime.has_peers and runtime.workflows and runtime.lease_s < runtime.takeover_s:
-            await self._write_heartbeat()
-            self._background.run("the heartbeat of this node", self._keep_heartbeat)
         engine = runtime.ports.store_engine
         if isinstance(engine, HasLifelines):
             self._lifeline = engine.lifeline(runtime.app.name, runtime.id)
@@ -111,15 +103,12 @@ class Liveness:
             return False
         if await self._membership.has_tombstone(id_):
             return True
-        if await self._runtime.ports.store.get(self._heartbeats + id_) is not None:
-            self._missed_at.pop(id_, None)
-            return False
-        if self._contact.unbroken_s >= self._runtime.takeover_s:
+        if self._contact.unbroken_s >= self._runtime.lease_s:
             self._missed_at.pop(id_, None)
             return True
         # A node whose contact keeps breaking must not wait forever.
         missed_at = self._missed_at.setdefault(id_, self._contact.total_s)
-        return self._contact.total_s - missed_at >= 2 * self._runtime.takeover_s
+        return self._contact.total_s - missed_at >= 2 * self._runtime.lease_s
 
     def report_crash(self, id_: str) -> None:
         """Evict a node in the background, unless it objects. The caller must have evidence of its death."""
@@ -132,12 +121,10 @@ class Liveness:
             self._member_joined.set()
 
     async def leave(self) -> None:
-        """Withdraw the lifeline and the heartbeat, so that the end of this process is no crash."""
+        """Withdraw the lifeline, so that the end of this process is no crash."""
         await self._background.stop()
         if self._lifeline is not None:
             self._lifeline.forget(self._runtime.id)
-        if self._heartbeat_lease is not None:
-            await self._heartbeat_lease.revoke()
         if self._lifeline is not None and self._membership.me is not None:
             # Otherwise each node that sees the lifeline end would try to evict this one.
             await self._membership.record_death(self._runtime.id)
@@ -148,20 +135,6 @@ class Liveness:
         if self._lifeline is not None:
             self._lifeline.close()
 
-    async def _write_heartbeat(self) -> None:
-        ports = self._runtime.ports
-        lease = await StoreLease.grant(ports.store, ports.clock, self._runtime.takeover_s)
-        await ports.store.commit(Commit((Put(self._heartbeats + self._runtime.id, b"", lease.id),)))
-        self._heartbeat_lease = lease
-
-    async def _keep_heartbeat(self) -> None:
-        while self._heartbeat_lease is not None:
-            await asyncio.sleep(self._heartbeat_lease.renewal_in_s)
-            try:
-                await self._heartbeat_lease.renew()
-            except LeaseLost:
-                await self._write_heartbeat()
-
     async def _hold(self, lifeline: Lifeline) -> None:
         """Try to take the lifeline, and log the first of a series of failures."""
         try:
@@ -169,14 +142,14 @@ class Liveness:
         except CoterieError as error:
             if not self._has_lifeline_failed:
                 _log.warning(
-                    "if this node crashes, its runs may wait for %g s: %s", self._runtime.takeover_s, error
+                    "if this node crashes, its runs may wait for %g s: %s", self._runtime.lease_s, error
                 )
             self._has_lifeline_failed = True
         else:
             self._has_lifeline_failed = False
 
     async def _keep_alive(self, lifeline: Lifeline) -> None:
-        lease = self._heartbeat_lease or self._membership.lease
+        lease = self._membership.lease
         if lease is not None:
             await lifeline.keep_alive(lease.id)
 

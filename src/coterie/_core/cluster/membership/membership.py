@@ -72,7 +72,7 @@ class Membership:
         *,
         clock: Clock,
         entropy: Entropy,
-        lease_s: float = 3.0,
+        lease_s: float,
         on_event: Callable[[MemberEvent], None] = lambda _event: None,
         on_renewal: Callable[[bool], None] = lambda _succeeded: None,
         names: str = "",

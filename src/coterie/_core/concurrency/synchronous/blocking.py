@@ -15,8 +15,8 @@ from contextlib import (
 )
 from contextvars import ContextVar
 from functools import partial
-from types import GenericAlias, TracebackType
-from typing import Any, TypeVar
+from types import GenericAlias, MethodType, TracebackType
+from typing import Any, Self, TypeVar, cast
 
 from ...errors import InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
@@ -67,6 +67,10 @@ class Synchronous:
         `sync_types` module of their package. A subclass can do the same under `TYPE_CHECKING`, like `Task`.
         """
         return Blocking(self, self.presence)
+
+    def _for_this_thread(self) -> Self:
+        """Return the handle that serves one blocking use. This method runs on the calling thread."""
+        return self
 
 
 class Blocking:
@@ -126,7 +130,7 @@ class Blocking:
     def _manager(self) -> AbstractAsyncContextManager[object]:
         if not isinstance(self.__wrapped__, AbstractAsyncContextManager):
             raise InvalidArgument(f"{self.__wrapped__!r} cannot be used in a `with`")
-        return self.__wrapped__
+        return cast("AbstractAsyncContextManager[object]", _for_this_thread(self.__wrapped__))
 
 
 class BlockingApp(Blocking):
@@ -157,6 +161,8 @@ def on_own_loop(
 
 def blocking(presence: Presence, function: Callable[..., object], /, *args: object, **kwargs: object) -> Any:
     """Call `function` on the app's event loop, await its result, and adapt that for synchronous code."""
+    if inspect.ismethod(function):
+        function = MethodType(function.__func__, _for_this_thread(function.__self__))
     args = tuple(map(unwrapped, args))
     kwargs = {name: unwrapped(each) for name, each in kwargs.items()}
 
@@ -166,6 +172,12 @@ def blocking(presence: Presence, function: Callable[..., object], /, *args: obje
 
     with _portal_to(presence) as (portal, here):
         return _adapted(portal.ask(call, here), presence)
+
+
+def _for_this_thread(target: object) -> object:
+    if isinstance(target, Synchronous):
+        return target._for_this_thread()  # noqa: SLF001 - hidden only from applications
+    return target
 
 
 @contextmanager

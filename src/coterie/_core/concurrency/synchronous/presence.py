@@ -21,7 +21,7 @@ from ..native import new_loop, start_thread
 from ..threads import ProgramThreads, end_idle_threads
 from .portal import Portal, has_loop
 
-__all__ = ["Presence", "disconnect_all", "forget_all", "own_loop"]
+__all__ = ["Presence", "disconnect_all", "forget_all", "join_only_app", "own_loop"]
 
 T = TypeVar("T")
 
@@ -80,6 +80,8 @@ class Presence:
         """
         self.check_engine: Callable[[], None] = lambda: None
         """Raises while this app must not access a configured engine, as in the tests of a Django project."""
+        self.is_in_transaction: Callable[[], bool] = lambda: False
+        """Returns whether the app's web framework has a SQL transaction open on the current thread."""
         self.target: str = "TARGET"
         """How the app was named on the command line, for `suggest`."""
         self.launcher: str = ""
@@ -122,13 +124,19 @@ class Presence:
         """Let async code that belongs to no node, such as a web endpoint, use the app's node on its loop."""
         if CURRENT.get(None) is not _JOINED.get() or not has_loop():
             return
+        call = self.on_this_loop()
+        if call is not None:
+            joined = replace(call, acted=False, changing=0)
+            CURRENT.set(joined)
+            _JOINED.set(joined)
+
+    def on_this_loop(self) -> Call | None:
+        """Return the root call of the app's newest node or connection on the running event loop, if any."""
         loop = asyncio.get_running_loop()
         for call in reversed(self.tested or self.running):
             if call.bindings[ProgramThreads].loop is loop:
-                joined = replace(call, acted=False, changing=0)
-                CURRENT.set(joined)
-                _JOINED.set(joined)
-                return
+                return call
+        return None
 
     @contextmanager
     def use(self) -> Generator[Call, None, None]:
@@ -176,6 +184,14 @@ _INHERITED: list[object] = []
 
 They are never freed, as their finalizers would use the parent's sockets.
 """
+
+
+def join_only_app() -> None:
+    """Like `Presence.join`, for code without a handle. It does nothing unless one app runs on this loop."""
+    if CURRENT.get(None) is None and has_loop():
+        running = [presence for presence in tuple(_ALL) if presence.on_this_loop() is not None]
+        if len(running) == 1:
+            running[0].join()
 
 
 def disconnect_all() -> None:

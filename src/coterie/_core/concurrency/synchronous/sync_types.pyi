@@ -17,6 +17,7 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, Unpack,
 
 from coterie._core.codec.values import Codec
 from coterie._core.kernel.settings.config import NodeConfig
+from coterie._core.locks.coordination import WaitTime
 from coterie._core.locks.election import Leader
 from coterie._core.locks.lease import Lease
 from coterie._core.maps.deadlines import Ttl
@@ -59,11 +60,11 @@ class BlockingApp(_Form):
         self, engine: str | None = None, *, config: NodeConfig | None = None
     ) -> AbstractContextManager[BlockingConnection]:
         """Connect as a client that runs no work. The app's handles work within the `async with`."""
-    def lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingLock:
+    def lock(self, name: str, *, wait_s: WaitTime = "auto") -> BlockingLock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
-    def read_write_lock(self, name: str, *, wait_s: float | None = 30.0) -> BlockingReadWriteLock:
+    def read_write_lock(self, name: str, *, wait_s: WaitTime = "auto") -> BlockingReadWriteLock:
         """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
-    def semaphore(self, name: str, places: int, *, wait_s: float | None = 30.0) -> BlockingSemaphore:
+    def semaphore(self, name: str, places: int, *, wait_s: WaitTime = "auto") -> BlockingSemaphore:
         """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`."""
     def election(self, name: str, *, wait_s: float | None = None) -> BlockingElection:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""

@@ -48,6 +48,7 @@ class SessionLifeline:
 
     poll_s = 2.0
     grace_s = 5.0
+    is_certain = False
 
     def __init__(self, config: PostgresConfig, node_id: str) -> None:
         self._config = config

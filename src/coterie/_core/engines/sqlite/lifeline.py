@@ -23,6 +23,7 @@ class FileLifeline:
 
     poll_s = 0.2
     grace_s = 0.3
+    is_certain = True
 
     def __init__(self, folder: Path, node_id: str) -> None:
         self._folder = folder

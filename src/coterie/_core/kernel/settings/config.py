@@ -24,6 +24,7 @@ from .addresses import parse_advertise
 
 __all__ = [
     "CONFIG_FILE",
+    "DEFAULT_LEASE_S",
     "DEFAULT_URL",
     "NodeConfig",
     "Option",
@@ -37,6 +38,8 @@ __all__ = [
 T = TypeVar("T")
 
 CONFIG_FILE = "coterie.toml"
+DEFAULT_LEASE_S = 30.0
+"""Longer than a garbage collection, a stall or a failover of the engine usually takes."""
 DEFAULT_URL = "sqlite:///{data}/{app}.db"
 """The URL of the engine that an app uses if none is configured."""
 
@@ -176,8 +179,8 @@ class NodeConfig:
         None, "How many tasks run in processes at a time; by default one per core. With 0 they use threads."
     )
 
-    lease_s: Annotated[float, Range(0.2, 3600, or_zero=True)] = setting(
-        0.0, "How long a silent node keeps its work; 0 for 30 s for runs, and a few seconds for locks."
+    lease_s: Annotated[float, Range(0.2, 3600)] = setting(
+        DEFAULT_LEASE_S, "How long a silent node keeps its runs, locks, leaderships and partitions."
     )
     gossip_s: Annotated[float, Range(0.02, 3600, or_zero=True)] = setting(
         0.5, "How often peers probe each other to detect failures; 0 for never."

@@ -8,6 +8,7 @@ from contextlib import aclosing
 from typing import Any, TypeAlias, TypeVar
 
 from coterie._core.cluster.members import MemberState, members_of
+from coterie._core.cluster.node_requests import PEER_SETTINGS_HINT, is_on_foreign_loopback
 from coterie._core.effects.execution import Execution
 from coterie._core.kernel.operations import Operations
 from coterie._core.kernel.runtime import Runtime
@@ -157,6 +158,10 @@ class MergedBinding:
                 if error.outcome is not Outcome.NOT_APPLIED:
                     raise
                 problems.append(error)
+        members = members_of(self._runtime)
+        if problems and all(is_on_foreign_loopback(self._runtime, each) for each in members):
+            message = f"cannot reach a node with a copy of the map {mapping.name!r}"
+            raise Unavailable(message, hint=PEER_SETTINGS_HINT, outcome=Outcome.NOT_APPLIED) from problems[-1]
         if problems:
             raise next((each for each in problems if isinstance(each, NotHereYet)), problems[-1])
         message = f"no node with a copy of the map {mapping.name!r} is running"

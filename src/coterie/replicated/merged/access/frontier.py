@@ -116,6 +116,7 @@ class Frontier:
         while not self.has(needed, began):
             if self._time() >= until:
                 return False
+            self._follower.request_read()  # Behind a pooler, the next poll may be a second away.
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(min(until, self._time() + _POLL_S)):
                     await self._replica.changed()

@@ -45,7 +45,8 @@ class WorkloadClient:
         """Connect to the cluster and run the workload in a loop. This runs on the client's host."""
         stage = self._stage
         self.running = False  # The previous process may have been killed during a run.
-        async with connected(stage.engine, stage.trial.app, watch=stage.watch(self.name, client=True)) as app:
+        watch = stage.watch(self.name, client=True)
+        async with connected(stage.engine, stage.trial.app, lease_s=stage.trial.lease_s, watch=watch) as app:
             declared = next(
                 (each for each in app.state(SimulationDeclarations).workloads if each.name == self.workload),
                 None,

@@ -36,7 +36,7 @@ from .checks.promises import OBSERVER, PromiseChecker
 from .checks.stuck_runs import SETTLE_S
 from .clients import WorkloadClient
 from .faults.aimed import AIMED
-from .faults.swarm import faults_of, with_length
+from .faults.swarm import faults_of, with_lease, with_length
 from .faults.time_jumps import TimeJumps
 from .faults.upgrade import begin_with_old, upgrade
 from .outside import outside_systems, start_outside
@@ -63,7 +63,8 @@ def scenario(trial: Trial) -> Scenario:
         import_module("aiohttp.web")  # Once, and not in each universe.
 
     async def universe(world: World) -> dict[str, object]:
-        stage = Stage(world, with_length(trial, app, world.tape), app, plugins)
+        drawn = with_lease(with_length(trial, app, world.tape), world.tape)
+        stage = Stage(world, drawn, app, plugins)
         jumps = TimeJumps(stage)
         try:
             with (
@@ -158,7 +159,8 @@ async def _run_fault_phase(stage: Stage, clients: list[WorkloadClient], observer
 async def _node(stage: Stage) -> None:
     stage.exceptions.learn(load_app(stage.engine, stage.trial.app))  # It may be the old version.
     served = "".join(plugin.edge_maps() for plugin in stage.plugins)
-    await run_node(stage.engine, stage.trial.app, watch=stage.watch(socket.gethostname()), edge_maps=served)
+    watch = stage.watch(socket.gethostname())
+    await run_node(stage.engine, stage.trial.app, lease_s=stage.trial.lease_s, watch=watch, edge_maps=served)
 
 
 @asynccontextmanager

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ..nodes import SHORT_LEASE_S
+
 __all__ = ["Trial"]
 
 
@@ -25,6 +27,8 @@ class Trial:
     """A multiplier for the number of randomly timed faults. Without `faults`, it is only a minimum."""
     settle_s: float = 60.0
     """How long pending operations may take to end after the faults."""
+    lease_s: float = SHORT_LEASE_S
+    """The lease of nodes and clients. Each simulation picks its own."""
     faults: tuple[str, ...] | None = None
     """The fault classes to inject. With None, each simulation picks a random subset."""
     weak: tuple[str, ...] = ()

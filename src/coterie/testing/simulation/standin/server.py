@@ -9,6 +9,7 @@ from typing import cast
 
 from coterie._core.engines.memory.engine import MemoryEngine
 from coterie._core.engines.memory.watches import MemoryWatch
+from coterie._core.kernel.settings.config import DEFAULT_LEASE_S
 from coterie._core.ports.store import ChangeBatch, Commit, Entry, Put
 from coterie.errors import CoterieError
 
@@ -19,9 +20,9 @@ from ..tape import Stream
 from ..world import World
 from .rows import LaggingRows
 
-__all__ = ["SHORT_LEASE_S", "StandInServer", "Weakness"]
+__all__ = ["MAX_RENEWED_LEASE_S", "StandInServer", "Weakness"]
 
-SHORT_LEASE_S = 10.0
+MAX_RENEWED_LEASE_S = DEFAULT_LEASE_S
 """A lease of up to this length is kept alive by heartbeats, so it does not age when the time jumps."""
 _TICK_S = 0.1
 """How often expired leases are looked for, as in real engines."""
@@ -64,7 +65,7 @@ class StandInServer:
         self.memory: MemoryEngine = MemoryEngine(clock=self.host.clock.without_jumps())
         self.rows: LaggingRows = LaggingRows(world, name, _LAG_S)
         self.long_leases: dict[int, float] = {}
-        """The simulated time at which each lease longer than `SHORT_LEASE_S` expires, by lease id."""
+        """The simulated time at which each lease longer than `MAX_RENEWED_LEASE_S` expires, by lease id."""
         self.terms: int = 0
         """Counts the leaders. A write that began under an earlier leader gets no answer."""
         self.process: Process | None = None
@@ -120,7 +121,7 @@ class StandInServer:
     async def grant(self, ttl_s: float) -> int:
         """Grant a lease."""
         lease = await self.memory.store.grant(ttl_s)
-        if ttl_s > SHORT_LEASE_S:
+        if ttl_s > MAX_RENEWED_LEASE_S:
             self.long_leases[lease] = self.world.time + ttl_s
         return lease
 

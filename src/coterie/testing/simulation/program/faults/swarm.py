@@ -1,4 +1,4 @@
-"""Picks random settings for each simulation: its length, its fault classes and the timing of its clients.
+"""Picks random settings for each simulation: its length, lease, fault classes and timing of clients.
 
 No single setting finds all bugs: a race needs few faults, and a recovery bug needs many. So each simulation
 draws its own settings (swarm testing, Groce et al., 2012).
@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+from coterie._core.kernel.settings.config import DEFAULT_LEASE_S
 from coterie._core.node import App
 
 from ....declarations import SimulationDeclarations
@@ -17,12 +18,14 @@ from ...world import swarm
 from ..trial import Trial
 from .aimed import AIMED
 
-__all__ = ["ClientRhythm", "faults_of", "with_length"]
+__all__ = ["ClientRhythm", "faults_of", "with_lease", "with_length"]
 
 _RUNS = (32, 32, 32, 32, 32, 40, 40, 48, 48, 64, 80, math.inf)
 """The possible simulation lengths, in workload runs. Most are short, so that more settings get tried."""
 _SHORTEST_S = 8.0
 _INTENSITIES = (2, 3, 5, 10)
+_DEFAULT_LEASE_CHANCE = 0.3
+"""The other simulations have a short lease, because more bugs show when leases expire."""
 
 
 def with_length(trial: Trial, app: App, tape: Tape) -> Trial:
@@ -34,6 +37,13 @@ def with_length(trial: Trial, app: App, tape: Tape) -> Trial:
     )
     length_s = tape.stream("swarm/length").choose(_RUNS) / runs_per_s
     return replace(trial, duration_s=min(max(length_s, _SHORTEST_S), trial.duration_s))
+
+
+def with_lease(trial: Trial, tape: Tape) -> Trial:
+    """Return `trial` with the default lease in some simulations. Work then needs longer to settle."""
+    if not tape.stream("swarm/lease").chance(_DEFAULT_LEASE_CHANCE):
+        return trial
+    return replace(trial, lease_s=DEFAULT_LEASE_S, settle_s=trial.settle_s + 2 * DEFAULT_LEASE_S)
 
 
 def faults_of(trial: Trial, tape: Tape) -> tuple[tuple[str, ...], int]:

@@ -24,7 +24,7 @@ from coterie._core.schedules import Schedule
 from coterie._core.schedules.cron import Cron
 
 from ...host.patches import Patches
-from ...standin.server import SHORT_LEASE_S
+from ...standin.server import MAX_RENEWED_LEASE_S
 from ...storms import Fired, Plan, Storm
 from ...tape import Stream
 from ..stage import Stage
@@ -160,7 +160,7 @@ class TimeJumps:
 
     async def _hop(self, seconds: float) -> None:
         for lease in self._leases:
-            if lease.ttl_s <= SHORT_LEASE_S:
+            if lease.ttl_s <= MAX_RENEWED_LEASE_S:
                 lease.renewed_at += seconds
         self._world.loop.jump(seconds)
         await self._stage.engine.end_long_leases()

@@ -43,6 +43,21 @@ class WithCluster:
         assert self.cluster.started(tasks.note) == [{"word": "direct"}, {"word": "later"}]
         assert self.cluster.started(tasks.note_later) == []
 
+    def test_an_exclusive_lock_is_refused_inside_atomic(self) -> None:
+        shelves = app.read_write_lock("shelves").sync
+        for lock in (app.sync.lock("stock"), shelves.write, app.election("clerk").sync):
+            with transaction.atomic():
+                with pytest.raises(InvalidArgument, match="select_for_update"), lock:
+                    pass
+                with pytest.raises(InvalidArgument, match="inside a transaction"):
+                    lock.acquire()
+
+    def test_other_locks_and_a_transaction_inside_a_lock_are_allowed(self) -> None:
+        with transaction.atomic(), app.sync.semaphore("mails", 1), app.read_write_lock("shelves").sync.read:
+            pass
+        with app.sync.lock("stock"), transaction.atomic():
+            pass
+
     def test_only_what_commits_is_started(self) -> None:
         with transaction.atomic():
             run = db.start(tasks.note, "kept")
