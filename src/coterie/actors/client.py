@@ -1,6 +1,7 @@
 """Sends a message to the node that owns its actor, and resends the message if the actor has moved.
 
-A `ServiceBinding` first applies the policy, as for any call of a service.
+A `ServiceBinding` first applies the policy, as for any call of a service. A message travels over the wire if
+the owner is a reachable peer, and otherwise through the engine (see `engine_route.py`).
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from coterie._core.cluster.members import Member
+from coterie._core.cluster.node_requests import is_reachable_peer
 from coterie._core.concurrency.background import backoff_s, wait_at_most
 from coterie._core.concurrency.stepping import within
 from coterie._core.kernel.channels import Channels
@@ -24,6 +27,7 @@ from coterie.services.calling.routing import Peer
 from coterie.services.outcomes import too_late
 from coterie.services.resilience import Load
 
+from .engine_route import EngineRoute
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
 from .spec import KEY, ActorSpec
@@ -44,6 +48,8 @@ class _Delivery(PendingCall, kw_only=True):
     refusal: Failure | None = None
     """The last attempt's error, if the owner runs a version of the program that cannot decode the message."""
     resends: int = 0
+    owner: Member | None = None
+    """The node that the current attempt goes to."""
 
 
 class ActorRemote(Remote):
@@ -60,6 +66,7 @@ class ActorRemote(Remote):
         placement: Placement,
         *,
         channels: Channels,
+        engine_route: EngineRoute,
         new_id: Callable[[], str],
     ) -> None:
         runtime = self._runtime = services.runtime
@@ -73,6 +80,7 @@ class ActorRemote(Remote):
         self._spec = spec
         self._placement = placement
         self._services = services
+        self._engine_route = engine_route
         self._new_id = new_id
 
     async def send(
@@ -124,12 +132,17 @@ class ActorRemote(Remote):
         metadata = call.metadata
         if timeout_s <= 0:
             raise too_late(call.plan.method, Outcome.NOT_APPLIED)
-        if not peer.address:
+        owner = call.owner
+        if owner is None:
             raise Moved("no node owns its partition")
-        if peer.address == self._runtime.address:
+        if owner.id == self._runtime.id:
             return await self._request_here(call, callee(call.here, self._time() + timeout_s, metadata))
-        channel = self._channels[peer.address]
-        return await channel.request(call.target, call.body, timeout_s=timeout_s, metadata=metadata)
+        if is_reachable_peer(self._runtime, owner):
+            channel = self._channels[owner.address]
+            return await channel.request(call.target, call.body, timeout_s=timeout_s, metadata=metadata)
+        return await self._engine_route.request(
+            owner, call.target, bytes(call.body), timeout_s=timeout_s, metadata=metadata
+        )
 
     def after(self, call: PendingCall, peer: Peer, error: Exception) -> float:
         assert isinstance(call, _Delivery)  # noqa: S101 - see `send`
@@ -146,11 +159,12 @@ class ActorRemote(Remote):
             call.refusal = error
         elif not isinstance(error, Unavailable) and error.code not in {Moved.code, Interrupted.code}:
             return super().after(call, peer, error)
-        if peer.address not in call.tried:
+        owner_id = "" if call.owner is None else call.owner.id
+        if owner_id not in call.tried:
             call.resends = 0  # Restart the backoff: a new owner is usually ready in a moment.
         call.unreachable = error.message
-        call.tried = [peer.address]
-        if peer.address:
+        call.tried = [owner_id]  # Not the address, which nodes in different containers may share.
+        if owner_id:
             call.count_attempt()
         return 0.0
 
@@ -168,7 +182,7 @@ class ActorRemote(Remote):
             first_s = 0.002 if call.refusal is None else _MAX_PAUSE_S
             pause_s = backoff_s(call.resends, first_s=first_s, longest_s=_MAX_PAUSE_S)
             wake = min(call.until, self._time() + pause_s * (0.5 + self._entropy.random() / 2))
-            while placement.addresses[partition] in call.tried and (left_s := wake - self._time()) > 0:
+            while placement.owner_id(partition) in call.tried and (left_s := wake - self._time()) > 0:
                 await wait_at_most(placement.changed, left_s + 0.001)
             if self._time() >= call.until:
                 raise Unavailable(
@@ -176,7 +190,8 @@ class ActorRemote(Remote):
                     hint="an actor moves once its node is no member; see `coterie actors`",
                     outcome=Outcome.NOT_APPLIED,
                 )
-        return _peer(placement.addresses[partition])
+        call.owner = placement.owners[partition]
+        return _peer("" if call.owner is None else call.owner.address)
 
 
 def _peer(address: str) -> Peer:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple, NoReturn
 
+from coterie._core.cluster.members import Member
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.cluster.node_requests import NodeRequest
 from coterie._core.kernel.runtime import Runtime
@@ -79,7 +80,7 @@ class DeadlockDetector:
 
     async def _detect(self) -> None:
         members = self._runtime.block(MembershipBlock).members
-        others = (each.address for each in members if each.id != self._runtime.id)
+        others = (each for each in members if each.id != self._runtime.id)
         responses = await asyncio.gather(*map(self._fetch_waits, others))
         waits = self._waits()
         for remote_waits in responses:
@@ -90,9 +91,9 @@ class DeadlockDetector:
                 turn.actor.resources.count("cycle")
                 mailbox.refuse(turn, victims[turn.label])
 
-    async def _fetch_waits(self, address: str) -> list[MailboxWait]:
+    async def _fetch_waits(self, member: Member) -> list[MailboxWait]:
         try:
-            return await _WAITS.ask(self._runtime.channels[address], None, timeout_s=_REQUEST_TIMEOUT_S)
+            return await _WAITS.ask_member(self._runtime, member, None, timeout_s=_REQUEST_TIMEOUT_S)
         except CoterieError:
             return []  # The deadlines of the calls end a deadlock that involves this node.
 

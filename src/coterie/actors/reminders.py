@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from coterie._core.cluster.claims import Lost
 from coterie._core.concurrency.background import wait_at_most
-from coterie._core.effects.supervisor import Again, Done
+from coterie._core.effects.supervisor import SUSPECT, Again, Done, Failed
 from coterie._core.ports.store import Check, Commit, Entry, Put
 from coterie._core.storage.reading import pages
 from coterie.errors import Conflict, Unavailable
@@ -192,12 +192,30 @@ class Reminders:
             return
         if verdict.error is not None and needs_new_activation(verdict.error):
             raise Interrupted(f"the next activation of {actor.name} runs the reminder")
+        # An attempt with an effect would be an unfinished message, so the next period can safely run.
+        is_skipped = (
+            isinstance(verdict, Failed) and reminder.every_s is not None and verdict.tries.deaths < SUSPECT
+        )
         if verdict.error is not None:
-            resources.report_failure(
-                f"the reminder {reminder.target.partition('(')[0]} of {reminder.actor_key!r}", verdict
-            )
+            what = f"the reminder {reminder.target.partition('(')[0]} of {reminder.actor_key!r}"
+            resources.report_failure(what, verdict, is_skipped=is_skipped)
+        if is_skipped:
+            await self._skip_period(entry, reminder)
+            return
         if isinstance(verdict, Again) and len(self._retry_states) < MAX_IN_MEMORY:
             self._retry_states[turn.id] = verdict
-        put = Put(entry.key, encode(reminder.after(verdict, resources.clock.time())))
-        await self._partition.owner.commit(Commit((put,), (), (Check(entry.key, entry.version),)))
-        self._schedule.add(entry.key, 0.0)
+        await self._replace(entry, Put(entry.key, encode(reminder.after(verdict, resources.clock.time()))))
+
+    async def _skip_period(self, entry: Entry, reminder: Reminder) -> None:
+        """Advance a periodic reminder to its next period, and have the journal of this one deleted."""
+        resources = self._resources
+        following = reminder.following(resources.clock.time())
+        cleanup_key = resources.spec.keys.cleanup(reminder.actor_key, reminder.turn_id)
+        cleanup = Reminder.of_cleanup(reminder.actor_key, reminder.turn_id)
+        await self._replace(entry, Put(entry.key, encode(following)), Put(cleanup_key, encode(cleanup)))
+
+    async def _replace(self, entry: Entry, *puts: Put) -> None:
+        """Store reminders unless `entry` has changed, and read them again soon."""
+        await self._partition.owner.commit(Commit(puts, (), (Check(entry.key, entry.version),)))
+        for put in puts:
+            self._schedule.add(put.key, 0.0)

@@ -89,19 +89,22 @@ class Resources:
         """Encodes messages, replies and the arguments of reminders."""
         return self.spec.states.payload_hook
 
-    def report_failure(self, what: str, verdict: Again | Failed) -> None:
+    def report_failure(self, what: str, verdict: Again | Failed, *, is_skipped: bool = False) -> None:
         """Log and count a failed attempt of a reminder or of an unfinished message."""
         error = verdict.error
-        is_parked = isinstance(verdict, Failed)
         self.count("reminder_failed")
         if isinstance(error, Diverged):
             self.count("diverged")
-        if is_parked:
+        consequence = "retried"
+        if is_skipped:
+            consequence = "skipped until its next period"
+        elif isinstance(verdict, Failed):
+            consequence = "parked"
             self.count("parked")
         _log.log(
             logging.WARNING if verdict.tries.outages else logging.ERROR,
             "%s failed, and is %s: %s: %s",
-            what, "parked" if is_parked else "retried",
+            what, consequence,
             type(error).__name__, error,
             exc_info=unexpected(error) if error else None,
         )  # fmt: skip

@@ -1,0 +1,131 @@
+"""Carries messages for actors through the engine, between processes that cannot connect to each other.
+
+The receiver passes a message to the same handlers as the wire does, so permissions, traces and errors are the
+same on both routes. The inbox applies the payload codec, and cancels the handler if the sender gives up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from coterie._core.cluster.members import Member
+from coterie._core.cluster.membership.block import MembershipBlock
+from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.concurrency.stepping import within
+from coterie._core.ports.context import Metadata
+from coterie._core.ports.wire import Failure
+from coterie.errors import DeadlineExceeded, Outcome, TooLarge, Unavailable
+from coterie.services import ServiceBlock
+
+from .records import Moved
+
+__all__ = ["EngineRoute"]
+
+
+class _Message(msgspec.Struct, frozen=True):
+    target: str
+    body: bytes
+    metadata: Metadata
+    timeout_s: float
+
+
+class _Reply(msgspec.Struct, frozen=True, omit_defaults=True):
+    body: bytes = b""
+    error: tuple[str, str, str, Outcome, bytes] | None = None
+    """The code, message, hint, outcome and detail of a `Failure`."""
+    is_refused: bool = False
+
+
+@dataclass
+class _Request:
+    """A message in the form of the wire's `Request`."""
+
+    target: str
+    body: bytes
+    deadline: float | None
+    metadata: Metadata | None
+    peer: str = "the engine"
+    identity: str = ""
+
+
+_MESSAGE = NodeRequest[_Message, _Reply]("actor_message", has_payloads=True)
+_ENVELOPE_BYTES = 4096
+"""Room for what the inbox and a payload codec add to a reply."""
+
+
+class EngineRoute:
+    """Sends messages through the engine and, on a node, receives them."""
+
+    def __init__(self, services: ServiceBlock) -> None:
+        self._services = services
+        self._runtime = services.runtime
+        self._membership = services.runtime.block(MembershipBlock).membership
+        self._time = asyncio.get_running_loop().time
+        _MESSAGE.answer(self._runtime, self._receive)
+
+    async def request(
+        self, owner: Member, target: str, body: bytes, *, timeout_s: float, metadata: Metadata
+    ) -> bytes:
+        """Send a message to `owner` and return the reply. Raises the same errors as `Channel.request`."""
+        message = _Message(target, body, metadata, timeout_s)
+        asking = asyncio.create_task(_MESSAGE.ask_member(self._runtime, owner, message, timeout_s=timeout_s))
+        leaving = asyncio.create_task(self._wait_until_gone(owner))
+        try:
+            await asyncio.wait([asking, leaving], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            if asking.done():
+                return _body_of(asking.result())
+            if leaving.done():
+                raise Unavailable(f"{owner.name} has left the cluster")
+            raise _late(target)
+        finally:
+            await cancel_and_wait([asking, leaving])
+
+    async def _wait_until_gone(self, owner: Member) -> None:
+        while owner.id in self._membership.view.members:
+            await self._membership.wait_changed()
+
+    async def _receive(self, message: _Message) -> _Reply:
+        dispatcher = self._services.dispatcher
+        if dispatcher is None:
+            return _failed(self._runtime.app.errors.to_failure(Moved("the node has not started yet")))
+        handlers = dispatcher.handlers()
+        # The inbox may deliver a message twice. So the actor must check whether it has already replied.
+        metadata = replace(message.metadata, retry=max(message.metadata.retry, 1))
+        request = _Request(message.target, message.body, self._time() + message.timeout_s, metadata)
+        try:
+            body = await within(handlers.request(request), request.deadline, partial(_late, message.target))
+            self._check_size(body)
+        except Exception as error:  # noqa: BLE001 - the sender raises it
+            return _failed(handlers.failure(error))
+        return _Reply(body)
+
+    def _check_size(self, reply: bytes) -> None:
+        max_bytes = self._runtime.ports.store.guarantees.max_value_bytes - _ENVELOPE_BYTES
+        if len(reply) > max_bytes:
+            raise TooLarge(
+                f"an actor's reply through the engine must be at most {max_bytes} bytes, got {len(reply)}",
+                hint="return less, or connect the nodes as peers",
+                outcome=Outcome.UNKNOWN,
+            )
+
+
+def _late(target: str) -> DeadlineExceeded:
+    return DeadlineExceeded(f"{target.partition('(')[0]} did not answer before its deadline")
+
+
+def _failed(failure: Failure) -> _Reply:
+    error = failure.code, failure.message, failure.hint, failure.outcome, failure.detail
+    return _Reply(error=error, is_refused=failure.refused)
+
+
+def _body_of(reply: _Reply) -> bytes:
+    if reply.error is None:
+        return reply.body
+    code, message, hint, outcome, detail = reply.error
+    raise Failure(code, message, hint=hint, outcome=outcome, detail=detail, refused=reply.is_refused)
