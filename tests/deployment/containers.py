@@ -30,14 +30,14 @@ async def until(is_met: Callable[[], object]) -> None:
 
 class Container:
     def __init__(
-        self, folder: Path, arguments: list[str], environment: dict[str, str], *, console: bool
+        self, folder: Path, arguments: list[str], environment: dict[str, str], *, gateway: bool
     ) -> None:
         self.name = folder.name
         self.folder = folder
         self.output = folder.with_suffix(".out")
         self.log = folder.with_suffix(".log")
         folder.mkdir()
-        if console:
+        if gateway:
             environment = environment | {"COTERIE_HTTP": "127.0.0.1:8400"}
             (folder / "coterie.toml").write_text("[gateway]\nconsole = true\n")
         network = linux.new_network()
@@ -72,12 +72,11 @@ class Container:
             destroy(self.process.pid)  # A worker's node is in another process group.
         self.process.wait()
 
-    def query_console(self, name: str) -> httpx.Response:
-        """Send a query to the container's console, as through a forwarded port."""
+    def post(self, path: str, body: object, headers: dict[str, str] | None = None) -> httpx.Response:
+        """Send a request to the container's gateway, as through a forwarded port."""
+        url = f"http://127.0.0.1:8400{path}"
         with Path(f"/proc/{self.process.pid}/ns/net").open("rb") as network, linux.entered(network.fileno()):
-            return httpx.post(
-                f"http://127.0.0.1:8400/console/api/{name}", json={}, timeout=None, trust_env=False
-            )
+            return httpx.post(url, json=body, headers=headers, timeout=None, trust_env=False)
 
     def listening_ports(self) -> set[int]:
         table = Path(f"/proc/{self.process.pid}/net/tcp").read_text()
@@ -86,7 +85,7 @@ class Container:
 
 
 class Platform:
-    def __init__(self, folder: Path, pooler: Pooler) -> None:
+    def __init__(self, folder: Path, pooler: Pooler, *, more_apps: str = "") -> None:
         self.containers: dict[str, Container] = {}
         self._folder = folder
         self._numbers = itertools.count(1)
@@ -97,6 +96,7 @@ class Platform:
             "DATABASE_HOST": pooler.socket_folder,
             "DATABASE_PORT": pooler.address.rpartition(":")[2],
             "ORACLE": str(folder),
+            "MORE_APPS": more_apps,
         }
 
     async def manage(self, *arguments: str) -> str:
@@ -107,13 +107,17 @@ class Platform:
         """Run a command of Celery in a new container, and return its output."""
         return await self._start("command", "celery", "--app=store", *arguments).wait()
 
-    async def start_worker(self, *, console: bool = False) -> Container:
+    async def start_worker(self, *, gateway: bool = False) -> Container:
         # Unlike real containers, these share a host name, and see all cores of the machine.
         hostname = f"celery@host-{next(self._numbers)}"
         options = [f"--hostname={hostname}", "--concurrency=2", "--loglevel=info"]
-        worker = self._start("worker", "celery", "--app=store", "worker", *options, console=console)
+        worker = self._start("worker", "celery", "--app=store", "worker", *options, gateway=gateway)
         await worker.wait_for(lambda: f"{hostname} ready." in worker.log.read_text())
         return worker
+
+    def start_script(self, code: str) -> Container:
+        """Run Python code in a container that has no node, as a cron job would."""
+        return self._start("script", "django", "shell", "--command", code)
 
     async def start_web(self) -> Container:
         application = "django.core.wsgi:get_wsgi_application()"
@@ -126,9 +130,9 @@ class Platform:
             container.kill()
             print(f"--- {container.name}\n{container.log.read_text()[-3000:]}")
 
-    def _start(self, role: str, *arguments: str, console: bool = False) -> Container:
+    def _start(self, role: str, *arguments: str, gateway: bool = False) -> Container:
         name = f"{role}-{next(self._numbers)}"
         self.containers[name] = Container(
-            self._folder / name, list(arguments), self._environment, console=console
+            self._folder / name, list(arguments), self._environment, gateway=gateway
         )
         return self.containers[name]

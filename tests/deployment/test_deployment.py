@@ -2,6 +2,7 @@
 
 Its containers share only PgBouncer in transaction mode, in front of an ordinary PostgreSQL with its JIT. The
 oracle uses the project's own tables, and a file in which the tasks record when they begin and end.
+For locks, leaders, limits, actors, events and services, see `warehouse_oracle.py`.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import pytest
 from containers import Container, Platform, until
 from lab.servers.pooler import Pooler
 from requirements import require_network_namespaces
+from warehouse_oracle import Warehouse
 
 pytestmark = pytest.mark.servers("postgres", "pgbouncer")
 
@@ -98,10 +100,13 @@ class Deployment:
                 await self.request(kind, "rollback" if number % 7 == 0 else "")
             await asyncio.sleep(0.2)
 
+    async def start_worker(self) -> Container:
+        return await self.platform.start_worker(gateway=True)
+
     async def start(self) -> None:
         platform = self.platform
         await platform.manage("migrate", "--run-syncdb")
-        started = await asyncio.gather(platform.start_web(), platform.start_worker(), platform.start_worker())
+        started = await asyncio.gather(platform.start_web(), self.start_worker(), self.start_worker())
         self.web, *self.workers = started
 
     async def replace_every_process(self) -> None:
@@ -110,12 +115,18 @@ class Deployment:
         await old_web.stop()
         # No worker runs for a while, so whatever was not in the database is lost.
         await asyncio.gather(*(worker.stop() for worker in self.workers))
-        self.workers = [await self.platform.start_worker(), await self.platform.start_worker()]
+        self.workers = [await self.start_worker(), await self.start_worker()]
 
     async def add_and_remove_a_worker(self) -> None:
-        extra = await self.platform.start_worker()
+        extra = await self.start_worker()
         await until(lambda: any(events[0].container == extra.name for events in self.events().values()))
         await extra.stop()
+
+    async def stall_the_database(self) -> None:
+        await self.database.pause(0)
+        await asyncio.sleep(10)
+        await self.database.resume(0)
+        await self.begin("notify")
 
     async def freeze_the_database(self) -> None:
         await self.begin("slow_charge")
@@ -162,8 +173,7 @@ async def check_operators_tools(deployment: Deployment) -> None:
     assert [node["facts"]["ready"] for node in nodes] == [True, True]
     assert "Nothing needs you. 2 nodes answered." in await platform.manage("coterie", "doctor")
     for worker in deployment.workers:
-        assert not worker.listening_ports()
-        assert not list(worker.folder.iterdir())
+        assert "cannot reach" not in worker.log.read_text()
 
 
 def check_that_nothing_was_compiled(deployment: Deployment) -> None:
@@ -218,26 +228,36 @@ async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFact
     require_network_namespaces()
     folder = tmp_path_factory.mktemp("d")  # The path of a Unix socket must be short.
     async with ordinary_postgres() as database, Pooler(database.addresses[0], size=20) as pooler:
-        with closing(Platform(folder, pooler)) as platform:
+        with closing(Platform(folder, pooler, more_apps="warehouse")) as platform:
             deployment = Deployment(folder, database, platform)
             await deployment.start()
+            warehouse = Warehouse(folder, platform, deployment.column)
             async with asyncio.TaskGroup() as group:
                 load = group.create_task(deployment.send_load())
+                group.create_task(warehouse.keep_paying(lambda: deployment.workers))
                 await check_operators_tools(deployment)
                 await deployment.replace_every_process()
                 exports = await asyncio.gather(*(deployment.begin("long_export") for _ in range(6)))
                 await deployment.begin("long_import")
-                await deployment.add_and_remove_a_worker()
-                await deployment.freeze_the_database()
-                await deployment.restart_the_database()
+                await asyncio.gather(
+                    deployment.add_and_remove_a_worker(), warehouse.check_the_rate_limit(deployment.request)
+                )
+                async with warehouse.undisturbed():
+                    await deployment.begin("newsletter")
+                    await deployment.stall_the_database()
+                    await deployment.restart_the_database()
+                async with warehouse.holding_the_lock():
+                    await deployment.freeze_the_database()
                 await deployment.keep_threads_computing()
                 for job in await deployment.runs("failed", "parked"):
                     assert was_aborted_by_the_freeze(deployment, job), "no worker has been killed yet"
                 await deployment.kill_the_worker_of(exports[0])
                 load.cancel()
+                await warehouse.finish()
             await deployment.web.stop()
             (folder / "finish").touch()
             check_outcomes(deployment, await deployment.final_statuses())
+            await warehouse.check_outcomes()
             check_that_nothing_was_compiled(deployment)
 
 
@@ -276,11 +296,13 @@ async def test_signals_outputs_the_console_and_remote_control_work_across_contai
             await platform.manage("migrate", "--run-syncdb")
             deployment = Deployment(tmp_path, database, platform)
             deployment.workers += await asyncio.gather(
-                platform.start_worker(console=True),
+                platform.start_worker(gateway=True),
                 platform.start_worker(),
             )
             assert "Greetings from Rome" in await platform.manage("shell", "--command", TOUR)
-            nodes = deployment.workers[0].query_console("nodes").raise_for_status().json()
+            nodes = deployment.workers[0].post("/console/api/nodes", {}).raise_for_status().json()
             assert [node["answers"] for node in nodes] == [True, True]
+            assert not deployment.workers[1].listening_ports()
+            assert not list(deployment.workers[1].folder.iterdir())
             await check_remote_control(deployment)
             check_that_nothing_was_compiled(deployment)

@@ -15,7 +15,7 @@ DATABASES = {
         "USER": "postgres",
     }
 }
-INSTALLED_APPS = ["store"]
+INSTALLED_APPS = ["store", *os.environ["MORE_APPS"].split()]
 
 INSTALLED_APPS += ["coterie.django"]
 CELERY_BROKER_URL = "coterie://"

@@ -1,0 +1,1 @@
+"""A second Django app, which uses everything that depends on a lease."""
