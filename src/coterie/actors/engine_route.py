@@ -70,10 +70,10 @@ class EngineRoute:
         _MESSAGE.answer(self._runtime, self._receive)
 
     async def request(
-        self, owner: Member, target: str, body: bytes, *, timeout_s: float, metadata: Metadata
+        self, owner: Member, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
     ) -> bytes:
         """Send a message to `owner` and return the reply. Raises the same errors as `Channel.request`."""
-        message = _Message(target, body, metadata, timeout_s)
+        message = _Message(target, body, metadata or Metadata(), timeout_s)
         asking = asyncio.create_task(_MESSAGE.ask_member(self._runtime, owner, message, timeout_s=timeout_s))
         leaving = asyncio.create_task(self._wait_until_gone(owner))
         try:

@@ -253,6 +253,7 @@ class _Route(Channels):
             f"{provider.app}/member/",
             clock=ports.clock,
             entropy=ports.entropy,
+            lease_s=runtime.lease_s,
             on_event=self._refresh,
         )
         self.wait_changed = self._members.wait_changed
