@@ -233,6 +233,7 @@ def test_no_mutant_patches_source_text() -> None:
     assert not [name for name, text in texts.items() if "getsource" in text and re.search(r"\bexec\(", text)]
 
 
+@pytest.mark.slow
 def test_a_decision_does_no_io() -> None:
     machines = {
         name: TEXTS[name]
