@@ -225,7 +225,7 @@ async def test_a_run_can_begin_later() -> None:
     with pytest.raises(InvalidArgument, match="time zone"):
         await checkout.options(at=datetime(2030, 1, 1)).start("tea", 1)  # noqa: DTZ001
     with pytest.raises(InvalidArgument, match="after_s"):
-        await checkout.options(after_s=-1).start("tea", 1)
+        await checkout.options(after_s=float("nan")).start("tea", 1)
 
 
 class declared:  # noqa: N801

@@ -185,8 +185,18 @@ async def test_publish_deduplicates_by_id_and_can_delay_an_event() -> None:
     assert of("alarm")[0] == ("alarm", "once", "1")
     assert of("alarm")[1][1] == "later"
     assert datetime.now(UTC) - began >= timedelta(seconds=30)
-    with pytest.raises(InvalidArgument, match="after 0 s"):
-        await alerts.publish("never", after_s=-1)
+    with pytest.raises(InvalidArgument, match="up to 10 years"):
+        await alerts.publish("never", after_s=1e9)
+
+
+@on_cluster(app)
+async def test_a_delay_that_lies_in_the_past_counts_as_zero() -> None:
+    await alerts.publish("overdue", id="1", after_s=-5)
+
+    async def met() -> bool:
+        return of("alarm") == [("alarm", "overdue", "1")]
+
+    await until(met)
 
 
 @on_cluster(app, nodes=3, needs_virtual_time=True)
