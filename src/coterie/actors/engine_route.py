@@ -56,7 +56,7 @@ class _Request:
 
 _MESSAGE = NodeRequest[_Message, _Reply]("actor_message", has_payloads=True)
 _ENVELOPE_BYTES = 4096
-"""Room for what the inbox and a payload codec add to a reply."""
+"""Room for what the inbox and a payload codec add to a message or a reply."""
 
 
 class EngineRoute:
@@ -73,6 +73,7 @@ class EngineRoute:
         self, owner: Member, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
     ) -> bytes:
         """Send a message to `owner` and return the reply. Raises the same errors as `Channel.request`."""
+        self._check_size(f"the message for {_method_of(target)}", body, Outcome.NOT_APPLIED)
         message = _Message(target, body, metadata or Metadata(), timeout_s)
         asking = asyncio.create_task(_MESSAGE.ask_member(self._runtime, owner, message, timeout_s=timeout_s))
         leaving = asyncio.create_task(self._wait_until_gone(owner))
@@ -100,23 +101,27 @@ class EngineRoute:
         request = _Request(message.target, message.body, self._time() + message.timeout_s, metadata)
         try:
             body = await within(handlers.request(request), request.deadline, partial(_late, message.target))
-            self._check_size(body)
+            self._check_size(f"the reply of {_method_of(message.target)}", body, Outcome.UNKNOWN)
         except Exception as error:  # noqa: BLE001 - the sender raises it
             return _failed(handlers.failure(error))
         return _Reply(body)
 
-    def _check_size(self, reply: bytes) -> None:
+    def _check_size(self, what: str, body: bytes, outcome: Outcome) -> None:
         max_bytes = self._runtime.ports.store.guarantees.max_value_bytes - _ENVELOPE_BYTES
-        if len(reply) > max_bytes:
+        if len(body) > max_bytes:
             raise TooLarge(
-                f"an actor's reply through the engine must be at most {max_bytes} bytes, got {len(reply)}",
-                hint="return less, or connect the nodes as peers",
-                outcome=Outcome.UNKNOWN,
+                f"{what} passes through the engine, and must be at most {max_bytes} bytes, got {len(body)}",
+                hint="send a reference to the data, or connect the nodes as peers",
+                outcome=outcome,
             )
 
 
+def _method_of(target: str) -> str:
+    return target.partition("(")[0]
+
+
 def _late(target: str) -> DeadlineExceeded:
-    return DeadlineExceeded(f"{target.partition('(')[0]} did not answer before its deadline")
+    return DeadlineExceeded(f"{_method_of(target)} did not answer before its deadline")
 
 
 def _failed(failure: Failure) -> _Reply:

@@ -81,7 +81,7 @@ class Saver:
                 f"{actor.name}.{turn.method.name} would save {len(writes)} entries of up to "
                 f"{largest:,} bytes; the limits are {limits.max_commit_keys - _RESERVED_KEYS - _REPLY_KEYS} "
                 f"entries and {limits.max_value_bytes:,} bytes",
-                hint="the state, each reminder and each event count; spread them over more actors",
+                hint="the state, the reply, each reminder and each event count; spread them over more actors",
             )
         turn.changed = actor.state_key in writes
         if turn.changed:

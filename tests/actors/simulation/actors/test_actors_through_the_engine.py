@@ -129,9 +129,9 @@ async def test_permissions_and_the_principal_apply_and_sizes_are_limited() -> No
             assert await safe.whoami() == "ann"
         with acting_as(Principal("user", "eve")), pytest.raises(PermissionDenied):
             await safe.whoami()
-        with pytest.raises(TooLarge):
+        with pytest.raises(TooLarge, match=r"message for .*echo passes through the engine"):
             await safe.echo("x" * 2_000_000, 0)
-        with pytest.raises(TooLarge, match="reply through the engine"):
+        with pytest.raises(TooLarge, match=r"reply of .*echo passes through the engine"):
             await safe.echo("x", 2_000_000)
 
 
