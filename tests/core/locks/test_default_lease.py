@@ -14,11 +14,12 @@ import pytest
 from coordination_place import Place, app, in_memory, on, start
 from core.runs.real_nodes import eventually
 
-from coterie import Node, NodeConfig
+from coterie import App, Node, NodeConfig, Retry
 from coterie._core.locks import Coordination
 from coterie._core.node.engines import open_engine
 from coterie._core.system import SystemClock, SystemEntropy
-from coterie.errors import DeadlineExceeded, InvalidArgument, LeaseLost
+from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, LeaseLost
+from coterie.testing import Cluster
 
 DEFAULT_LEASE_S = NodeConfig().lease_s
 
@@ -148,11 +149,39 @@ async def test_a_cancelled_block_keeps_its_lock_until_its_thread_has_left(place:
     await eventually(lambda: is_free(other))
 
 
-async def test_a_thread_that_a_finished_block_has_left_running_is_outside(place: Place, job: Job) -> None:
+async def test_a_block_that_gives_up_on_its_thread_keeps_its_lock_until_the_thread_has_left(
+    place: Place, job: Job
+) -> None:
     node = await place.node(lease_s=600)
     async with on(node), app.lock("import"):
-        asyncio.get_running_loop().run_in_executor(None, job.work)
-    assert await is_free(node)
+        working = asyncio.create_task(asyncio.to_thread(job.work))
+        await eventually(job.is_inside.is_set)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(working, 0)
+    assert not await is_free(node)
+    job.may_leave.set()
+    await eventually(lambda: is_free(node))
+
+
+async def test_a_task_that_has_timed_out_can_still_release_its_lock() -> None:
+    imports = App("imports")
+
+    @imports.task(timeout_s=0.2, retry=Retry(attempts=1))
+    def load() -> None:
+        lock = imports.sync.lock("import")
+        lease = lock.acquire()
+        try:
+            while True:
+                with imports.sync.lock("row"):  # Raises once the task has timed out.
+                    pass
+        finally:
+            lock.release(lease)
+
+    async with Cluster(imports, lease_s=600):
+        with pytest.raises(CoterieError):
+            await (await load.start()).result()
+        async with imports.lock("import", wait_s=5):
+            pass
 
 
 @asynccontextmanager

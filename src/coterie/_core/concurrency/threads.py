@@ -270,14 +270,9 @@ class Occupants:
         self._functions.add(future)
         future.add_done_callback(self._functions.discard)
 
-    def clear(self) -> None:
-        """Record that the holder has finished its work. What it has left running is outside the lock."""
-        self.holder = None
-        self._functions.clear()
-
     @contextmanager
     def block(self) -> Generator[None, None, None]:
-        """Track the threads of the lock's `with` block. They stay inside if the block is interrupted."""
+        """Track the threads of the lock's `with` block. Its functions stay inside until they finish."""
         _OCCUPIED.set((*_OCCUPIED.get(), self))
         try:
             yield
@@ -288,7 +283,7 @@ class Occupants:
                 self.holder = None
             raise
         else:
-            self.clear()
+            self.holder = None
         finally:
             _OCCUPIED.set(tuple(each for each in _OCCUPIED.get() if each is not self))
 

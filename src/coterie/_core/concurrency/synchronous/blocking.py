@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -16,9 +16,9 @@ from contextlib import (
 from contextvars import ContextVar
 from functools import partial
 from types import GenericAlias, MethodType, TracebackType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, ClassVar, Self, TypeVar, cast
 
-from ...errors import InvalidArgument, NotRunning
+from ...errors import Cancelled, InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
 from ..threads import ProgramThreads
 from .misuse import joining_node, require_event_loop
@@ -40,6 +40,9 @@ class Synchronous:
 
     presence: Presence = Presence()
     """The `Presence` of the app that declared this handle."""
+
+    _cleanup_methods: ClassVar[tuple[str, ...]] = ()
+    """The names of idempotent methods that take effect even if the calling thread has been cancelled."""
 
     def __init_subclass__(cls, **options: object) -> None:
         """Make the async methods raise an error when synchronous code calls them without `.sync`."""
@@ -161,6 +164,19 @@ def on_own_loop(
 
 def blocking(presence: Presence, function: Callable[..., object], /, *args: object, **kwargs: object) -> Any:
     """Call `function` on the app's event loop, await its result, and adapt that for synchronous code."""
+    with _portal_to(presence) as (portal, here):
+        try:
+            return _adapted(portal.ask(_operation(function, args, kwargs), here), presence)
+        except Cancelled:
+            if _is_cleanup(function):  # The thread's own portal has ended, or soon will.
+                Portal(portal.loop).ask(_operation(function, args, kwargs), here)
+            raise
+
+
+def _operation(
+    function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]
+) -> Callable[[], Awaitable[object]]:
+    """Return the coroutine function that makes a call on behalf of the current thread."""
     if inspect.ismethod(function):
         function = MethodType(function.__func__, _for_this_thread(function.__self__))
     args = tuple(map(unwrapped, args))
@@ -170,8 +186,12 @@ def blocking(presence: Presence, function: Callable[..., object], /, *args: obje
         result = function(*args, **kwargs)
         return await result if inspect.isawaitable(result) else result
 
-    with _portal_to(presence) as (portal, here):
-        return _adapted(portal.ask(call, here), presence)
+    return call
+
+
+def _is_cleanup(function: Callable[..., object]) -> bool:
+    handle = getattr(function, "__self__", None)
+    return isinstance(handle, Synchronous) and function.__name__ in handle._cleanup_methods  # noqa: SLF001
 
 
 def _for_this_thread(target: object) -> object:
