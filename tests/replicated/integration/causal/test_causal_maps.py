@@ -14,9 +14,11 @@ from typing import Any
 import msgspec
 import pytest
 from causal_sample import app, at, caller, notes, protects, replies, write
+from virtual import virtual
 
 from coterie import App, Node, deadline, step
 from coterie._core.concurrency.background import cancel_and_wait
+from coterie._core.engines.memory.log import MemoryLog
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotHereYet, Outcome, Unavailable
 from coterie.replicated import CausalMap, PNCounter, Register, ReplicationBlock
 from coterie.replicated.crdt import Delta
@@ -154,6 +156,22 @@ async def test_a_replayed_step_gets_the_tokens_and_values_of_its_first_attempt()
         await flow()
     assert attempts[0] == attempts[1]
     assert all(attempts[0])
+
+
+@virtual
+async def test_a_waiting_reader_does_not_wait_for_the_next_poll_of_the_log(
+    wait_for: Wait, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def poll_rarely(*_arguments: object) -> None:
+        await asyncio.sleep(LONG_S)
+
+    monkeypatch.setattr(MemoryLog, "wait", poll_rarely)
+    wait_for(1)
+    async with Cluster(app, nodes=2, lease_s=600) as cluster:
+        cluster.network.cut("notes-1", "notes-2")
+        token = await written_on(cluster.nodes[0])
+        async with at(cluster.nodes[1]):
+            assert (await notes.get("key", after=token)).value.value == "written"
 
 
 async def test_an_orphaned_token_recovers_after_a_while(
