@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
-import socket
-import sys
 from collections.abc import AsyncGenerator, Awaitable
-from contextlib import suppress
-from operator import attrgetter
 from typing import TypeVar
 
 from coterie import CoterieError
@@ -28,7 +23,6 @@ __all__ = [
     "Redirect",
     "StreamCutoff",
     "count_outage",
-    "is_network_error",
     "log_undeclared",
     "too_late",
     "unreachable",
@@ -38,17 +32,6 @@ T = TypeVar("T")
 
 
 _log = logging.getLogger("coterie.services")
-
-_MAX_CAUSES = 10
-_RETRYABLE_STATUSES = frozenset({429, 500, 502, 503, 504})
-_STATUS_ERRORS = {
-    ("aiohttp", "ClientResponseError"): "status",
-    ("httpx", "HTTPStatusError"): "response.status_code",
-    ("requests", "HTTPError"): "response.status_code",
-    ("urllib.error", "HTTPError"): "code",
-}
-"""Maps each HTTP library's error for a bad response to the attribute that holds the status code."""
-_NO_ROUTE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH})
 
 OUTAGE_LOGGER = "coterie.outages"
 """The logger name under which `coterie logs errors` lists the timeouts and outages of methods."""
@@ -91,34 +74,6 @@ def too_late(method: MethodSpec, outcome: Outcome) -> DeadlineExceeded:
     """Return the error for a call whose deadline passed before it started (not applied) or while it ran."""
     when = "before it started" if outcome is Outcome.NOT_APPLIED else "while it ran"
     return DeadlineExceeded(f"the deadline of {method.target} was over {when}", outcome=outcome)
-
-
-def is_network_error(error: BaseException | None) -> bool:
-    """Return whether a library's error stems from a network failure, or a retryable HTTP status."""
-    for _ in range(_MAX_CAUSES):
-        if error is None or isinstance(error, CoterieError):
-            return False
-        if isinstance(error, ConnectionError | TimeoutError | socket.gaierror):
-            return True
-        if _status_of(error) in _RETRYABLE_STATUSES:
-            return True
-        if isinstance(error, OSError) and error.errno in _NO_ROUTE:
-            return True
-        if isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
-        else:
-            error = error.__cause__ or error.__context__
-    return False
-
-
-def _status_of(error: BaseException) -> int:
-    """Return the status code that an HTTP library's error carries, or 0 for any other error."""
-    for (module, name), attribute in _STATUS_ERRORS.items():
-        # A library that is not loaded has raised no error.
-        if isinstance(error, getattr(sys.modules.get(module), name, ())):
-            with suppress(AttributeError):  # The error was created without a response.
-                return int(attrgetter(attribute)(error))
-    return 0
 
 
 def unreachable(name: str, error: BaseException) -> CoterieError:

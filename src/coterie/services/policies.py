@@ -9,13 +9,12 @@ from coterie._core.ranges import DAY_S, Range, check_choice
 from coterie.errors import InvalidConfiguration
 
 from .resilience import Policy, Priority, QueueConfig
+from .resilience.policy import DEFAULT_POLICY
 from .spec import MethodSpec, ServiceSpec, admission_of
 
 __all__ = ["cacheable", "idempotent", "limit", "policy", "policy_of", "priority"]
 
 F = TypeVar("F", bound=Callable[..., object])
-
-_DEFAULT = Policy()
 
 
 @overload
@@ -82,7 +81,7 @@ def policy(policy: Policy) -> Callable[[F], F]:
 
 def policy_of(spec: ServiceSpec, method: MethodSpec, *, client: Policy | None, app: Policy | None) -> Policy:
     """Return the most specific policy for calls to `method`. Policies are never merged."""
-    return client or method.policy or spec.policy or app or _DEFAULT
+    return client or method.policy or spec.policy or app or DEFAULT_POLICY
 
 
 def limit(at_once: int, *, queue: QueueConfig | None = None) -> Callable[[F], F]:

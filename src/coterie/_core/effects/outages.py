@@ -1,6 +1,7 @@
 """Outages: transient errors that are not the fault of the work.
 
-They are retried without using up attempts.
+They are retried without using up attempts. The exception is a call that has timed out while it ran: the
+method may simply need longer, and would then be repeated without end.
 """
 
 from __future__ import annotations
@@ -11,9 +12,18 @@ from typing import TypeVar
 
 from ..codec import UndecodablePayload
 from ..concurrency.background import backoff_s
-from ..errors import DeadlineExceeded, LeaseLost, Overloaded, TimedOut, Unavailable
+from ..errors import DeadlineExceeded, LeaseLost, Outcome, Overloaded, TimedOut, Unavailable, outcome_of
 
-__all__ = ["OUTAGES", "is_cancelled", "is_outage", "is_panic", "outage_backoff_s", "retry_during_outage"]
+__all__ = [
+    "OUTAGES",
+    "is_cancelled",
+    "is_outage",
+    "is_panic",
+    "mark_call_timeout",
+    "outage_backoff_s",
+    "retry_during_outage",
+    "uses_an_attempt",
+]
 
 T = TypeVar("T")
 
@@ -26,6 +36,21 @@ def is_outage(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_outage, error.exceptions))
     return isinstance(error, (*OUTAGES, LeaseLost, UndecodablePayload)) and not isinstance(error, TimedOut)
+
+
+def mark_call_timeout(error: DeadlineExceeded) -> DeadlineExceeded:
+    """Record that `error` has ended a call of a service, an actor or a guarded function. Return it."""
+    vars(error)["_coterie_is_of_a_call"] = True
+    return error
+
+
+def uses_an_attempt(error: BaseException) -> bool:
+    """Return whether an attempt that has ended with `error` counts as failed.
+
+    A call's timeout is still an outage for the journal, so the next attempt resends the call with its key.
+    """
+    is_call_timeout = getattr(error, "_coterie_is_of_a_call", False)
+    return not is_outage(error) or (is_call_timeout and outcome_of(error) is Outcome.UNKNOWN)
 
 
 def is_cancelled() -> bool:

@@ -1,6 +1,7 @@
 """The supervisor, which applies the same failure policy to every execution, whichever block runs it.
 
     an outage                 retry without limit; this does not count as an attempt
+    a call's timeout          retry until the attempts are used up, unless the call had not begun
     any other exception       retry until the attempts are used up
     the code diverges         no further attempt
     the node dies             retry; after two deaths in isolation from other suspects; give up after five
@@ -24,7 +25,7 @@ from ..errors import Conflict, CoterieError, Diverged, LeaseLost, Parked, Unavai
 from ..ports import Clock, Entropy, Store
 from ..storage.retention import Retention
 from .execution import Execution, never
-from .outages import is_cancelled, is_outage, outage_backoff_s, retry_during_outage
+from .outages import is_cancelled, outage_backoff_s, retry_during_outage, uses_an_attempt
 from .pages import Tries
 
 __all__ = ["SUSPECT", "Again", "Done", "Failed", "RetryPolicy", "Supervisor"]
@@ -205,7 +206,7 @@ class Supervisor:
             if execution.in_doubt:
                 await self._store(execution, Tries())
             return Failed(Tries(stored.failures + 1), error)
-        if is_outage(error) and not is_late:
+        if not uses_an_attempt(error) and not is_late:
             outages = 1 + max(stored.outages, 0 if after is None else after.tries.outages)
             tries = Tries(stored.failures, outages=outages)
             pause_s = outage_backoff_s(outages)

@@ -20,9 +20,10 @@ from coterie._core.ports.wire import Failure
 from coterie.errors import Outcome, Unavailable
 
 from ..outcomes import too_late
+from ..resilience.policy import is_in_step_with_timeout
 from ..serving.dispatch import CallDispatcher
 from ..spec import MethodSpec, ServiceSpec
-from .plans import MethodPlan, Plans
+from .plans import MAX_TIMEOUT_S, MethodPlan, Plans
 from .quorums import Quorum, call_quorum
 from .remote import MIN_FAIR_TIMEOUT_S, Directory, PendingCall, Remote
 
@@ -166,6 +167,8 @@ class ServiceBinding:
             return now + plan.timeout_s
         if here.deadline <= now:
             raise too_late(plan.method, Outcome.NOT_APPLIED)
+        if plan.has_default_timeout and is_in_step_with_timeout(here):
+            return min(here.deadline, now + MAX_TIMEOUT_S)
         return min(here.deadline, now + plan.timeout_s)
 
     async def quorum(

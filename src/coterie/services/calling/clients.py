@@ -16,11 +16,11 @@ from coterie._core.concurrency.synchronous.misuse import require_event_loop
 from coterie._core.concurrency.synchronous.plain import is_plain
 from coterie._core.concurrency.synchronous.portal import has_loop
 from coterie._core.concurrency.synchronous.presence import Presence
-from coterie._core.effects.outages import OUTAGES
+from coterie._core.effects.outages import OUTAGES, mark_call_timeout
 from coterie._core.kernel.remote_methods import describe_with, remote_method
 from coterie._core.ports.context import Call, current
 from coterie._core.telemetry.tracing import is_tracing
-from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome
+from coterie.errors import DeadlineExceeded, InvalidArgument, InvalidConfiguration, Outcome
 
 from ..contracts import Provider
 from ..methods import method_of
@@ -258,9 +258,13 @@ def _streaming(spec: ServiceSpec, method: MethodSpec, bound: object) -> Callable
             items = open_for(here)
         else:
             items = stream_in_scope(binding, method, (args, kwargs), here, open_for)
-        async with aclosing(items):
-            async for item in items:
-                yield item
+        try:
+            async with aclosing(items):
+                async for item in items:
+                    yield item
+        except DeadlineExceeded as error:
+            mark_call_timeout(error)
+            raise
 
     return _with_signature(stream, spec, method)
 

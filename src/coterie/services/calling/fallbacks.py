@@ -33,9 +33,9 @@ from coterie._core.telemetry.logs import describe_error
 from coterie._core.telemetry.red import Meter
 from coterie.errors import InvalidConfiguration, Outcome, outcome_of
 
-from ..outcomes import is_network_error
 from ..resilience.events import Listener, PolicyEvent, PolicyEventKind
 from ..resilience.guard import GUARDED
+from ..resilience.network_errors import is_network_error
 from ..telemetry.statistics import CALLS
 from .binding import ServiceBinding
 from .clients import ClientMethod, client_method, send_call

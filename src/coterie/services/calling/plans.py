@@ -22,14 +22,15 @@ from ..resilience import (
     RetryBudget,
     Throttle,
 )
+from ..resilience.policy import DEFAULT_POLICY
 from ..spec import MethodSpec, ServiceSpec
 from .routing import Router
 
-__all__ = ["MethodPlan", "Plans"]
+__all__ = ["MAX_TIMEOUT_S", "MethodPlan", "Plans"]
 
 T = TypeVar("T")
 
-_MAX_S = 86400.0
+MAX_TIMEOUT_S = 86400.0
 """The longest timeout of a call. It also applies if the policy has no timeout."""
 
 
@@ -41,6 +42,7 @@ class MethodPlan:
         "budget",
         "emit",
         "emits_attempts",
+        "has_default_timeout",
         "has_fast_path",
         "idempotent",
         "key_at",
@@ -57,8 +59,9 @@ class MethodPlan:
     ) -> None:
         self.method: MethodSpec = method
         self.router: Router = router
-        self.timeout_s: float = timeout_s or policy.timeout_s or _MAX_S
-        self.attempt_timeout_s: float = policy.attempt_timeout_s or _MAX_S
+        self.timeout_s: float = timeout_s or policy.timeout_s or MAX_TIMEOUT_S
+        self.has_default_timeout: bool = timeout_s is None and policy is DEFAULT_POLICY
+        self.attempt_timeout_s: float = policy.attempt_timeout_s or MAX_TIMEOUT_S
         self.retry: Retry | None = policy.retry
         self.idempotent: bool = method.idempotent
         """Whether an attempt with an unknown outcome may be repeated."""
@@ -103,7 +106,7 @@ class Plans:
         deduplicated: bool,
     ) -> None:
         if timeout_s is not None:
-            Range(above=0, most=_MAX_S).number("timeout_s of a client", timeout_s)
+            Range(above=0, most=MAX_TIMEOUT_S).number("timeout_s of a client", timeout_s)
         self._spec = spec
         self._policy_of = policy_of
         self._timeout_s = timeout_s

@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 from coterie._core.cluster.clock import ClusterClock
 from coterie._core.effects.execution import Execution
-from coterie._core.effects.outages import is_outage
+from coterie._core.effects.outages import is_outage, mark_call_timeout
 from coterie._core.effects.records import OperationId, digest_of
 from coterie._core.effects.replay import diverged
 from coterie._core.effects.steps import Intent, NoEffects, RecordedStep, current_scope, recorded, recording
 from coterie._core.ports.context import Call, Caller, Metadata, current
 from coterie._core.ports.wire import Failure
-from coterie.errors import CoterieError, Diverged, Outcome, Parked
+from coterie.errors import CoterieError, DeadlineExceeded, Diverged, Outcome, Parked
 
 from ..settings import ServiceSettings
 from ..spec import MethodSpec
@@ -74,14 +74,24 @@ async def call_in_scope(
         return await send(_with_caller(binding, here, Caller()))
     if not isinstance(scope, Execution):
         return await send(here)
-    if scope.repeatable:
-        result = await send(here)
-        if not isinstance(result, UseFallback) and not method.is_reentrant:
-            scope.has_written = True
-        if isinstance(result, UseFallback) and result.error is not None and not method.is_harmless:
-            raise result.error  # Nothing says whether an earlier attempt has made the call.
-        return result
-    return await _call_recorded(scope, binding, method, arguments, here, send=send, by_quorum=by_quorum)
+    try:
+        if scope.repeatable:
+            return await _call_repeatably(scope, method, here, send)
+        return await _call_recorded(scope, binding, method, arguments, here, send=send, by_quorum=by_quorum)
+    except DeadlineExceeded as error:
+        mark_call_timeout(error)
+        raise
+
+
+async def _call_repeatably(
+    scope: Execution, method: MethodSpec, here: Call, send: Callable[[Call], Awaitable[object]]
+) -> object:
+    result = await send(here)
+    if not isinstance(result, UseFallback) and not method.is_reentrant:
+        scope.has_written = True
+    if isinstance(result, UseFallback) and result.error is not None and not method.is_harmless:
+        raise result.error  # Nothing says whether an earlier attempt has made the call.
+    return result
 
 
 async def _call_recorded(

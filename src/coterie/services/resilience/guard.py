@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary
 
 from coterie._core.concurrency.stepping import within
 from coterie._core.concurrency.synchronous.presence import join_only_app
+from coterie._core.effects.outages import mark_call_timeout
 from coterie._core.ports.context import CURRENT, enter, leave
 from coterie._core.ports.entropy import Entropy
 from coterie._core.system.entropy import SystemEntropy
@@ -38,7 +39,8 @@ from coterie.errors import (
 from .breaker import Breaker, BreakerState
 from .events import Listener, PolicyEvent, PolicyEventKind
 from .limiter import Limiter
-from .policy import Policy
+from .network_errors import is_client_error
+from .policy import DEFAULT_POLICY, Policy, is_in_step_with_timeout
 from .queue import LEVELS, Priority
 from .rate import Gcra
 from .retry import RetryBudget, next_attempt
@@ -58,15 +60,21 @@ GUARDED: WeakKeyDictionary[Callable[..., object], tuple[bool, tuple[type[Excepti
 def is_fault(error: BaseException) -> bool:
     """Return whether an error means that the called function is unhealthy, for the circuit breaker.
 
-    A declared error, a conflict and an invalid argument are normal responses. Other exceptions are faults.
+    A declared error, a conflict, an invalid argument and an HTTP status such as 404 are normal responses.
+    Other exceptions are faults.
     """
     if isinstance(error, CoterieError):
         return isinstance(error, Unavailable | DeadlineExceeded | Overloaded | RemoteError)
-    return isinstance(error, Exception)
+    return isinstance(error, Exception) and not is_client_error(error)
 
 
 class Guard:
-    """Runs calls under one policy. A guard is bound to the event loop on which it is first called."""
+    """Runs calls under one policy. A guard is bound to the event loop on which it is first called.
+
+    It understands the errors of aiohttp, httpx, requests and urllib. An idempotent function is retried after
+    a failed connection, a timeout, or the status 429, 500, 502, 503 or 504, and no sooner than `Retry-After`
+    says. Other statuses below 500 do not count against the circuit breaker.
+    """
 
     def __init__(
         self,
@@ -76,7 +84,7 @@ class Guard:
         listener: Listener | None = None,
         entropy: Entropy | None = None,
     ) -> None:
-        self.policy: Policy = policy or Policy()
+        self.policy: Policy = policy or DEFAULT_POLICY
         self.name: str = name
         self.breaker: Breaker | None = Breaker(self.policy.breaker) if self.policy.breaker else None
         self.budget: RetryBudget | None = RetryBudget(self.policy.retry_budget) if self.policy.retry else None
@@ -141,7 +149,8 @@ class Guard:
         here = CURRENT.get(None)
         inherited = None if here is None else here.deadline
         until = inherited
-        if self.policy.timeout_s is not None:
+        follows_step = self.policy is DEFAULT_POLICY and here is not None and is_in_step_with_timeout(here)
+        if self.policy.timeout_s is not None and not follows_step:
             until = now + self.policy.timeout_s
             if inherited is not None and inherited < until:
                 until = inherited
@@ -256,7 +265,7 @@ class Guard:
             self._emit(PolicyEventKind(changed.value))
 
     def _timeout_error(self) -> DeadlineExceeded:
-        return DeadlineExceeded(f"{self.name} took too long", outcome=Outcome.UNKNOWN)
+        return mark_call_timeout(DeadlineExceeded(f"{self.name} took too long", outcome=Outcome.UNKNOWN))
 
     def _emit(self, kind: PolicyEventKind, *, attempt: int = 0, detail: object = "") -> None:
         if self._listener is not None:

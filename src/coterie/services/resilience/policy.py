@@ -18,14 +18,16 @@ import msgspec
 
 from coterie import Retry
 from coterie._core.kernel.rate import Rate
+from coterie._core.ports.context import Call
 from coterie._core.ranges import DAY_S, Range, check_fields
+from coterie._core.tasks.running_step import RunningStep
 
 from .breaker import BreakerConfig
 from .limiter import check_limit
 from .queue import QueueConfig
 from .retry import RetryBudgetConfig
 
-__all__ = ["Policy"]
+__all__ = ["DEFAULT_POLICY", "Policy", "is_in_step_with_timeout"]
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,3 +55,13 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     def none(cls) -> Policy:
         """Return a policy with every protection disabled."""
         return cls(timeout_s=None, retry=None, breaker=None)
+
+
+DEFAULT_POLICY = Policy()
+"""The policy of calls for which the user has written none. A step's timeout replaces its timeout."""
+
+
+def is_in_step_with_timeout(here: Call) -> bool:
+    """Return whether the user has limited the time of the current task or step."""
+    step = here.work
+    return here.deadline is not None and isinstance(step, RunningStep) and step.call.timeout_s is not None

@@ -13,17 +13,20 @@ from typing import Annotated
 
 import msgspec
 
-from coterie import CoterieError, Retry
+from coterie import Retry
 from coterie._core.effects.supervisor import RetryPolicy
 from coterie._core.ranges import Range, check_fields
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded, Unavailable
 
 from .events import PolicyEventKind
+from .network_errors import is_network_error, retry_after_s
 
 __all__ = ["RetryBudget", "RetryBudgetConfig", "allows", "backoff_s", "next_attempt"]
 
 
 _DEFAULT_BACKOFF = RetryPolicy(base_s=0.02, longest_s=1.0)
+_MAX_PAUSE_S = 3600.0
+"""Without a deadline, a call fails if the server asks it to wait longer than this."""
 
 
 class RetryBudgetConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,7 +83,7 @@ def allows(retry: Retry, error: BaseException, *, idempotent: bool) -> bool:
     """Return whether another attempt could succeed and would do no harm."""
     if isinstance(error, Unavailable | Overloaded):
         return idempotent or error.outcome is Outcome.NOT_APPLIED
-    return idempotent and isinstance(error, (DeadlineExceeded, *retry.also))
+    return idempotent and (isinstance(error, (DeadlineExceeded, *retry.also)) or is_network_error(error))
 
 
 def next_attempt(
@@ -104,7 +107,7 @@ def next_attempt(
     if attempt >= retry.attempts or not allows(retry, error, idempotent=idempotent):
         return None
     pause_s = backoff_s(retry, attempt, chance, error)
-    if until is not None and now + pause_s >= until:
+    if now + pause_s >= (now + _MAX_PAUSE_S if until is None else until):
         return None
     if not budget.spend(now):
         emit(PolicyEventKind.BUDGET_SPENT, attempt=attempt, detail=error)
@@ -116,8 +119,7 @@ def next_attempt(
 def backoff_s(retry: Retry, repeat: int, chance: float, error: BaseException | None = None) -> float:
     """Return the backoff before retry number `repeat` (from 1), jittered by `chance` in [0, 1).
 
-    If the server has said when to retry (`retry_after_s`), the random backoff is added to that delay.
+    If the server has said when to retry (`retry_after_s` or `Retry-After`), the backoff is added to that.
     """
     ceiling = retry.applied_to(_DEFAULT_BACKOFF).pause_s(repeat)
-    after = error.retry_after_s if isinstance(error, CoterieError) else None
-    return chance * ceiling + (after or 0.0)
+    return chance * ceiling + (0.0 if error is None else retry_after_s(error))

@@ -43,13 +43,13 @@ from ..outcomes import (
     Redirect,
     StreamCutoff,
     count_outage,
-    is_network_error,
     log_undeclared,
     too_late,
     unreachable,
 )
 from ..resilience import Limiter, Listener, Priority
 from ..resilience.events import PolicyEvent, PolicyEventKind
+from ..resilience.network_errors import is_network_error
 from ..spec import Admission, MethodSpec, ServiceSpec
 from ..telemetry.statistics import FAULTS, MethodStatistics, call_families
 from ..telemetry.tracing import server_span, traced_answer, traced_items
