@@ -20,7 +20,7 @@ from coterie.replicated.merged.block import ReplicationBlock
 from coterie.replicated.merged.persistence.storage import Storage
 from coterie.replicated.merged.state.replica import Replica
 from coterie.testing.simulation import World, run
-from coterie.testing.simulation.nodes import DATA, connected, open_ports
+from coterie.testing.simulation.nodes import DATA, SHORT_LEASE_S, connected, open_ports
 from coterie.testing.simulation.standin import StandIn
 
 T = TypeVar("T")
@@ -61,7 +61,7 @@ class Site:
         host, stopping = socket.gethostname(), asyncio.Event()
         self._contexts.pop(host, None)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-        config = NodeConfig(name=host, listen=f"{host}:7400", http="off", data=DATA)
+        config = NodeConfig(name=host, listen=f"{host}:7400", http="off", data=DATA, lease_s=SHORT_LEASE_S)
         async with open_ports(None if "edge" in settings else self.engine) as ports:
             node = self.nodes[host] = Node(program, changed(config, **settings), ports=ports)
             try:
