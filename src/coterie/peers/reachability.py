@@ -41,15 +41,8 @@ class Reachability:
             return
         asked: list[Member] = []
         while me := membership.me:
-            members = [
-                each
-                for each in membership.view.members.values()
-                if each.address and not is_loopback(each.address)
-            ]
-            peers = [
-                m for m in members if m.machine not in {"", me.machine} and m.state is MemberState.SERVING
-            ]
-            peers = peers[:_PEERS]
+            others = [m for m in membership.view.members.values() if m.machine not in {"", me.machine}]
+            peers = [m for m in others if _can_call_back(m)][:_PEERS]
             if not peers:
                 await membership.wait_changed()
                 continue
@@ -96,3 +89,7 @@ class Reachability:
         if answer != id_:
             return f"{runtime.name} finds another node there"
         return ""
+
+
+def _can_call_back(member: Member) -> bool:
+    return member.state is MemberState.SERVING and bool(member.address) and not is_loopback(member.address)

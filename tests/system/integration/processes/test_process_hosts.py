@@ -83,11 +83,11 @@ def test_a_node_that_others_cannot_reach_says_so_until_they_can(hosts: Hosts) ->
     hosts.run("b", "--listen", "0.0.0.0:7400")
     local = hosts.run("c")
     eventually(lambda: "cannot reach this node at 10.83.0.9:7400" in wrong.stderr, "a warns")
-    eventually(lambda: "it is a loopback address" in local.stderr, "c warns")
     eventually(lambda: "cannot reach a at 10.83.0.9:7400" in hosts.ask("b", "status"), "status shows it")
     hosts.add_address("a", "10.83.0.9/32")
     eventually(lambda: "cannot reach a " not in hosts.ask("b", "status"), "the warning goes away")
     assert wrong.stderr.count("cannot reach this node") == 1
+    assert "cannot reach" not in local.stderr, "a default address causes no warning"
 
 
 def test_a_frozen_node_that_was_replaced_exits_and_names_its_successor(hosts: Hosts) -> None:
