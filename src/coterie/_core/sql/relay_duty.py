@@ -45,9 +45,9 @@ class RelayDuty:
 
     @property
     def _is_oldest(self) -> bool:
-        """Whether this node has the lowest id. Ids begin with the time at which the node started."""
-        serving = [each.id for each in self._membership.members if each.state is MemberState.SERVING]
-        return min(serving, default=None) == self._runtime.id
+        """Whether no serving node has a lower id. Ids begin with the time at which the node started."""
+        members = self._membership.membership.view.members.values()
+        return not any(each.id < self._runtime.id and each.state is MemberState.SERVING for each in members)
 
     async def _wait_until_oldest(self, timeout_s: float) -> None:
         time = asyncio.get_running_loop().time
