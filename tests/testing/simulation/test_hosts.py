@@ -83,7 +83,7 @@ def simulate(scenario: Callable[[MemoryStore], Awaitable[None]], seed: int = 0) 
 
 async def namesakes(store: MemoryStore) -> None:
     """Three supervisors keep starting a node called alpha, at an address that nobody can reach."""
-    config = NodeConfig(name="alpha", http="off", advertise="127.0.0.1:1", gossip_s=0)
+    config = NodeConfig(name="alpha", http="off", advertise="127.0.0.1:1", gossip_s=0, lease_s=3)
     links, nodes, served = [Link(store, loss=0.2) for _ in range(3)], {}, set()
 
     async def supervise(link: Link) -> None:

@@ -23,13 +23,14 @@ from functools import partial
 
 import msgspec
 
-from ..codec import PLAIN_PAYLOADS, PayloadHook
+from ..codec import PLAIN_PAYLOADS
 from ..concurrency.background import Background, backoff_s
 from ..errors import CoterieError, DeadlineExceeded, Unavailable
 from ..ports.entropy import Entropy
 from ..ports.store import Change, ChangeBatch, Check, Commit, Store
 from ..storage.reading import follow
 from ..storage.retention import Retention
+from .declarations import Declarations
 
 __all__ = ["DELIVERY_S", "Inbox"]
 
@@ -67,20 +68,19 @@ class Inbox:
         self,
         store: Store,
         entropy: Entropy,
+        app: Declarations,
         *,
-        app: str,
         node_id: str,
         handlers: Mapping[str, Callable[[bytes], Awaitable[bytes]]],
-        payload_hook: PayloadHook,
     ) -> None:
-        self._payload_hook = payload_hook
+        self._payload_hook = app.payload_hook
         self._store = store
         self._entropy = entropy
         self._node_id = node_id
         self._handlers = handlers
-        self._hints = f"{app}/inbox/hints/"
-        self._requests = f"{app}/inbox/to/"
-        self._responses = f"{app}/inbox/responses/"
+        self._hints = f"{app.name}/inbox/hints/"
+        self._requests = f"{app.name}/inbox/to/"
+        self._responses = f"{app.name}/inbox/responses/"
         self._retention = Retention(store, _RETENTION_S)
         self._background = Background(entropy.random)
         self._hint_listeners: dict[str, Callable[[str, str], None]] = {}

@@ -147,14 +147,7 @@ class Runtime:
         self.bindings[Supervisor] = Supervisor(ports.store, ports.clock, ports.entropy)
         self.answers: dict[str, Callable[[bytes], Coroutine[Any, Any, bytes]]] = {}
         """This node's handler for each `NodeRequest`, by the request's target."""
-        self.inbox: Inbox = Inbox(
-            ports.store,
-            ports.entropy,
-            app=app.name,
-            node_id=self.id,
-            handlers=self.answers,
-            payload_hook=app.payload_hook,
-        )
+        self.inbox: Inbox = Inbox(ports.store, ports.entropy, app, node_id=self.id, handlers=self.answers)
         self.channels: Channels = Channels(ports.wire)
         self._stack = AsyncExitStack()
         self._stack.push_async_callback(self.channels.close)
