@@ -53,7 +53,7 @@ check: $(call installed,dev console-tools) ## Lint, format, import contracts and
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports --no-cache
-	$(BIN)/mypy
+	$(BIN)/mypy --num-workers 2
 	$(PRETTIER) --check
 	$(BIN)/python tests/ops/console/api_types.py
 	$(NPM_TOOL)/tsc -p tests/ops/console

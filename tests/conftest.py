@@ -49,6 +49,12 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 
+@pytest.fixture(autouse=True, scope="session")
+def skip_slow_plugins() -> None:
+    """Some tests run pytest on a sample project. These plugins would add seconds to each of those runs."""
+    os.environ["PYTEST_ADDOPTS"] = "-p no:langsmith_plugin -p no:schemathesis"
+
+
 @pytest.fixture(autouse=True, scope="module")
 def forget_secrets() -> Iterator[None]:
     """A process masks every secret that it has seen. That must not change the messages of later tests."""

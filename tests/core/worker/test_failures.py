@@ -136,7 +136,8 @@ from coterie import App, CoterieError, Retry
 from coterie.testing import Cluster
 
 events = []
-sentry_sdk.init("http://key@127.0.0.1:9/1", before_send=lambda event, _: events.append(event))
+options = {"auto_enabling_integrations": False}  # Otherwise Sentry imports every installed framework.
+sentry_sdk.init("http://key@127.0.0.1:9/1", before_send=lambda event, _: events.append(event), **options)
 app = App("invoices")
 app.on_failure(lambda error, run: sentry_sdk.capture_exception(error))
 
