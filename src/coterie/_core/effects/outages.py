@@ -39,7 +39,7 @@ def is_outage(error: BaseException) -> bool:
 
 
 def mark_call_timeout(error: DeadlineExceeded) -> DeadlineExceeded:
-    """Record that `error` has ended a call of a service, an actor or a guarded function. Return it."""
+    """Record that `error` has ended a call of a method or of a guarded function. Return it."""
     vars(error)["_coterie_is_of_a_call"] = True
     return error
 
