@@ -67,6 +67,7 @@ class Nodes:
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         """By the port of their proxy."""
         self._seen = Counter[str]()
+        self._deleted_batches: set[bytes] = set()
         self._aim: tuple[Commit, Fault] | None = None
         self._struck = asyncio.Queue[int]()
         self._thawed = asyncio.Event()
@@ -106,7 +107,7 @@ class Nodes:
         return struck
 
     async def _commits_of(self, scenario: Callable[[], Awaitable[None]]) -> Counter[str]:
-        """Count them. There may be one too many, since a new relay repeats the last DELETE of the old one."""
+        """Count them. There may be too many, since a busy machine can cost a node its short lease."""
         self._seen.clear()
         await scenario()
         return self._seen.copy()
@@ -126,6 +127,15 @@ class Nodes:
         self._processes[port] = subprocess.Popen(
             self._command, cwd=self._folder, env={**os.environ, **self._environment(url)}
         )
+
+    def _new_writes(self, data: bytes) -> list[bytes]:
+        """Return the writes in `data`. While two relays overlap, both delete a batch, which counts once."""
+        batch = re.search(rb"DELETE FROM coterie_outbox WHERE id IN \([\d, ]+\)", data)
+        if batch is not None:
+            if batch[0] in self._deleted_batches:
+                return []
+            self._deleted_batches.add(batch[0])
+        return _WRITE.findall(data)
 
     def _fault_at(self, writes: Sequence[bytes]) -> Fault | None:
         self._seen[text := b", ".join(writes).decode().replace('"', "")] += 1
@@ -155,7 +165,7 @@ class Nodes:
             writes, is_open = list[bytes](), False
             while data := await from_node.read(1 << 20):
                 is_open = (is_open or b"BEGIN" in data) and not re.search(b"(COMMIT|ROLLBACK)\0", data)
-                writes = [] if b"ROLLBACK\0" in data else writes + _WRITE.findall(data)
+                writes = [] if b"ROLLBACK\0" in data else writes + self._new_writes(data)
                 if writes and not is_open:  # A COMMIT, or a statement that commits by itself.
                     fault, writes = self._fault_at(writes), []
                     if fault is not None and fault.is_after:
