@@ -22,7 +22,7 @@ from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hints
 
-from .errors import CoterieError, InvalidConfiguration, most_similar
+from .errors import CoterieError, InvalidArgument, InvalidConfiguration, most_similar
 
 __all__ = [
     "DAY_S",
@@ -36,6 +36,7 @@ __all__ = [
     "check_choice",
     "check_fields",
     "check_known",
+    "checked_delay",
     "field_rules",
     "unit_of",
 ]
@@ -260,3 +261,13 @@ def check_known(name: str, known: Collection[str], problem: str) -> None:
 def _join_with_or(values: tuple[object, ...]) -> str:
     *first, last = map(str, values)
     return f"{', '.join(first)} or {last}"
+
+
+def checked_delay(after_s: object) -> float:
+    """Return a delay in seconds. A negative one, as computed from a time in the past, becomes 0.
+
+    Raises `InvalidArgument` unless it is a finite number.
+    """
+    if not isinstance(after_s, int | float) or not after_s < math.inf:
+        raise InvalidArgument(f"after_s must be a finite number of seconds, got {after_s!r}")
+    return max(after_s, 0.0)

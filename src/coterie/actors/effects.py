@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from coterie._core.codec.values import UNREADABLE
 from coterie._core.ports.store import Check, Entry
+from coterie._core.ranges import checked_delay
 from coterie.errors import InvalidArgument
 from coterie.events import Topic
 from coterie.events.topic import EventWrite
@@ -83,7 +84,8 @@ class Effects:
     def remind(
         self, method_name: str, name: str, args: tuple[object, ...], after_s: float, every_s: float | None
     ) -> None:
-        _check_times(after_s, every_s)
+        after_s = checked_delay(after_s)
+        _check_period(every_s)
         actor = self._actor
         method = self._method(method_name)
         target, body = stored_call(method.spec, args)
@@ -92,7 +94,7 @@ class Effects:
         except UNREADABLE as error:
             raise method.spec.bad_argument(target, str(error)) from error
         key = self._key(method, name)
-        due = self._boottime() + max(after_s, 0.0)
+        due = self._boottime() + after_s
         id_ = derived_id(self._id, key)
         reminder = Reminder(id_, actor.key, target, actor.resources.payload_hook.encode(body), due, every_s)
         self.writes[key] = encode(reminder)
@@ -123,9 +125,10 @@ class Effects:
     def start_timer(
         self, method_name: str, args: tuple[object, ...], after_s: float, every_s: float | None
     ) -> None:
-        _check_times(after_s, every_s)
+        after_s = checked_delay(after_s)
+        _check_period(every_s)
         method = self._method(method_name)
-        self.timers[method.name] = ActorTimer(method, args, max(after_s, 0.0), every_s)
+        self.timers[method.name] = ActorTimer(method, args, after_s, every_s)
 
     def cancel_timer(self, method_name: str) -> None:
         self.timers[self._method(method_name).name] = None
@@ -153,8 +156,6 @@ class Effects:
         return method
 
 
-def _check_times(after_s: object, every_s: object) -> None:
-    if not isinstance(after_s, int | float) or not after_s < math.inf:
-        raise InvalidArgument(f"after_s must be a finite number of seconds, got {after_s!r}")
+def _check_period(every_s: object) -> None:
     if every_s is not None and not (isinstance(every_s, int | float) and _MIN_PERIOD_S <= every_s < math.inf):
         raise InvalidArgument(f"every_s must be at least {_MIN_PERIOD_S} seconds, not {every_s!r}")

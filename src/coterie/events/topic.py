@@ -53,7 +53,7 @@ from .consuming.progress import Order
 from .definition import TopicDefinition
 from .events import APPLICATION_ID, ID, Event, checked_id, encode, escaped
 from .formats.base import Format, MessagePack, SchemaPending, when_ready
-from .publishing.outbox import checked_delay
+from .publishing.outbox import event_delay
 from .publishing.publisher import Publisher
 from .storage.positions import Start, checked_start
 from .tracing import producing, with_context
@@ -396,7 +396,7 @@ class _StagedEvent(msgspec.Struct, frozen=True):
         # Validate the headers now: an outbox row that a node rejects would block all later rows of its key.
         _merged({}, headers, is_external=topic.is_external)
         authorize("publish", topic.permission_name, key)
-        row = _Row(value, checked_delay(self.after_s), None if self.key is None else key, headers)
+        row = _Row(value, event_delay(self.after_s), None if self.key is None else key, headers)
         return Serialized(topic, encode(row), key)
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import copy
 import sys
 from types import TracebackType
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import TYPE_CHECKING
 
 from ..concurrency.synchronous import Synchronous, sync_types
+from ..concurrency.synchronous.portal import calling_thread
 from ..errors import InvalidArgument
 from .coordination import WaitTime, bound
 from .lease import Lease
@@ -22,13 +22,6 @@ __all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
 _MAX_PLACES = 500
 
 
-class _CallingThread(NamedTuple):
-    """What the event loop cannot find out about the thread on whose behalf it uses a lock."""
-
-    is_in_transaction: bool
-    is_failing: bool
-
-
 class Lockable(Synchronous):
     """Base class for locks held with `async with`. The `with` block is cancelled if the lease is lost."""
 
@@ -40,21 +33,14 @@ class Lockable(Synchronous):
             raise InvalidArgument(f"wait_s must be at least 0, 'auto', or None for no limit, got {wait_s!r}")
         self._spec = spec
         self._wait_s = wait_s
-        self._thread: _CallingThread | None = None
-
-    def _for_this_thread(self) -> Self:
-        thread = _CallingThread(is_in_transaction(self.presence), is_failing=sys.exception() is not None)
-        handle = copy.copy(self)
-        handle._thread = thread  # noqa: SLF001 - a copy of this object
-        return handle
 
     def _refuse_in_transaction(self) -> None:
         """Refuse an exclusive lock that would end before the commit, so that the next holder saw old rows."""
         spec = self._spec
         if spec.reads or spec.kind == "semaphore":
             return
-        is_open = self._thread.is_in_transaction if self._thread else is_in_transaction(self.presence)
-        if is_open:
+        thread = calling_thread(self)
+        if is_in_transaction() or (thread is not None and thread.is_in_transaction):
             raise InvalidArgument(
                 f"cannot take {spec} inside a transaction, because it would be released before the commit",
                 hint="lock the rows instead, with select_for_update() or with_for_update(), or take the lock "
@@ -76,7 +62,7 @@ class Lockable(Synchronous):
 
     async def __aenter__(self) -> Lease:
         self._refuse_in_transaction()
-        return await bound().enter(self._spec, self._wait_s, for_thread=self._thread is not None)
+        return await bound().enter(self._spec, self._wait_s, for_thread=calling_thread(self) is not None)
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
@@ -90,11 +76,12 @@ class Lockable(Synchronous):
         `lease.lost`.
         """
         self._refuse_in_transaction()
-        return await bound().acquire(self._spec, self._wait_s, for_thread=self._thread is not None)
+        return await bound().acquire(self._spec, self._wait_s, for_thread=calling_thread(self) is not None)
 
     async def release(self, lease: Lease) -> None:
         """Release a lease that `acquire` returned. Does nothing if the lease has already ended."""
-        is_failing = self._thread.is_failing if self._thread else sys.exception() is not None
+        thread = calling_thread(self)
+        is_failing = thread.is_failing if thread else sys.exception() is not None
         lease.occupants.holder = None
         try:
             await end_section(lease, well=not is_failing)
@@ -116,8 +103,8 @@ class Lock(Lockable):
     cancelled, so it gets that error only when it leaves the block.
 
     Raises `InvalidArgument` if the task already holds the lock. It also does so inside Django's `atomic` or a
-    `@db.transaction`, where the lock would end before the commit. Two cases have the same problem, but cannot
-    be detected: the application's own SQLAlchemy session, and async code that is called from inside `atomic`.
+    `@db.transaction`, where the lock would end before the commit. Two cases have the same problem, but are not
+    detected: the application's own SQLAlchemy session, and `async_to_sync` inside `atomic`.
 
     The lock does not guarantee that nobody else holds it while the `with` block runs. A process can be paused
     until its lease has expired, and only `fence=lease` prevents it from writing after that.

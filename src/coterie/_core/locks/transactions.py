@@ -6,8 +6,6 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from ..concurrency.synchronous import Presence, has_loop
-
 __all__ = ["is_in_transaction", "open_transaction"]
 
 _OPEN: ContextVar[list[bool] | None] = ContextVar("coterie_open_transaction", default=None)
@@ -26,8 +24,6 @@ def open_transaction() -> Generator[None, None, None]:
         _OPEN.reset(token)
 
 
-def is_in_transaction(presence: Presence) -> bool:
-    """Return whether Coterie or the app's web framework has a transaction open for the calling code."""
-    if _OPEN.get():
-        return True
-    return not has_loop() and presence.is_in_transaction()  # Django has no transactions in async code.
+def is_in_transaction() -> bool:
+    """Return whether the calling code runs inside a transaction that Coterie has begun."""
+    return bool(_OPEN.get())

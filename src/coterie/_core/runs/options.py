@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from ..errors import InvalidArgument
+from ..ranges import checked_delay
 from .queues import HIGHEST, Queue
 from .state import FOREVER_S, LATEST
 
@@ -37,8 +38,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         at = self.at
         queue = self.queue
-        if not _is_delay(self.after_s):
-            raise InvalidArgument(f"after_s must be a finite number of seconds, got {self.after_s!r}")
+        after_s = checked_delay(self.after_s)
         if self.after_s and at is not None:
             raise InvalidArgument("after_s cannot be combined with at")
         _check_type("at", at, datetime, "at=datetime.fromtimestamp(seconds, UTC)")
@@ -72,8 +72,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
             )
         self._check_debouncing()
         check_attributes(self.attributes)
-        if self.after_s < 0:  # A delay that was computed from a time in the past.
-            msgspec.structs.force_setattr(self, "after_s", 0.0)
+        msgspec.structs.force_setattr(self, "after_s", after_s)
 
     def _check_debouncing(self) -> None:
         wait_s = self.debounce_s
@@ -107,10 +106,6 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         if isinstance(self.expires, datetime):
             return max(1.0, self.expires.timestamp())
         return begins_at + self.expires
-
-
-def _is_delay(seconds: object) -> bool:
-    return isinstance(seconds, int | float) and seconds < math.inf
 
 
 def _is_time(seconds: object) -> bool:

@@ -211,11 +211,11 @@ class Workflow(WorkflowDefinition[P, R], StartsRuns, Synchronous):
         With `unique=True`, the id is taken only while the run is waiting, running or parked. A start after
         the run has ended replaces it with a new run, and the old handle then refers to the new run.
 
-        The run begins now, in `after_s` seconds, or `at` a given time. A time in the past means now.
-        If the run has not ended `timeout_s`
-        seconds after that, it is cancelled and undone, wherever it is waiting, and `result()` raises
-        `TimedOut`. A run no longer times out after its pivot. A run that no node has begun by the time it
-        `expires` ends in the same way. `expires` is a datetime, or a number of seconds after the run was due.
+        The run begins now, in `after_s` seconds, or `at` a given time. A time in the past means now. If the
+        run has not ended `timeout_s` seconds after that, it is cancelled and undone, wherever it is waiting,
+        and `result()` raises `TimedOut`. A run no longer times out after its pivot. A run that no node has
+        begun by the time it `expires` ends in the same way. `expires` is a datetime, or a number of seconds
+        after the run was due.
 
         With a `queue`, the run waits for a slot in that queue. A higher `priority` (-9 to 9, default 0) goes
         first. Runs with the same `key`, such as a customer's name, share the queue's `per_key` limit, and

@@ -13,6 +13,7 @@ from coterie._core.concurrency.background import Background
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Put
+from coterie._core.ranges import checked_delay
 from coterie._core.storage.names import quoted
 from coterie._core.storage.reading import read_all
 from coterie.errors import InvalidArgument, Overloaded
@@ -20,7 +21,7 @@ from coterie.errors import InvalidArgument, Overloaded
 from ..events import ID, encode, read_outgoing, with_header
 from ..storage.keys import TopicKeys
 
-__all__ = ["TopicOutbox", "checked_delay", "staged_at"]
+__all__ = ["TopicOutbox", "event_delay", "staged_at"]
 
 _MAX_EVENTS = 10_000
 _MAX_BYTES = 64 * 1024 * 1024
@@ -39,11 +40,12 @@ def staged_at(key: str) -> float:
     return float(key.split("/")[-2])
 
 
-def checked_delay(after_s: float) -> float:
+def event_delay(after_s: float) -> float:
     """Return the delay of an event, or 0 if it is negative. Raises `InvalidArgument` if it is too long."""
-    if not issubclass(type(after_s), int | float) or not after_s <= _MAX_DELAY_S:
+    after_s = checked_delay(after_s)
+    if after_s > _MAX_DELAY_S:
         raise InvalidArgument(f"after_s must be a number of seconds up to 10 years, got {after_s!r}")
-    return max(float(after_s), 0.0)
+    return float(after_s)
 
 
 class TopicOutbox:
@@ -90,7 +92,7 @@ class TopicOutbox:
 
     async def due(self, after_s: float) -> float | None:
         """Return when an event with this delay is due, or None if it has no delay."""
-        if not checked_delay(after_s):
+        if not event_delay(after_s):
             return None
         return await self._runtime.bindings[ClusterClock].after(after_s)
 

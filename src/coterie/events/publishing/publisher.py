@@ -38,7 +38,7 @@ from ..external.log import ExternalLog
 from ..storage.keys import TopicKeys
 from ..storage.positions import Start, count_events, start_of
 from .appending import MAX_APPEND_BYTES, Appender, chunks, size_of
-from .outbox import TopicOutbox, checked_delay
+from .outbox import TopicOutbox, event_delay
 from .routing import APPEND_S, GrowableLog, Layout, Routing, Split
 
 __all__ = ["IDS_S", "PUBLISHES", "Publication", "Publisher"]
@@ -154,8 +154,8 @@ class Publisher:
         may contain timestamps and ids that differ between attempts.
         """
         call = CURRENT.get()
-        if after_s and not checked_delay(after_s):
-            after_s = 0.0
+        if after_s:
+            after_s = event_delay(after_s)
         if id_ or after_s or self._observed or call.execution is not None:
             return self._publish((record,), id_, after_s, (known_as,))
         call.acted = True

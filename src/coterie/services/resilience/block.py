@@ -20,7 +20,9 @@ class LimitBlock(Extension):
 
     async def open(self) -> None:
         runtime = self.runtime
-        events = runtime.bindings.get(PolicyEvents)  # Only an app with services or clients has listeners.
+        events = runtime.bindings.get(PolicyEvents)
+        if events is None:  # Only an app with services or clients has listeners.
+            events = PolicyEvents((), runtime.ports.clock.monotonic)
         for name, limit in runtime.app.declared(SharedRate).items():
             runtime.bindings[RateBinding, limit] = RateBinding(
                 limit,
@@ -29,5 +31,5 @@ class LimitBlock(Extension):
                 clock=runtime.ports.clock,
                 entropy=runtime.ports.entropy,
                 operations=runtime.operations,
-                listener=None if events is None else events.emit,
+                listener=events.emit,
             )

@@ -142,7 +142,7 @@ class RateBinding:
         clock: Clock,
         entropy: Entropy,
         operations: Operations | None = None,
-        listener: Listener | None = None,
+        listener: Listener = lambda _event: None,
     ) -> None:
         self._limit = limit
         self._store = store
@@ -209,8 +209,7 @@ class RateBinding:
             if wait_s <= 0:
                 wait_s = await self._fetch(key, batch, units)
             if wait_s > 0:
-                if self._listener is not None:
-                    self._listener(PolicyEvent(PolicyEventKind.LIMITED, self._limit.name))
+                self._listener(PolicyEvent(PolicyEventKind.LIMITED, self._limit.name))
                 raise RateLimited(
                     f"the rate limit {self._limit.name!r} is used up" + (f" for {key[:80]!r}" if key else ""),
                     retry_after_s=wait_s,

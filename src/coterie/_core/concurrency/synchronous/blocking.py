@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -15,15 +16,15 @@ from contextlib import (
 )
 from contextvars import ContextVar
 from functools import partial
-from types import GenericAlias, MethodType, TracebackType
-from typing import Any, ClassVar, Self, TypeVar, cast
+from types import GenericAlias, TracebackType
+from typing import Any, ClassVar, TypeVar
 
 from ...errors import Cancelled, InvalidArgument, NotRunning
 from ...ports.context import CURRENT, Call
 from ..threads import ProgramThreads
 from .misuse import joining_node, require_event_loop
 from .plain import counts_as_async, is_async
-from .portal import Portal, check_may_block
+from .portal import CallingThread, Portal, check_may_block
 from .presence import Presence, own_loop
 
 __all__ = ["Blocking", "BlockingApp", "Synchronous", "blocking", "blocking_type", "on_own_loop", "unwrapped"]
@@ -71,10 +72,6 @@ class Synchronous:
         """
         return Blocking(self, self.presence)
 
-    def _for_this_thread(self) -> Self:
-        """Return the handle that serves one blocking use. This method runs on the calling thread."""
-        return self
-
 
 class Blocking:
     """A blocking proxy for `target`. Handles that its methods return are wrapped in the same way."""
@@ -117,7 +114,7 @@ class Blocking:
         with ExitStack() as stack:
             portal, call = stack.enter_context(_portal_to(self._presence))
             manager = self._manager()
-            value, inner = portal.enter(manager, call)
+            value, inner = portal.enter(manager, call, _this_thread(self._presence, manager))
             stack.callback(CURRENT.reset, CURRENT.set(inner or call))
             stack.push(lambda _type, error, _traceback: portal.exit(manager, error))
             _ENTERED.set((*_ENTERED.get(), stack.pop_all()))
@@ -133,7 +130,7 @@ class Blocking:
     def _manager(self) -> AbstractAsyncContextManager[object]:
         if not isinstance(self.__wrapped__, AbstractAsyncContextManager):
             raise InvalidArgument(f"{self.__wrapped__!r} cannot be used in a `with`")
-        return cast("AbstractAsyncContextManager[object]", _for_this_thread(self.__wrapped__))
+        return self.__wrapped__
 
 
 class BlockingApp(Blocking):
@@ -165,11 +162,13 @@ def on_own_loop(
 def blocking(presence: Presence, function: Callable[..., object], /, *args: object, **kwargs: object) -> Any:
     """Call `function` on the app's event loop, await its result, and adapt that for synchronous code."""
     with _portal_to(presence) as (portal, here):
+        operation = _operation(function, args, kwargs)
+        thread = _this_thread(presence, getattr(function, "__self__", None))
         try:
-            return _adapted(portal.ask(_operation(function, args, kwargs), here), presence)
+            return _adapted(portal.ask(operation, here, thread), presence)
         except Cancelled:
             if _is_cleanup(function):  # The thread's own portal has ended, or soon will.
-                Portal(portal.loop).ask(_operation(function, args, kwargs), here)
+                Portal(portal.loop).ask(operation, here, thread._replace(is_failing=True))
             raise
 
 
@@ -177,8 +176,6 @@ def _operation(
     function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]
 ) -> Callable[[], Awaitable[object]]:
     """Return the coroutine function that makes a call on behalf of the current thread."""
-    if inspect.ismethod(function):
-        function = MethodType(function.__func__, _for_this_thread(function.__self__))
     args = tuple(map(unwrapped, args))
     kwargs = {name: unwrapped(each) for name, each in kwargs.items()}
 
@@ -194,10 +191,8 @@ def _is_cleanup(function: Callable[..., object]) -> bool:
     return isinstance(handle, Synchronous) and function.__name__ in handle._cleanup_methods  # noqa: SLF001
 
 
-def _for_this_thread(target: object) -> object:
-    if isinstance(target, Synchronous):
-        return target._for_this_thread()  # noqa: SLF001 - hidden only from applications
-    return target
+def _this_thread(presence: Presence, handle: object) -> CallingThread:
+    return CallingThread(handle, presence.is_in_transaction(), is_failing=sys.exception() is not None)
 
 
 @contextmanager

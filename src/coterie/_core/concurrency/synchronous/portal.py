@@ -19,14 +19,14 @@ from contextlib import (
     nullcontext,
     suppress,
 )
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from ...errors import Cancelled, InvalidArgument, NotRunning, Outcome
 from ...ports.context import CURRENT, Call
 from ..threads import ProgramThreads
 
-__all__ = ["Portal", "check_may_block", "has_loop"]
+__all__ = ["CallingThread", "Portal", "calling_thread", "check_may_block", "has_loop"]
 
 T = TypeVar("T")
 
@@ -59,12 +59,33 @@ def check_may_block() -> None:
         )
 
 
+class CallingThread(NamedTuple):
+    """What code on the event loop cannot find out by itself about the thread that is waiting for it."""
+
+    handle: object
+    """The handle that the thread has called or entered. None if it has called a plain `async def`."""
+    is_in_transaction: bool
+    """Whether the app's web framework has a SQL transaction open on the thread."""
+    is_failing: bool
+    """Whether the thread is handling an exception."""
+
+
 class _Request(NamedTuple):
     operation: Callable[[], Awaitable[object]]
     call: Call | None
     """The thread's current call, in which it may have set a principal or a deadline."""
     reply: Future[tuple[Any, Call | None]]
     is_exit: bool
+    thread: CallingThread | None
+
+
+_CALLING_THREAD: ContextVar[CallingThread | None] = ContextVar("coterie_calling_thread", default=None)
+
+
+def calling_thread(handle: object) -> CallingThread | None:
+    """Return the thread that is using `handle` through `.sync`, or None if async code is using it."""
+    thread = _CALLING_THREAD.get()
+    return thread if thread is not None and thread.handle is handle else None
 
 
 class Portal:
@@ -109,11 +130,15 @@ class Portal:
         finally:
             _per_thread.lent = None
 
-    def ask(self, operation: Callable[[], Awaitable[T]], call: Call | None, *, is_exit: bool = False) -> T:
+    def ask(
+        self, operation: Callable[[], Awaitable[T]], call: Call | None, thread: CallingThread | None = None
+    ) -> T:
         """Run `operation` on the loop as part of `call`, and block until it has a result."""
-        return self._ask(operation, call, is_exit=is_exit)[0]
+        return self._ask(operation, call, thread)[0]
 
-    def enter(self, manager: AbstractAsyncContextManager[T], call: Call | None) -> tuple[T, Call | None]:
+    def enter(
+        self, manager: AbstractAsyncContextManager[T], call: Call | None, thread: CallingThread | None = None
+    ) -> tuple[T, Call | None]:
         """Enter an async context manager. Return its value, and the call that is current inside it."""
 
         async def enter() -> T:
@@ -121,7 +146,7 @@ class Portal:
             self._held.append(manager)
             return value
 
-        return self._ask(enter, call, is_exit=False)
+        return self._ask(enter, call, thread)
 
     def exit(self, manager: AbstractAsyncContextManager[object], error: BaseException | None) -> bool:
         """Exit a context manager that was entered with `enter`. Return whether it suppresses `error`."""
@@ -137,13 +162,18 @@ class Portal:
             return bool(is_suppressed)
 
         # Python closes unfinished generators at interpreter exit, when the loop's thread no longer runs.
-        return not sys.is_finalizing() and self.ask(leave, CURRENT.get(None), is_exit=True)
+        return not sys.is_finalizing() and self._ask(leave, CURRENT.get(None), None, is_exit=True)[0]
 
     def _ask(
-        self, operation: Callable[[], Awaitable[T]], call: Call | None, *, is_exit: bool
+        self,
+        operation: Callable[[], Awaitable[T]],
+        call: Call | None,
+        thread: CallingThread | None,
+        *,
+        is_exit: bool = False,
     ) -> tuple[T, Call | None]:
         check_may_block()
-        request = _Request(operation, call, Future(), is_exit)
+        request = _Request(operation, call, Future(), is_exit, thread)
         self._is_pooled = self._threads is not None and self._threads.owns_this_thread()
         with suppress(RuntimeError):  # The loop is closed.
             self.loop.call_soon_threadsafe(self._accept, request, context=copy_context())
@@ -217,6 +247,7 @@ class Portal:
             CURRENT.set(request.call)
         if self._is_pooled:
             serving.add(task)
+        _CALLING_THREAD.set(request.thread)
         try:
             request.reply.set_result((await request.operation(), CURRENT.get(None)))
         except asyncio.CancelledError:
@@ -225,6 +256,7 @@ class Portal:
         except BaseException as error:  # noqa: BLE001 - the thread raises it
             request.reply.set_exception(error)
         finally:
+            _CALLING_THREAD.set(None)
             serving.discard(task)
         if task is not None and not task.cancelling():
             self._cancelled = None
