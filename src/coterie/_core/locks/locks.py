@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from ..concurrency.synchronous import Synchronous, sync_types
 from ..concurrency.synchronous.portal import calling_thread
+from ..concurrency.synchronous.transactions import is_in_transaction
 from ..errors import InvalidArgument
 from .coordination import WaitTime, bound
 from .lease import Lease
@@ -15,7 +16,6 @@ from .lock_machine import Mode
 from .names import checked_name
 from .queueing import QueueSpec
 from .sections import end_section
-from .transactions import is_in_transaction
 
 __all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
 
@@ -40,7 +40,8 @@ class Lockable(Synchronous):
         if spec.reads or spec.kind == "semaphore":
             return
         thread = calling_thread(self)
-        if is_in_transaction() or (thread is not None and thread.is_in_transaction):
+        is_open = thread.is_in_transaction if thread else is_in_transaction()
+        if is_open:
             raise InvalidArgument(
                 f"cannot take {spec} inside a transaction, because it would be released before the commit",
                 hint="lock the rows instead, with select_for_update() or with_for_update(), or take the lock "
@@ -103,8 +104,8 @@ class Lock(Lockable):
     cancelled, so it gets that error only when it leaves the block.
 
     Raises `InvalidArgument` if the task already holds the lock. It also does so inside Django's `atomic` or a
-    `@db.transaction`, where the lock would end before the commit. Two cases have the same problem, but are not
-    detected: the application's own SQLAlchemy session, and `async_to_sync` inside `atomic`.
+    `@db.transaction`, where the lock would end before the commit. Two cases have the same problem, but are
+    not detected: the application's own SQLAlchemy session, and `async_to_sync` inside `atomic`.
 
     The lock does not guarantee that nobody else holds it while the `with` block runs. A process can be paused
     until its lease has expired, and only `fence=lease` prevents it from writing after that.

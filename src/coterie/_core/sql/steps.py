@@ -25,6 +25,7 @@ from ..codec import UNENCODABLE, Codec, PayloadHook, codec_for, text_digest
 from ..codec.annotations import signature_of, type_of
 from ..concurrency.background import backoff_s
 from ..concurrency.synchronous import Synchronous, counts_as_async, has_loop, in_thread, is_plain, sync_types
+from ..concurrency.synchronous.transactions import open_transaction
 from ..effects import (
     Execution,
     Intent,
@@ -41,7 +42,6 @@ from ..effects import (
 )
 from ..errors import Cancelled, Diverged, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from ..kernel.declarations import Declarations
-from ..locks.transactions import open_transaction
 from ..ports.context import CURRENT, acting, bound, current
 from ..ports.entropy import Entropy
 from ..replay.commands import Arguments, Coro

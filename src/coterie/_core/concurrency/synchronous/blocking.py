@@ -26,6 +26,7 @@ from .misuse import joining_node, require_event_loop
 from .plain import counts_as_async, is_async
 from .portal import CallingThread, Portal, check_may_block
 from .presence import Presence, own_loop
+from .transactions import is_in_transaction
 
 __all__ = ["Blocking", "BlockingApp", "Synchronous", "blocking", "blocking_type", "on_own_loop", "unwrapped"]
 
@@ -192,7 +193,8 @@ def _is_cleanup(function: Callable[..., object]) -> bool:
 
 
 def _this_thread(presence: Presence, handle: object) -> CallingThread:
-    return CallingThread(handle, presence.is_in_transaction(), is_failing=sys.exception() is not None)
+    is_open = is_in_transaction() or presence.is_in_transaction()
+    return CallingThread(handle, is_open, is_failing=sys.exception() is not None)
 
 
 @contextmanager

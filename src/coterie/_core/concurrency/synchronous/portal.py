@@ -65,7 +65,7 @@ class CallingThread(NamedTuple):
     handle: object
     """The handle that the thread has called or entered. None if it has called a plain `async def`."""
     is_in_transaction: bool
-    """Whether the app's web framework has a SQL transaction open on the thread."""
+    """Whether Coterie or the app's web framework has a SQL transaction open on the thread."""
     is_failing: bool
     """Whether the thread is handling an exception."""
 
