@@ -58,7 +58,7 @@ async def test_rows_move_within_five_seconds_of_a_crash_and_then_at_once(tmp_pat
     async with SilentCluster(sender.app, nodes=3, lease_s=3600) as cluster:
         assert await sender.send(0) < 1
         for number in (1, 2):
-            await cluster.kill(0)
+            await cluster.kill(-1)
             assert await sender.send(number) < 5
             await asyncio.sleep(60)
             assert await sender.send(10 + number) < 1
@@ -71,5 +71,23 @@ async def test_the_next_node_relays_at_once_after_a_clean_stop(tmp_path: Path) -
     sender = Sender(tmp_path)
     async with Cluster(sender.app, nodes=2, lease_s=3600) as cluster:
         await asyncio.sleep(10)
-        await cluster.stop(0)
+        await cluster.stop(-1)
         assert await sender.send(0) < 1
+
+
+@virtual
+async def test_rows_that_only_a_new_version_understands_move_during_its_release(tmp_path: Path) -> None:
+    old = Sender(tmp_path)
+    new = Sender(tmp_path)
+
+    @new.app.task
+    async def added(number: int) -> None: ...
+
+    new.note = added
+    async with Cluster(old.app, nodes=2, lease_s=3600) as cluster:
+        await asyncio.sleep(10)
+        cluster.app = new.app
+        await cluster.add()
+        for number in range(10):
+            await asyncio.sleep(1)
+            assert await new.send(number) < 10

@@ -1,8 +1,9 @@
 """Decides whether this node relays an outbox. That needs no election, because two relays at once are safe.
 
-The oldest serving node relays. Every other node is a *standby*, which looks at the outbox every few seconds.
-If the outbox stands still, the standby relays until it notices that another node does. So rows move again
-soon after a crash, however long the crashed node remains a member.
+The newest serving node relays. During a release, only that node is sure to understand the rows of both
+versions. Every other node is a *standby*, which looks at the outbox every few seconds. If the outbox stands
+still, the standby relays until it notices that another node does. So rows move again soon after a crash,
+however long the crashed node remains a member.
 """
 
 from __future__ import annotations
@@ -39,19 +40,19 @@ class RelayDuty:
         """Relay whenever this node is needed, until cancelled."""
         while True:
             self._members_changed.clear()
-            if self._is_oldest or await self._tables.stalled(_STALLED_S) is not None:
-                await Relay(self._tables, self._wakers).run(is_standby=lambda: not self._is_oldest)
-            await self._wait_until_oldest(_LOOK_S)
+            if self._is_newest or await self._tables.stalled(_STALLED_S) is not None:
+                await Relay(self._tables, self._wakers).run(is_standby=lambda: not self._is_newest)
+            await self._wait_until_newest(_LOOK_S)
 
     @property
-    def _is_oldest(self) -> bool:
-        """Whether no serving node has a lower id. Ids begin with the time at which the node started."""
+    def _is_newest(self) -> bool:
+        """Whether no serving node has a higher id. Ids begin with the time at which the node started."""
         members = self._membership.membership.view.members.values()
-        return not any(each.id < self._runtime.id and each.state is MemberState.SERVING for each in members)
+        return not any(each.id > self._runtime.id and each.state is MemberState.SERVING for each in members)
 
-    async def _wait_until_oldest(self, timeout_s: float) -> None:
+    async def _wait_until_newest(self, timeout_s: float) -> None:
         time = asyncio.get_running_loop().time
         until = time() + timeout_s
-        while not self._is_oldest and time() < until:
+        while not self._is_newest and time() < until:
             self._members_changed.clear()
             await wait_at_most(self._members_changed, until - time())
