@@ -56,6 +56,7 @@ ATTRIBUTES = {
     "Cluster": {"nodes": "list[Node]"},
     "Handle": {"id": "str"},
     "ReadWriteLock": {"read": "Lockable", "write": "Lockable"},
+    "RemoteHandle": {"id": "str"},
     "StoredSchedule": {"id": "str"},
     **{
         name: {"name": "str"}

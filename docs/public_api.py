@@ -32,6 +32,8 @@ INTERNAL = {
     "Schedule": "__init__ label run starts_runs key first_record call_for draft_tick read refreshed wait_for",
     "Schedules": "definition_of records failing prefix_for",
     "Signal": "message",
+    "RemoteHandle": "__init__",
+    "RemoteWorkflow": "__init__ attempt is_a_run remote_run settle",
     "SqlStep": "__init__ attempt settle once",
     "Starter": "__init__ staged check_staged",
     "StepKind": "*",

@@ -320,7 +320,8 @@ class RemoteError(CoterieError):
             self.add_note(f"\nRemote traceback:\n{remote_traceback}")
 
     def __str__(self) -> str:
-        return f"{self.type_name}: {self.message}" if self.type_name else self.message
+        text = super().__str__()
+        return f"{self.type_name}: {text}" if self.type_name else text
 
 
 def most_similar(name: str, known: Iterable[str]) -> str | None:

@@ -38,7 +38,6 @@ from coterie.services.spec import MethodSpec, names_in
 from .client import ActorRemote
 from .deadlocks import DeadlockDetector
 from .doctor import CHECKS, actor_findings
-from .engine_route import EngineRoute
 from .host import ActorHost
 from .node_requests import ACTIVATIONS, ACTORS, EDITED, ActiveActor, NodeActors
 from .placement import CAN_READ, Placement
@@ -84,14 +83,13 @@ class ActorBlock(Extension):
         self._background = Background(runtime.ports.entropy.random)
         specs = runtime.app.declared(ActorSpec).values()
         self._placements = {spec: Placement(runtime, spec) for spec in specs}
-        engine_route = EngineRoute(self.services)
         self._remotes = {
             spec: ActorRemote(
                 self.services,
                 spec,
                 placement,
                 channels=self.channels,
-                engine_route=engine_route,
+                engine_route=self.services.engine_route,
                 new_id=self.new_id,
             )
             for spec, placement in self._placements.items()

@@ -1,7 +1,7 @@
 """Sends a message to the node that owns its actor, and resends the message if the actor has moved.
 
 A `ServiceBinding` first applies the policy, as for any call of a service. A message travels over the wire if
-the owner is a reachable peer, and otherwise through the engine (see `engine_route.py`).
+the owner is a reachable peer, and otherwise through the engine (see `EngineRoute`).
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from coterie._core.ports.wire import Failure
 from coterie.errors import CallCycle, CoterieError, Outcome, Unavailable
 from coterie.services import ServiceBlock
 from coterie.services.calling.binding import callee
+from coterie.services.calling.engine_route import EngineRoute
 from coterie.services.calling.plans import MethodPlan
 from coterie.services.calling.remote import PendingCall, Remote
 from coterie.services.calling.routing import Peer
 from coterie.services.outcomes import too_late
 from coterie.services.resilience import Load
 
-from .engine_route import EngineRoute
 from .placement import Placement
 from .records import RETRY_WINDOW_S, Interrupted, Moved, partition_of
 from .spec import KEY, ActorSpec

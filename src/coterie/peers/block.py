@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Coroutine, Iterable
 from typing import Any, NoReturn
 
 import msgspec
@@ -66,8 +66,6 @@ class PeersBlock(Extension):
         super().__init__(runtime)
         self.fallback: Handlers = Handlers(request=self._refuse, stream=self._refuse, failure=self._failure)
         """The handlers for requests other than a `NodeRequest`. Set this before the block is prepared."""
-        self.guard: Callable[[Handlers], Handlers] = lambda handlers: handlers
-        """Wraps all handlers, so that each request can be authorized by the identity of its sender."""
         self.drained: asyncio.Event = asyncio.Event()
         """Set once the node has responded to every request that it accepted."""
         self._listener: Listener | None = None
@@ -86,7 +84,7 @@ class PeersBlock(Extension):
             return answer(request.body)
 
         datagram = runtime.block(DetectionBlock).datagram
-        handlers = self.guard(msgspec.structs.replace(fallback, request=request, datagram=datagram))
+        handlers = msgspec.structs.replace(fallback, request=request, datagram=datagram)
         self._listener = await runtime.ports.wire.listen(runtime.config.listen, handlers)
         runtime.address = advertised(self._listener.address, runtime.config.advertise)
 

@@ -16,34 +16,48 @@ it in the app's `catalog`. On each node, `block` then sets up these parts:
     calling     the client side: finds a node in the `directory`, sends the call, and retries it
     serving     the server side: admits the call, deduplicates it, and runs the method
     http, grpc  pass requests from outside the cluster to the server side
-    exports     calls between different apps
+    apps        calls to the services and workflows of other apps
     resilience  retry budgets, circuit breakers, limits and load balancers, which also work without an app
     telemetry   metrics, traces and observers
     ops         admin operations, commands and the doctor's checks
 
-See decisions 35 (exports), 79 (gRPC), 86 (idempotency keys) and 91 (load shedding) in docs/decisions.
+See decisions 79 (gRPC), 86 (idempotency keys), 91 (load shedding) and 103 (apps) in docs/decisions.
 """
 
+from .apps.remote import RemoteHandle, RemoteWorkflow
 from .block import ServiceBlock
 from .calling.clients import quorum
 from .calling.fallbacks import fallback, last_good
 from .calling.quorums import Replicated
-from .declarations import Instances, RateLimit, client, on_policy, service, set_defaults
+from .declarations import (
+    Instances,
+    RateLimit,
+    client,
+    export_workflow,
+    on_policy,
+    remote_workflow,
+    service,
+    set_defaults,
+)
 from .directory import Instance
 from .policies import cacheable, idempotent, limit, policy, priority
 from .resilience import Policy, idempotency_key
-from .settings import ServiceSettings
+from .settings import ProviderSettings, ServiceSettings
 
 __all__ = [
     "Instance",
     "Instances",
     "Policy",
+    "ProviderSettings",
     "RateLimit",
+    "RemoteHandle",
+    "RemoteWorkflow",
     "Replicated",
     "ServiceBlock",
     "ServiceSettings",
     "cacheable",
     "client",
+    "export_workflow",
     "fallback",
     "idempotency_key",
     "idempotent",
@@ -53,6 +67,7 @@ __all__ = [
     "policy",
     "priority",
     "quorum",
+    "remote_workflow",
     "service",
     "set_defaults",
 ]

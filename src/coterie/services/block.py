@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import dataclasses
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
-import msgspec
-
 from coterie import NodeConfig
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.cluster.node_requests import NodeRequest, is_on_foreign_loopback
+from coterie._core.cluster.node_requests import NodeRequest
 from coterie._core.kernel.declarations import Declarations
-from coterie._core.kernel.runtime import Block, Ports, Runtime
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.node.extensions import Extension
 from coterie._core.ports.store import Entry
 from coterie._core.ports.usage import Usage
@@ -31,22 +28,24 @@ from coterie._ops.http.server import HttpListener
 from coterie.errors import InvalidConfiguration
 from coterie.peers import PeersBlock
 
+from .apps.providers import variables_of
+from .apps.route import ProviderRoute
+from .apps.transports import Transports
 from .calling.binding import Send, ServiceBinding
 from .calling.clients import ClientSpec
+from .calling.engine_route import EngineRoute
 from .calling.fallbacks import Fallbacks
 from .calling.plans import Plans
 from .calling.routing import Router
 from .catalog import ServiceCatalog, services_of
-from .contracts import ClientRoute
 from .directory import OFFER, Offer, ServiceDirectory
-from .exports import ExportBlock
 from .grpc import needs_extra
 from .http.routes import ServiceRoutes
 from .http.versions import offer_methods
 from .http.workflows import served_services
 from .ops.doctor import CHECKS, TROUBLE, policy_findings
 from .policies import policy_of
-from .resilience import Balancer, Limiter, Local
+from .resilience import Limiter
 from .resilience.events import PolicyEvents
 from .serving.dispatch import CallDispatcher, Receiver
 from .serving.replies import Replies, is_retained
@@ -70,7 +69,7 @@ class ServiceBlock(Extension):
     order = 30
     settings: ClassVar[type[ServiceSettings]] = ServiceSettings
     commands: ClassVar[tuple[str, ...]] = tuple(
-        f"{__package__}.ops.{each}" for each in ("admin", "cli.call", "cli.envoy", "cli.proto")
+        f"{__package__}.ops.{each}" for each in ("admin", "cli.call", "cli.proto")
     )
     console: ClassVar[Path] = Path(__file__).with_name("console")
     checks: ClassVar[Mapping[str, DoctorCheck]] = CHECKS
@@ -82,8 +81,10 @@ class ServiceBlock(Extension):
         self.catalog: ServiceCatalog = services_of(runtime.app)
         self._settings = runtime.config.of(ServiceSettings)
         membership = runtime.block(MembershipBlock)
+        self.engine_route: EngineRoute = EngineRoute(runtime)
+        self.transports: Transports = Transports(runtime)
         self.directory: ServiceDirectory = ServiceDirectory(
-            membership.membership, lambda: membership.suspected, partial(is_on_foreign_loopback, runtime)
+            membership.membership, lambda: membership.suspected, self.engine_route.address_of
         )
         membership.on_change.append(self.directory.refresh)
         self.dispatcher: CallDispatcher | None = None
@@ -103,6 +104,7 @@ class ServiceBlock(Extension):
         self._bindings: list[ServiceBinding] = []
         self._plans: list[tuple[ClientSpec, Plans]] = []
         self._senders: dict[ServiceSpec, Send] = {}
+        self._routes: dict[str, object] = {}
         self._receivers: dict[str, Receiver] = {}
         self._cutoff: asyncio.TimerHandle | None = None
         self._instances = AsyncExitStack()
@@ -119,6 +121,13 @@ class ServiceBlock(Extension):
         Call this before the node's extensions are opened.
         """
         self._senders[service] = send
+
+    def route_with(self, service: str, route: object) -> None:
+        """Send the calls to a service out of this cluster. Call this before the extensions are opened.
+
+        `route` is both the directory and the channels, as a `ProviderRoute` is.
+        """
+        self._routes[service] = route
 
     def receive_with(self, method: MethodSpec, receiver: Receiver) -> None:
         """Let another block handle a method's incoming calls. Call this before the blocks are prepared."""
@@ -139,21 +148,11 @@ class ServiceBlock(Extension):
             raise InvalidConfiguration(
                 "grpc needs the gateway, but http is off", hint="--http 127.0.0.1:0 keeps it to this host"
             )
-        if not settings.tls_peers:
-            return config
-        if config.tls == "mesh":
-            raise InvalidConfiguration(
-                "tls_peers cannot be enforced together with tls=mesh",
-                hint="remove one side; without certificates, every caller has full access",
-            )
-        return dataclasses.replace(config, certificates=str(config.certificate_directory(app.name)))
+        return config
 
     @classmethod
-    def arrange(
-        cls, blocks: list[type[Block]], config: NodeConfig, ports: Ports, *, node: bool
-    ) -> list[type[Block]]:
-        needs_guard = config.of(ServiceSettings).tls_peers and ExportBlock not in blocks
-        return [*blocks, ExportBlock] if needs_guard else blocks
+    def variables(cls, app: Declarations) -> Iterable[str]:
+        return [name for provider in services_of(app).providers for name in variables_of(provider.app)]
 
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
@@ -162,6 +161,7 @@ class ServiceBlock(Extension):
         return config.of(ServiceSettings).replies_s if kept else 0.0
 
     async def open(self) -> None:
+        self.transports.check(self.catalog.providers)
         for each in self._clients():
             client = each if isinstance(each, ClientSpec) else ClientSpec(service=each)
             self.runtime.bindings[ServiceBinding, each] = self._binding(client)
@@ -175,7 +175,7 @@ class ServiceBlock(Extension):
             spec,
             lambda method: policy_of(spec, method, client=client.policy, app=self.catalog.policy),
             timeout_s=runtime.timeout_s,
-            new_balancer=lambda: _with_zone(copy.deepcopy(client.balancer), runtime.config.zone),
+            new_balancer=lambda: copy.deepcopy(client.balancer),
             key=client.key,
             listener=self._events.emit,
             attempts=bool(self.catalog.listeners),
@@ -190,11 +190,11 @@ class ServiceBlock(Extension):
             "delegate": delegate,
             "is_balanced": client.balancer is not None,
         }
-        route: ClientRoute | None
-        if client.provider:
-            route = runtime.bindings[ClientRoute, client]
-        else:
-            route = runtime.bindings.get((ClientRoute, spec.name))
+        route = self._routes.get(spec.name)
+        if client.provider is not None:
+            transport = partial(self.transports.to, client.provider)
+            route = ProviderRoute(client.provider.app, spec, transport, runtime.app.errors)
+            options["provider"] = client.provider.app
         if route is not None:
             options |= {"directory": route, "channels": route, "is_foreign": True}
         if operations.observed("call"):
@@ -232,9 +232,8 @@ class ServiceBlock(Extension):
                 binding.host(self.dispatcher)
         if runtime.node:
             runtime.block(PeersBlock).fallback = self.dispatcher.handlers()
-            methods = offer_methods(runtime, services)
-            settings = self._settings
-            OFFER.make(runtime, Offer(tuple(sorted(services)), methods, settings.release, settings.weight))
+            self.engine_route.serve(self.dispatcher.handlers())
+            OFFER.make(runtime, Offer(tuple(sorted(services)), offer_methods(runtime, services)))
 
     def routes(self, gateway: Gateway) -> Mapping[str, Route]:
         served = ServiceRoutes(self.runtime, gateway)
@@ -284,16 +283,18 @@ class ServiceBlock(Extension):
             self._cutoff.cancel()
         await self.replies.close()
         await self._instances.aclose()
+        await self.transports.close()
 
     def readings(self) -> Iterable[tuple[Key, Reading]]:
         if self.dispatcher is not None:
             for target, each in self.dispatcher.statistics.items():
                 yield (CALLS.name, target.rpartition(".")[0], target), each.reading(each.pending)
-        names = {member.address: member.name for member in self.runtime.block(MembershipBlock).members}
+        members = self.runtime.block(MembershipBlock).members
+        names = {self.engine_route.address_of(member): member.name for member in members}
         for client, plans in self._plans:
             for router in plans.parts(Router):
                 for address, reading in router.readings():
-                    # Nodes of another app are not members of this cluster, so they are labeled by address.
+                    # The address of another app is its name.
                     if address in names or client.provider is not None:
                         yield (PEER_CALLS.name, client.service.name, names.get(address, address)), reading
 
@@ -310,10 +311,3 @@ class ServiceBlock(Extension):
             yield from self.dispatcher.collect()
         yield self._events.counter.family()
         yield self.replies.events.family()
-
-
-def _with_zone(balancer: Balancer | None, zone: str) -> Balancer | None:
-    """Return the balancer, with the node's zone filled in if it is a `Local` without a zone."""
-    if isinstance(balancer, Local) and not balancer.zone:
-        return msgspec.structs.replace(balancer, zone=zone)
-    return balancer

@@ -7,6 +7,7 @@ from typing import Any
 
 from coterie._core.kernel.declarations import Declarations
 
+from .apps.providers import Provider
 from .calling.clients import ClientSpec
 from .resilience import Listener, Policy
 from .spec import Admission, ServiceSpec
@@ -21,7 +22,7 @@ class ServiceCatalog:
         self.services: dict[str, ServiceSpec] = {}
         """The services that each node hosts, by name."""
         self.clients: dict[str, ServiceSpec] = {}
-        """The services that have a client, whether or not this app hosts them."""
+        """The services that have a client, whether or not this version of the app hosts them."""
         self.tuned: list[ClientSpec] = []
         """The clients that have their own policy or balancer, or that call another app."""
         self.proxies: dict[type, Callable[..., Any]] = {}
@@ -32,6 +33,11 @@ class ServiceCatalog:
         """The default concurrency limit, for services that do not set their own."""
         self.listeners: list[Listener] = []
         """The listeners for policy events, which the app has registered with `on_policy`."""
+
+    @property
+    def providers(self) -> list[Provider]:
+        """The other apps that the clients call."""
+        return [client.provider for client in self.tuned if client.provider is not None]
 
     def find(self, cls: type) -> ServiceSpec | None:
         """Return the service or the client that was declared for `cls`."""

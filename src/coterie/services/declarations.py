@@ -3,31 +3,46 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
-from coterie import App
+from coterie import App, Workflow
 from coterie._core.codec.annotations import signature_of
 from coterie._core.kernel.declarations import checked_name
 from coterie._core.kernel.rate import Rate
+from coterie._core.replay.definition import WorkflowDefinition
 from coterie.access import Who, permissions_of, rule_of
 from coterie.errors import InvalidConfiguration
 
 from . import sync_types
+from .apps.exported import ExportedRuns, service_class
+from .apps.providers import Provider, Token
+from .apps.remote import RemoteWorkflow
 from .block import ServiceBlock
 from .calling.clients import ClientSpec, make_client
 from .catalog import services_of
-from .contracts import Export, Provider
 from .directory import ServiceInstances
-from .exports import ExportBlock
 from .resilience import Balancer, Listener, Policy, QueueConfig
 from .resilience.block import LimitBlock
 from .resilience.shared_rate import SharedRate, WhenUnsure
-from .spec import ServiceSpec, admission_of, describe
+from .spec import admission_of, describe
 
-__all__ = ["Instances", "RateLimit", "check_class", "client", "on_policy", "service", "set_defaults"]
+__all__ = [
+    "Instances",
+    "RateLimit",
+    "check_class",
+    "client",
+    "export_workflow",
+    "on_policy",
+    "remote_workflow",
+    "service",
+    "set_defaults",
+]
 
+P = ParamSpec("P")
+R = TypeVar("R")
 S = TypeVar("S")
+W = TypeVar("W", bound=Workflow[..., Any])
 L = TypeVar("L", bound=Listener)
 
 
@@ -39,7 +54,6 @@ def service(
     limit: int | None = None,
     queue: QueueConfig | None = None,
     allow: Who | None = None,
-    export: str | Sequence[str] = (),
 ) -> Callable[[type[S]], type[S]]:
     """Declare a service, so that each public method of the class can be called from anywhere.
 
@@ -51,9 +65,8 @@ def service(
     rest are rejected with `Overloaded`. Streams do not count towards the limit. Neither do calls that a node
     makes to itself, because those are part of calls that the node has already admitted.
 
-    `allow` says who may call the methods that have no `@allow`; by default, only the app itself. `export`
-    takes a version such as `"1.2"`, or several versions, and opens the service to other apps as far as its
-    access rules allow.
+    `allow` says who may call the methods that have no `@allow`; by default, only the app itself. That is
+    also how a service is opened to another app.
     """
     _check_app(app, "service")
 
@@ -67,21 +80,9 @@ def service(
         services_of(app).services[spec.name] = app.declare("service", spec)
         for method in spec.methods.values():
             permissions_of(app).restrict("call", method.target, rule_of(cls, method.name) or allow)
-        if export:
-            _export(app, spec, _as_tuple(export))
         return cls
 
     return declare
-
-
-def _export(app: App, spec: ServiceSpec, versions: Sequence[str]) -> None:
-    if not any(("call", method.target) in permissions_of(app).rules for method in spec.methods.values()):
-        raise InvalidConfiguration(
-            f"{spec.name} is exported, but no rule lets another app call it",
-            hint='add allow=grant(app, Role("partner"), to=["app:NAME"])',
-        )
-    app.use(ExportBlock)
-    app.declare("export", Export(spec.name, versions))
 
 
 def client(
@@ -93,34 +94,35 @@ def client(
     balancer: Balancer | None = None,
     key: str | None = None,
     app: str = "",
-    version: str = "",
-    at: str | Sequence[str] = (),
-    identity: str = "",
+    at: str | None = None,
+    token: Token | None = None,
 ) -> S:
     """Return a client, typed as the service's class, whose calls run on any node that hosts the service.
 
-    `policy` replaces the policies of the service and its methods. `balancer` chooses the node for each call,
-    even if the caller's own node hosts the service. The balancer's routing key is the value of the parameter
-    that `key` names.
-
-    To call a service that another app exports, pass that app's name as `app`, and the `version` that the
-    calling code was written for. If the two apps share no engine, `at` lists the addresses of the other app's
-    nodes as `HOST:PORT`. `identity` is a pattern that the certificates of those nodes must match; the default
-    is `spiffe://OUR-TRUST-DOMAIN/app/APP/node/*`.
-
     For an actor, call `for_key(key)` on the client. An actor's client takes no option except `policy`.
+
+    Args:
+        declaring: The app that makes the calls.
+        cls: The class of the service. For another app, a copy with the same name and signatures will do.
+        policy: Replaces the policies of the service and its methods.
+        balancer: Chooses the node for each call, even if the caller's own node hosts the service.
+        key: The name of the parameter whose value is the balancer's routing key.
+        app: The name of the other app that provides the service. Calls then go to its HTTP gateway.
+        at: The base URL of that gateway. By default, it is `COTERIE_APP_NAME_URL`, or else `url` in the table
+            `[services.apps.NAME]` of coterie.toml.
+        token: The bearer token for that app, or a function, `async` or not, that returns it. The function is
+            called for each request, so it should cache the token. By default, the token is in the settings
+            `token` or `token_file`.
     """
     _check_app(declaring, "client")
     catalog = services_of(declaring)
     of_actor = catalog.proxies.get(cls)
     if of_actor is not None:
-        routed = any((balancer, key, app, version, at, identity))
+        routed = any((balancer, key, app, at, token))
         return cast("S", of_actor(declaring, policy=policy, routed=routed))
     if hasattr(cls, "__coterie_actor__"):
         raise InvalidConfiguration(f"the actor {cls.__name__} is not declared", hint="add @actor(app)")
-    provider = None
-    if app or version or at or identity:
-        provider = Provider(app, version, _as_tuple(at), identity)
+    provider = _provider_of(app, at, token, has_balancer=balancer is not None)
     known = catalog.find(cls)
     spec = known or describe(cls)
     # A client without options, for a service that is already known, needs no new declaration.
@@ -128,19 +130,89 @@ def client(
         declaring.use(ServiceBlock)
     if provider is None:
         catalog.clients[spec.name] = spec
-    else:
-        catalog.clients.setdefault(spec.name, spec)
-        declaring.use(ExportBlock)
     tuned = None
     if policy is not None or balancer is not None or provider is not None:
         tuned = ClientSpec(service=spec, policy=policy, balancer=balancer, key=key, provider=provider)
         catalog.tuned.append(tuned)
-    elif key is not None:
+    if key is not None and balancer is None:
         raise InvalidConfiguration(
             f"the key {key!r} is for a balancer, and there is none",
             hint="for instance balancer=ConsistentHash()",
         )
     return cast("S", make_client(spec, tuned, declaring.presence))
+
+
+def _provider_of(app: str, at: str | None, token: Token | None, *, has_balancer: bool) -> Provider | None:
+    if not app:
+        if at is not None or token is not None:
+            raise InvalidConfiguration("at= and token= need the name of the other app", hint='add app="NAME"')
+        return None
+    if has_balancer:
+        raise InvalidConfiguration(
+            f"a client of the app {app!r} cannot have a balancer",
+            hint="the load balancer at that app's URL chooses the replica",
+        )
+    return Provider(app, at, token)
+
+
+def export_workflow(app: App, *, allow: Who | None = None) -> Callable[[W], W]:
+    """Let other apps start a workflow or a task, wait for it, and cancel it. See `remote_workflow`.
+
+        @export_workflow(app, allow=PARTNER)
+        @app.workflow
+        async def ship(order: str) -> Parcel: ...
+
+    This declares a service, here `ship_runs`, and `allow` says who may call it. A run acts for the app that
+    has started it, and other callers cannot see it. Export only the newest version of a workflow.
+    """
+    _check_app(app, "export_workflow")
+
+    def declare(workflow: W) -> W:
+        if app.declared(Workflow).get(getattr(workflow, "name", "")) is not workflow:
+            raise InvalidConfiguration(
+                f"{workflow!r} is not a task or a workflow of the app {app.name!r}",
+                hint="put @export_workflow above @app.task or @app.workflow",
+            )
+        if workflow.keep_s is not None:
+            raise InvalidConfiguration(
+                f"the exported task {workflow.name!r} must not set keep_s",
+                hint="remove keep_s: other apps poll for the result, so the run must be kept",
+            )
+        service(app, allow=allow)(service_class(workflow.base, workflow.arguments.type, workflow))
+        return workflow
+
+    return declare
+
+
+def remote_workflow(
+    declaring: App, /, *, app: str, at: str | None = None, token: Token | None = None
+) -> Callable[[Callable[P, Coroutine[Any, Any, R]]], RemoteWorkflow[P, R]]:
+    """Declare a workflow or a task that another app exports. The function's body never runs.
+
+        @remote_workflow(app, app="shipping")
+        async def ship(order: str) -> Parcel: ...
+
+        parcel = await step(ship, order)
+
+    As a step, the remote run is a child: it starts once, the step gets its result or its error, and a
+    cancellation or the step's `timeout_s` cancels it. The parent holds no thread or connection while it
+    waits. It notices the end of the run within a quarter of the time that it has waited, and at most five
+    minutes. `step(ship.start, order)` starts the run without waiting.
+
+    Args:
+        declaring: The app that starts the runs.
+        app: The name of the other app.
+        at: The base URL of its gateway, as for `client`.
+        token: The bearer token for it, as for `client`.
+    """
+    _check_app(declaring, "remote_workflow")
+    checked_name("the called app", app)
+
+    def connect(definition: WorkflowDefinition[..., Any]) -> ExportedRuns[Any]:
+        cls = service_class(definition.name, definition.arguments.type)
+        return client(declaring, cls, app=app, at=at, token=token)
+
+    return lambda function: RemoteWorkflow(function, declaring, app, connect)
 
 
 def set_defaults(
@@ -225,10 +297,6 @@ def _check_app(given: object, function: str) -> None:
         raise InvalidConfiguration(
             f"{function} takes the app first, not {given!r}", hint=f"write {function}(app, ...)"
         )
-
-
-def _as_tuple(given: Any) -> tuple[str, ...]:
-    return tuple(given) if isinstance(given, list | tuple) else (given,)
 
 
 def check_class(cls: type[Any], what: str) -> None:

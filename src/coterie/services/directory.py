@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping, Sequence
+from operator import attrgetter
 
 import msgspec
 
@@ -19,8 +20,6 @@ class Offer(msgspec.Struct, frozen=True):
     services: tuple[str, ...] = ()
     methods: int = 0
     """A fingerprint of the node's service methods and their parameters, to tell versions apart."""
-    release: str = ""
-    weight: float = 1.0
 
 
 OFFER: Announcement[Offer] = Announcement("services", Offer, Offer())
@@ -32,27 +31,24 @@ class ServiceEndpoint(msgspec.Struct, frozen=True):
     node: str
     """The node's id."""
     address: str
-    zone: str = ""
-    weight: float = 1.0
     suspected: bool = False
     """Whether the node is suspected to be dead, in which case callers prefer other nodes."""
-    is_on_foreign_loopback: bool = False
-    """Whether the address belongs to the loopback interface of another host or container."""
 
 
 class ServiceDirectory:
     """Maps each service to the cluster members that accept its calls.
 
     The Store decides which nodes are members. A node that is merely suspected to be dead stays listed.
+    `address_of` returns the address under which this process can reach a member.
     """
 
     def __init__(
         self,
         membership: Membership,
         suspected: Callable[[], Collection[str]] = tuple,
-        is_on_foreign_loopback: Callable[[Member], bool] = lambda _member: False,
+        address_of: Callable[[Member], str] = attrgetter("address"),
     ) -> None:
-        self._is_on_foreign_loopback = is_on_foreign_loopback
+        self._address_of = address_of
         self._membership = membership
         self._suspected = suspected
         self._serving: Mapping[str, Sequence[ServiceEndpoint]] | None = None
@@ -64,12 +60,7 @@ class ServiceDirectory:
             found: dict[str, list[ServiceEndpoint]] = {}
             for member, offer in self._offers():
                 endpoint = ServiceEndpoint(
-                    member.id,
-                    member.address,
-                    member.zone,
-                    offer.weight,
-                    member.id in self._suspected(),
-                    self._is_on_foreign_loopback(member),
+                    member.id, self._address_of(member), member.id in self._suspected()
                 )
                 for service in offer.services:
                     found.setdefault(service, []).append(endpoint)

@@ -14,12 +14,13 @@ from coterie._core.ports.context import CURRENT, Call
 from coterie._core.ports.wire import Failure
 from coterie._core.telemetry.logs import ErrorGroups, describe_error, mark_logged, request_id
 from coterie._core.telemetry.tracing import trace_ids
-from coterie.errors import DeadlineExceeded, Outcome, Unavailable
+from coterie.errors import DeadlineExceeded, KeyReused, Outcome, Unavailable
 
 from .spec import MethodSpec
 
 __all__ = [
     "OUTAGE_LOGGER",
+    "KeyExpired",
     "Redirect",
     "StreamCutoff",
     "count_outage",
@@ -41,6 +42,13 @@ class Redirect(Unavailable):
     """Tells the client to resend the call to another node. Traces and metrics do not count an error."""
 
     default_outcome = Outcome.NOT_APPLIED
+
+
+class KeyExpired(KeyReused):
+    """A call was resent so late that its idempotency key may be forgotten. The caller parks its work."""
+
+    code = "key_expired"
+    default_outcome = Outcome.UNKNOWN
 
 
 class StreamCutoff:

@@ -5,11 +5,28 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, ClassVar
 
+import msgspec
+
 from coterie._core.kernel.settings.config import Settings, check_address, setting
 from coterie._core.ranges import DAY_S, Range
-from coterie.errors import InvalidConfiguration
 
-__all__ = ["ServiceSettings"]
+__all__ = ["ProviderSettings", "ServiceSettings"]
+
+
+class ProviderSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The table `[services.apps.NAME]`. The variables `COTERIE_APP_NAME_URL` and so on take precedence."""
+
+    url: str = ""
+    """The base URL of the other app's HTTP gateway, or of a load balancer in front of it."""
+    token: str = ""
+    """The bearer token to send, such as an API key."""
+    token_file: str = ""
+    """A file with the bearer token. It is read again every second, so it can be replaced at any time."""
+    ca_file: str = ""
+    """A PEM file with the CAs to trust for HTTPS, instead of the system's."""
+
+    def __repr__(self) -> str:
+        return "ProviderSettings(...)"  # Without the token, which must not get into a log.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,25 +39,14 @@ class ServiceSettings(Settings):
         "off", "Where the gateway also listens for gRPC, or `off`.", "HOST:PORT|off", per_node=True
     )
     replies_s: Annotated[float, Range(1, 366 * DAY_S)] = setting(
-        86400.0, "How long the replies of idempotent calls are kept at least."
+        8.0 * DAY_S, "How long idempotency keys and their replies are kept at least."
     )
-    release: str = setting(
-        "", "The version of your program, for `coterie services endpoints --share`.", "NAME"
-    )
-    weight: Annotated[float, Range(above=0, most=1_000_000)] = setting(
-        1.0, "The node's share of the calls, relative to the weights of the other nodes."
-    )
-    tls_peers: str = setting(
-        "", "The identities of other apps, which reach only exported services.", "PATTERNS", for_clients=True
-    )
+    apps: dict[str, ProviderSettings] = field(default_factory=dict)
+    """The `url`, `token`, `token_file` and `ca_file` of each other app that this app calls, by its name."""
     workflows: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The workflows and tasks served at `/workflows/NAME`, each with its signals, updates and queries."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if len(self.release) > 64 or not self.release.isprintable() or "=" in self.release:
-            raise InvalidConfiguration(
-                f"release must have at most 64 printable characters and no =, not {self.release!r}"
-            )
         if self.grpc != "off":
             check_address("grpc", self.grpc, "off")

@@ -142,6 +142,11 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         """Whether the method is safe to repeat without a stored reply."""
         return self.idempotent and not self.keeps_replies
 
+    @property
+    def honours_keys(self) -> bool:
+        """Whether a call that has an idempotency key takes effect only once, and has its reply stored."""
+        return not (self.is_naturally_idempotent or self.streaming or self.max_age_s)
+
     def encode_call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[str, bytes]:
         """Encode a call's arguments, and return the request's target and body.
 

@@ -1,6 +1,9 @@
 """The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
 
-from typing import Self
+from typing import Generic, ParamSpec, Self, TypeVar
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
 
 class _Form:
     @property
@@ -9,3 +12,21 @@ class _Form:
 class BlockingRateLimit(_Form):
     def acquire(self, key: str = "", *, units: int = 1) -> None:
         """Take a permit for `units` of the rate limit for `key`."""
+
+class BlockingRemoteWorkflow(_Form, Generic[_P, _R]):
+    def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
+    def start(self, /, *args: _P.args, **kwargs: _P.kwargs) -> BlockingRemoteHandle[_R]:
+        """Start a run, and return its handle. The run continues whatever becomes of the caller."""
+    def handle(self, id: str) -> BlockingRemoteHandle[_R]:
+        """Return the handle of a run that this app has started."""
+
+class BlockingRemoteHandle(_Form, Generic[_R]):
+    @property
+    def id(self) -> str: ...
+    def result(self) -> _R:
+        """Poll until the run has ended, and return its result."""
+    def status(self) -> str:
+        """Return the status of the run, such as `"running"`, `"parked"` or `"done"`. Raises `NotFound`."""
+    def cancel(self) -> None:
+        """Cancel the run, as `Handle.cancel` does. Raises `Conflict` if it has reached its pivot."""

@@ -11,7 +11,7 @@ import functools
 import json
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
@@ -213,10 +213,11 @@ class Codec(Generic[T]):
             json.dumps(plain, allow_nan=False)
         return encoded
 
-    def decode_json(self, data: Buffer | str, *, strict: bool = True) -> T:
+    def decode_json(self, data: Buffer | str, *, strict: bool = True, ignored: Collection[str] = ()) -> T:
         """Decode JSON `data`. Raises `InvalidArgument` if it is not a value of the codec's type.
 
         If `strict` is true, unknown fields are rejected too, because they may be misspelled field names.
+        That does not apply to the names in `ignored`.
         """
         try:
             self.screen.json(data.encode() if isinstance(data, str) else bytes(data))
@@ -224,7 +225,11 @@ class Codec(Generic[T]):
             if self._unknown_field is ...:
                 self._unknown_field = field_finder(self.info)
             if strict and self._unknown_field:
-                found = self._unknown_field(msgspec.json.decode(data))
+                plain = msgspec.json.decode(data)
+                found = self._unknown_field(plain)
+                if found and ignored:
+                    find = field_finder(self.info, ignored=ignored)
+                    found = find(plain) if find else None
                 if found:
                     where = f" - at `${found[0]}`" if found[0] else ""
                     raise msgspec.ValidationError(f"Object contains unknown field `{found[1]}`{where}")

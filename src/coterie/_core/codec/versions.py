@@ -268,7 +268,8 @@ def _record_defaults(value: Any, names: dict[str, bool]) -> None:
     for name, default in found:
         names[name] = names.get(name, True) and default
     for held in inside:
-        _record_defaults(held, names)
+        if type(held) not in PLAIN:
+            _record_defaults(held, names)
 
 
 @lru_cache(maxsize=1024)

@@ -97,7 +97,7 @@ class ErrorRegistry:
         if declared is None or declared.fields is None:
             return None
         try:
-            return declared.cls(**msgspec.structs.asdict(declared.fields.decode_json(fields)))
+            return declared.cls(**msgspec.structs.asdict(declared.fields.decode_json(fields, strict=False)))
         except Exception:  # noqa: BLE001 - the program's own code runs here
             return None
 

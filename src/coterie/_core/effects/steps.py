@@ -481,7 +481,7 @@ class Intent(RecordedStep):
         if is_unanswered and not isinstance(exc, Exception):
             self.execution.abandon(OperationId(self._intent.name))
         await super().__aexit__(exc_type, exc, tb)
-        if is_unanswered and isinstance(exc, CoterieError) and is_outage(exc) and self.had_no_effect(exc):
+        if is_unanswered and isinstance(exc, CoterieError) and is_outage(exc) and self.may_drop_key(exc):
             await self.execution.withdraw(self._intent, self.new_record(RecordKind.READ))
 
     def withdraw(self) -> None:
@@ -501,6 +501,10 @@ class Intent(RecordedStep):
     def had_no_effect(self, error: BaseException) -> bool:
         """Return whether `error` proves that the effect was not applied, in this or any earlier attempt."""
         return outcome_of(error) is Outcome.NOT_APPLIED and not self.resent
+
+    def may_drop_key(self, error: BaseException) -> bool:
+        """Return whether the next attempt may forget this intent after `error`, and use a new key."""
+        return self.had_no_effect(error)
 
     async def replied(self, answer: bytes) -> None:
         await self.record_read(

@@ -13,17 +13,20 @@ __all__ = ["Channels"]
 class Channels(dict[str, Channel]):
     """A node's channels, keyed by address. `channels[address]` opens a channel on first use."""
 
-    __slots__ = ("_closing", "_wire", "alarms")
+    __slots__ = ("_closing", "_wire", "alarms", "schemes")
 
     def __init__(self, wire: Wire) -> None:
         super().__init__()
         self.alarms: dict[Callable[[], None], str] = {}
         """Callbacks of in-flight calls, each mapped to the address that the call waits on. See `alarm`."""
+        self.schemes: dict[str, Callable[[str], Channel]] = {}
+        """The functions that open channels which do not use the wire, by the scheme of their addresses."""
         self._wire = wire
         self._closing: set[asyncio.Task[None]] = set()
 
     def __missing__(self, address: str) -> Channel:
-        channel = self[address] = self._wire.connect(address)
+        connect = self.schemes.get(address.partition(":")[0], self._wire.connect)
+        channel = self[address] = connect(address)
         return channel
 
     def alarm(self, address: str) -> None:

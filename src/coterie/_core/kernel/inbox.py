@@ -25,6 +25,7 @@ import msgspec
 
 from ..codec import PLAIN_PAYLOADS
 from ..concurrency.background import Background, backoff_s
+from ..effects import retry_during_outage
 from ..errors import CoterieError, DeadlineExceeded, Unavailable
 from ..ports.entropy import Entropy
 from ..ports.store import Change, ChangeBatch, Check, Commit, Store
@@ -44,6 +45,8 @@ _HINT_INTERVAL_S = 0.01
 """The pause between two commits of hints. Equal hints that are sent during the pause become one."""
 _MAX_UNSENT_HINTS = 10_000
 _FLUSH_S = 1.0
+_RESPOND_S = 30.0
+"""How long a node tries to store a response while the engine is unavailable."""
 
 
 class _Request(msgspec.Struct, frozen=True):
@@ -88,6 +91,8 @@ class Inbox:
         self._sending: asyncio.Task[None] | None = None
         self._in_progress: dict[str, asyncio.Task[None]] = {}
         """The tasks that are handling requests, by the key of the request."""
+        self._received: set[str] = set()
+        """The keys of the stored requests that have been seen. A watch that restarts shows them again."""
 
     def listen(self) -> None:
         """Start receiving messages, including those that were sent a moment ago."""
@@ -144,7 +149,7 @@ class Inbox:
     async def request(
         self, node_id: str, target: str, body: bytes, *, timeout_s: float, has_payloads: bool = False
     ) -> bytes:
-        """Send a request to a node, and return the response. The node may handle the request twice.
+        """Send a request to a node, and return the response. The node handles it at most once.
 
         Raises `DeadlineExceeded` if there is no response in time, and `Unavailable` if the handler fails.
         """
@@ -187,11 +192,15 @@ class Inbox:
             await self._store.commit(Commit(deletes=keys, relaxed=True))
 
     def _on_requests(self, batch: ChangeBatch) -> None:
+        if batch.snapshot:
+            self._received.intersection_update(change.key for change in batch.changes)
         for change in batch.changes:
-            task = self._in_progress.get(change.key)
-            if change.value is None and task is not None:
-                task.cancel()
-            elif change.value is not None and task is None:
+            if change.value is None:
+                self._received.discard(change.key)
+                if change.key in self._in_progress:
+                    self._in_progress[change.key].cancel()
+            elif change.key not in self._received:
+                self._received.add(change.key)
                 task = self._background.run("responding to a request", partial(self._respond, change))
                 task.add_done_callback(partial(self._forget, change.key))
                 self._in_progress[change.key] = task
@@ -207,7 +216,10 @@ class Inbox:
             response = msgspec.msgpack.encode(await self._handle(request))
             if len(response) > self._store.guarantees.max_value_bytes:
                 response = msgspec.msgpack.encode(_Response(error="the response is too large for the engine"))
-            await self._write({response_key: response}, replacing=(Check(change.key, change.version),))
+            write = partial(self._write, {response_key: response}, (Check(change.key, change.version),))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_RESPOND_S):
+                    await retry_during_outage(write, self._entropy.random)
 
     async def _handle(self, request: _Request) -> _Response:
         if request.target not in self._handlers:

@@ -150,6 +150,9 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     caller: Caller | None = None
     """The execution that makes the call. It is not propagated to further calls."""
 
+    key_age_s: float | None = None
+    """For a call to another app, how long ago an earlier attempt may have sent the same idempotency key."""
+
     @property
     def principal(self) -> Principal | None:
         """The principal on whose behalf the call is made, or None for the app itself."""

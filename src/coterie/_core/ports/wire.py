@@ -104,8 +104,6 @@ class Handlers(msgspec.Struct, frozen=True, kw_only=True):
     """Handles a request for a stream. The Wire closes the generator when the caller goes away."""
     datagram: Callable[[bytes, str], None] | None = None
     """Handles a datagram, given its body and the sender's address. Must not raise or block."""
-    takes_datagrams_of: Callable[[str], bool] = lambda _identity: True
-    """Given the `identity` of a peer, returns whether its datagrams are handled."""
     failure: Callable[[BaseException], Failure] = to_failure
     """Converts an error that a handler has raised into the `Failure` that the caller sees."""
 

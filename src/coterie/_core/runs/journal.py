@@ -80,6 +80,8 @@ class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     interrupts_all: bool = False
     """In the `CANCEL` record, whether even the steps that are not `interruptible` are interrupted."""
     on_retry: OnRetry | None = None
+    remote_run: str = ""
+    """Names the run of another app that the step has waited for, if any."""
 
     @property
     def is_start(self) -> bool:

@@ -282,6 +282,13 @@ class RunRecord(_Part, frozen=True, kw_only=True):
         return self.status in ENDED or self.status is Status.PARKED
 
     @property
+    def has_effects(self) -> bool:
+        """Whether a run that has ended has left effects that it did not undo."""
+        was_terminated = bool(self.outcome.error)
+        # Earlier generations are not undone.
+        return self.status is Status.DONE or was_terminated or self.progress.generation > 0
+
+    @property
     def is_being_undone(self) -> bool:
         """Whether the run was cancelled or has failed, but has not ended yet."""
         return self.outcome.cause is not None and not self.has_ended

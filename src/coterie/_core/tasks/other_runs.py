@@ -30,14 +30,9 @@ class RunTemplate(NamedTuple):
             return self.options.id, self.options.key, signal
         return ()
 
-    def check_as_child(self, *, has_attempt_options: bool, timeout_s: float | None) -> None:
+    def check_as_child(self, *, timeout_s: float | None) -> None:
         """Raise `InvalidArgument` for the options of a start or a step that a child run would ignore."""
         name = self.workflow.base
-        if has_attempt_options:
-            raise InvalidArgument(
-                f"the step {name!r} is a child run, so retry= and repeatable= would have no effect",
-                hint="give them to @app.task, or to the steps of that workflow",
-            )
         if timeout_s is not None and self.options.timeout_s is not None:
             raise InvalidArgument(f"the child run {name!r} has timeout_s both in its options and in its step")
         if self.options.debounce_s or self.options.unique:

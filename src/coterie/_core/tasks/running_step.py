@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable
 from typing import Protocol, TypeVar
@@ -11,7 +12,7 @@ import msgspec
 from ..codec import text_digest
 from ..effects import Execution, Failed
 from ..errors import Diverged, Outcome, Parked
-from ..ports.context import RunInfo
+from ..ports.context import CURRENT, Call, RunInfo
 from ..replay.commands import Arguments, Coro, StepCall
 from ..runs.causes import Cause
 from ..runs.journal import UNDO
@@ -46,6 +47,10 @@ class StepKind(ABC):
         """Give up on the step because of `cause`, and return whether it may have left an effect."""
         return cause.outcome is Outcome.UNKNOWN
 
+    def remote_run(self, step_key: str) -> str:
+        """Name the run of another app that the step with this idempotency key waits for, if there is one."""
+        return ""
+
     def parks(self, failed: Failed, *, has_effects: bool) -> bool:
         """Return whether giving up on the step parks the run. Otherwise the step just fails."""
         return isinstance(failed.error, Diverged | Parked)
@@ -75,6 +80,10 @@ class RunOfStep(Protocol):
         """Await the end of the child run that is the step at `position`."""
         ...
 
+    async def pause(self, position: str, seconds: float) -> None:
+        """Let the step at `position` sleep. If the run is unloaded meanwhile, the step begins again."""
+        ...
+
 
 class RunningStep(msgspec.Struct, frozen=True):
     """The step that the running code belongs to. `key` is unique to the step, or to its undo."""
@@ -95,6 +104,18 @@ class RunningStep(msgspec.Struct, frozen=True):
     def step_key(self) -> str:
         """The idempotency key of the step. The step's undo gets the same key."""
         return salted(self.key, self.run.record)
+
+    @property
+    def timeout_s(self) -> float:
+        """The time limit of the step, which does not apply to its undo. Infinite if there is none."""
+        if self.call.timeout_s is None or self.key.endswith(UNDO):
+            return math.inf
+        return self.call.timeout_s
+
+    def detach(self) -> None:
+        """Make the running code act as the app itself, outside any attempt."""
+        runtime = self.run.writer.runs.runtime
+        CURRENT.set(Call(runtime.name, runtime.bindings))
 
 
 def salted(key: str, run: RunRecord) -> str:

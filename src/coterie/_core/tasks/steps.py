@@ -162,8 +162,13 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is interruptible",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
+    if described.is_run and (retry is not None or repeatable):
+        raise InvalidArgument(
+            f"the step {described.name!r} is a child run, so retry= and repeatable= would have no effect",
+            hint="give them to @app.task, or to the steps of that workflow",
+        )
     if described.is_run and isinstance(fn, StartsRuns):
-        fn.template.check_as_child(has_attempt_options=retry is not None or repeatable, timeout_s=timeout_s)
+        fn.template.check_as_child(timeout_s=timeout_s)
     hidden = "holds a client" if given.clients else described.hidden_state
     if key is None and hidden:
         return body.refuse(
@@ -465,7 +470,8 @@ def _describe(function: Any, count: int, keywords: tuple[str, ...]) -> _Descript
     # A class method's name gives the class that defines it, not the class it is called on, so add that.
     if isinstance(owner, type):
         return _Description(name, result, clashes, (owner.__name__,))
-    return _Description(name, result, clashes, (), _hidden_state(function), isinstance(function, StartsRuns))
+    is_run = isinstance(function, StartsRuns) or (isinstance(function, StepKind) and function.is_a_run)
+    return _Description(name, result, clashes, (), _hidden_state(function), is_run)
 
 
 def _hidden_state(function: object) -> str:

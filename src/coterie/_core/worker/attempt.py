@@ -26,7 +26,7 @@ from ..runs.state import encode
 from ..runs.tracing import step_span
 from ..runs.writer import NewRecord
 from ..storage.commits import joined
-from ..tasks.running_step import RunningStep, RunOfStep
+from ..tasks.running_step import RunningStep, RunOfStep, salted
 from ..tasks.steps import encode_result
 from .owned_run import OwnedRun
 from .retries import is_final
@@ -76,6 +76,9 @@ class OpenStep:
         """
         call = self.call
         now = self.owned.runs.clock.time()
+        remote_run = ""
+        if self.kind.is_a_run:
+            remote_run = self.kind.remote_run(salted(self.key, self.owned.writer.run))
         detail = StepDetail(
             now,
             call.digests[-1],
@@ -85,6 +88,7 @@ class OpenStep:
             number=self.order.number(call.position),
             needs_undo=call.undo is not None and call.may_have_acted(cause),
             interrupted=interrupted,
+            remote_run=remote_run,
         )
         return encode(detail)
 

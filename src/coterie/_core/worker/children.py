@@ -8,6 +8,7 @@ parent needs it, even if the child expires.
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -17,7 +18,6 @@ from msgspec.structs import replace
 from ..effects import OUTAGES, FinalStep, StepRecord, read_record
 from ..effects.raised import attach_original
 from ..errors import Conflict, NotFound
-from ..ports.context import CURRENT, Call
 from ..ports.store import ABSENT, Check
 from ..replay.commands import Arguments
 from ..runs.causes import Cause
@@ -25,7 +25,7 @@ from ..runs.control import cancel
 from ..runs.encoding import decode_run
 from ..runs.exceptions import MustPark
 from ..runs.history import with_result_loaded
-from ..runs.journal import CHILD, UNDO
+from ..runs.journal import CHILD
 from ..runs.payloads import blob_prefix
 from ..runs.starting import Start, start_run
 from ..runs.state import Parent, RunRecord, Status
@@ -51,8 +51,8 @@ class ChildStep(StepKind):
         parent = step.run.writer
         chosen = self._starter.chosen
         options = replace(chosen, id=chosen.id or step.step_key)
-        if step.call.timeout_s is not None and not step.key.endswith(UNDO):
-            options = replace(options, timeout_s=step.call.timeout_s)
+        if step.timeout_s < math.inf:
+            options = replace(options, timeout_s=step.timeout_s)
         message = self._starter.message
         start = workflow.to_start(
             given.positional, given.keywords, options, message, options.id, awaited=True
@@ -71,7 +71,7 @@ class ChildStep(StepKind):
         """Cancel the child and wait for it to end. It has left no effect if it undid all its steps."""
         parent = step.run.writer
         key = step.key + CHILD
-        CURRENT.set(Call(parent.runs.runtime.name, parent.runs.runtime.bindings))
+        step.detach()
         await parent.check_owned()  # Only the owner may cancel a child.
         entry = await _read_entry(parent, key)
         while entry is None:
@@ -86,9 +86,7 @@ class ChildStep(StepKind):
         child = await _wait_for_child(step, path)
         if child.status is Status.PARKED:
             raise MustPark(f"the child run {path} is parked. Fix the cause, and retry this run")
-        was_terminated = bool(child.outcome.error)
-        # Earlier generations are not undone.
-        return child.status is Status.DONE or was_terminated or child.progress.generation > 0
+        return child.has_effects
 
 
 async def _read_entry(parent: RunWriter, key: str) -> StepRecord | None:

@@ -53,6 +53,8 @@ class _Workflow(Protocol):
 
     async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T: ...
 
+    async def pause(self, position: str, seconds: float) -> None: ...
+
 
 class StepError(NamedTuple):
     """A step's final error, as it was recorded and as it was raised."""
@@ -376,6 +378,13 @@ class StepExecutor:
         if self._workflow is None:
             return await waiting
         return await self._workflow.wait_for_child(position, waiting)
+
+    async def pause(self, position: str, seconds: float) -> None:
+        """Let the step at `position` sleep. Raises `RunSuspended` if the run is unloaded meanwhile."""
+        if self._workflow is None:
+            await asyncio.sleep(seconds)
+        else:
+            await self._workflow.pause(position, seconds)
 
     async def write_output(self, step: RunningStep, output: str, value: bytes) -> None:
         """Append a value to one of the run's outputs."""

@@ -168,6 +168,12 @@ class Waits:
             if not task.done():
                 await cancel_and_wait([task])
 
+    async def pause(self, position: str, seconds: float) -> None:
+        """Wait between two polls of a remote child. Nothing is recorded."""
+        until = await self._clock.now() + seconds
+        while await self._clock.now() < until:
+            await self._idle(position, _Wait(until))
+
     # Leaving the node.
 
     async def _idle(self, position: str, wait: _Wait) -> None:

@@ -341,3 +341,7 @@ class WorkflowExecutor:
     async def wait_for_child(self, position: str, waiting: Awaitable[T]) -> T:
         """Await the end of the child run that is the step at `position`."""
         return await self._waits.child(position, waiting)
+
+    async def pause(self, position: str, seconds: float) -> None:
+        """Let the step at `position` sleep. Raises `RunSuspended` if the run is unloaded meanwhile."""
+        await self._waits.pause(position, seconds)

@@ -10,7 +10,7 @@ from typing import Annotated, Any, TypedDict, Unpack, cast
 
 import msgspec
 
-from coterie._core.effects import TRIES, read_tries
+from coterie._core.effects import TRIES, StepRecord, read_tries
 from coterie._core.errors import Conflict, CoterieError, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.run_table import ErrorGroup
@@ -27,6 +27,7 @@ from coterie._core.runs.journal import read_detail, read_journal
 from coterie._core.runs.output_log import last_items
 from coterie._core.runs.payloads import blob_prefix
 from coterie._core.runs.queues import served_as
+from coterie._core.runs.remote_waits import describe_wait
 from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.state import FOREVER_S, RunRecord, Status
 from coterie._core.runs.storage import Successes
@@ -66,6 +67,7 @@ __all__ = [
     "show_run",
 ]
 
+_MAX_REMOTE_RUNS = 200
 _SLOW_S = 60.0
 """A running run gets a note if none of its steps has finished for this long."""
 _CONCURRENCY = 50
@@ -382,7 +384,7 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     now = runs.clock.time()
     replayed = replay(definitions_of(app), app.errors, record, records)
     note = (await notes_of(runs, [record]))[record.path]
-    steps = steps_of(record, records, replayed, now)
+    steps = steps_of(record, records, replayed, now, await _remote_runs(runs, record, records))
     delay = await read_delay(runs, record)
     refusal = await _retry_refusal(runs, record)
     causes = [record.outcome.cause, *(read_detail(each.detail).cause for each in reversed(records.values()))]
@@ -575,6 +577,15 @@ def _note(runs: Runs, run: RunRecord, controls: Controls) -> str:
     return ""
 
 
+async def _remote_runs(runs: Runs, run: RunRecord, records: Mapping[str, StepRecord]) -> dict[str, str]:
+    """Return the runs of other apps that the open steps of a run are waiting for, by position."""
+    if run.has_ended:
+        return {}
+    begun = [position for position, record in records.items() if read_detail(record.detail).is_start]
+    found = {position: await describe_wait(runs, run, position) for position in begun[:_MAX_REMOTE_RUNS]}
+    return {position: text for position, text in found.items() if text is not None}
+
+
 def _story(
     run: RunRecord,
     note: str,
@@ -600,6 +611,9 @@ def _story(
         return f"{state}. It waits at attempt {delay.attempt}, because {redact(delay.reason)}"
     if note:
         return note
+    remote_run = next((step.remote_run for step in steps if step.state == "waits" and step.remote_run), None)
+    if remote_run is not None:
+        return f"waits for {remote_run}."
     if run.status is Status.SCHEDULED:
         return f"is scheduled for {moment(run.wait.wake_at)}, in {span(run.wait.wake_at - now)}."
     if run.status is Status.RUNNING:

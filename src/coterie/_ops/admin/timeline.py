@@ -27,12 +27,21 @@ class TimelineStep(msgspec.Struct, kw_only=True):
     took_s: float | None = None
     attempts: int = 1
     error: str | None = None
+    remote_run: str | None = None
+    """The run of another app that the step waits or has waited for, with its state."""
 
 
 def steps_of(
-    run: RunRecord, records: Mapping[str, StepRecord], replayed: Replayed, now: float
+    run: RunRecord,
+    records: Mapping[str, StepRecord],
+    replayed: Replayed,
+    now: float,
+    remote_runs: Mapping[str, str] = {},
 ) -> list[TimelineStep]:
-    """Return a run's steps and undos in the order in which they finished, followed by the pending ones."""
+    """Return a run's steps and undos in the order in which they finished, followed by the pending ones.
+
+    `remote_runs` describes the runs of other apps that pending steps wait for, by position.
+    """
     details = {at: read_detail(record.detail) for at, record in records.items()}
     ended = [at for at in records if not details[at].until]
     waiting = {} if run.has_ended else dict(replayed.open)
@@ -66,6 +75,9 @@ def steps_of(
             name.startswith("signal ") and (is_running or run.wait.signals)
         ):
             step.state = "waits"
+        if position in remote_runs:
+            step.state = "waits"
+            step.remote_run = remote_runs[position]
         if step.state != "next":
             step.began = start.at if start else last
             step.took_s = max(0.0, min(start.until if start else now, now) - step.began)
@@ -79,6 +91,7 @@ def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
     step = TimelineStep(number="", step=record.name, state="done", attempts=detail.attempts)
     step.began = detail.at - detail.took_s
     step.took_s = detail.took_s
+    step.remote_run = detail.remote_run or None
     if detail.interrupted:
         step.state = "cancelled"
         step.began = before

@@ -48,13 +48,18 @@ def create(
 ) -> None:
     """Print a new key for the principal service:NAME. The key cannot be shown again.
 
+    If another app calls this one, write its name as app:NAME, which is also its principal in tests.
+
     Options:
         --days: The lifetime of the key.
 
     Examples:
-        coterie security api-keys create shop:app billing --role clerk --days 30
+        coterie security api-keys create shop:app reports --role clerk --days 30
+        coterie security api-keys create shop:app app:billing
     """
-    who = Principal("service", checked_name("a key", name), roles=checked_roles(program.app, roles))
+    kind = "app" if name.startswith("app:") else "service"
+    name = checked_name("a key", name.removeprefix("app:"))
+    who = Principal(kind, name, roles=checked_roles(program.app, roles))
     key = program.run(lambda runtime: ApiKeys(runtime).create(who, days * 86400))
     program.report(key, id=key.split("_")[1], key=key)
 

@@ -57,6 +57,8 @@ def lines(steps: Sequence[TimelineStep], width: int) -> Iterator[str]:
         drawn = f"{_bar(step, first, (last - first) / bar):{bar if labels else 0}}"
         columns = f"{name:{longest}}  {began:{time_width}}  {took:>7}"
         yield f"{columns}  {click.style(drawn, fg=colour)}  {', '.join(labels)}".rstrip()
+        if step.remote_run:
+            yield click.style(f"{'':{number_width}}  {visible(step.remote_run)}", dim=True)
         if step.error:
             yield click.style(f"{'':{number_width}}  {visible(step.error)}", fg=colour)
 

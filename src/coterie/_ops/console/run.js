@@ -104,6 +104,9 @@ export function runPanel(path) {
               .map((step) => [`Step ${step.number} failed`, step.error])
               .filter(([, error]) => error && error !== run.last_error),
           ),
+          ...Object.fromEntries(
+            run.steps.slice(-MAX_STEPS).map((step) => [`Step ${step.number}: ${step.step}`, step.remote_run]),
+          ),
         }),
         run.traceback && block(run.traceback),
         showsValues() && [declares("output") && outputs(run), values(run)],

@@ -108,6 +108,7 @@ _SINGLETON_HEADERS = (
     b"transfer-encoding",
     b"idempotency-key",
     b"coterie-timeout",
+    b"coterie-key-age",
     b"sec-fetch-site",
 )
 

@@ -259,7 +259,7 @@ class AcceptedConnection(TcpConnection):
 
     def _handle_datagram(self, message: Datagram) -> None:
         handler = self.listener.handlers.datagram
-        if handler is not None and self.listener.handlers.takes_datagrams_of(self.identity):
+        if handler is not None:
             try:
                 handler(message.body, self.peer)
             except Exception as error:  # noqa: BLE001 - a handler must not raise, but the peer is not to blame

@@ -26,7 +26,7 @@ class TlsBlock(Block):
     def __init__(self, runtime: Runtime) -> None:
         super().__init__(runtime)
         self.credentials: NodeCredentials = cast("NodeCredentials", runtime.ports.credentials)
-        self.credentials.expect("members", self._registered_at)
+        self.credentials.registered_at = self._registered_at
 
     def _registered_at(self, address: str) -> list[str]:
         members = self.runtime.block(MembershipBlock).members

@@ -27,9 +27,6 @@ _NODE = re.compile(r"(spiffe://[^/]+/app/[^/]+/node/)[^/]+")
 _SLOW_KEY_SHARES = bytes.fromhex("0033 0067 0065 0018"), bytes.fromhex("0033 008b 0089 0019")
 """The first bytes of a `key_share` extension with only P-384, or only P-521 (RFC 8446, section 4.2.8)."""
 
-Directory = Callable[[str], Collection[str]]
-"""Returns the identities that are registered at an address, or patterns for them."""
-
 
 def _node_identity(app: str, name: str) -> str:
     """Return the SPIFFE ID of a node that uses the cluster key."""
@@ -53,15 +50,14 @@ class NodeCredentials:
     def __init__(self, identity: str, clock: Clock, members: Sequence[str] = ()) -> None:
         self.identity = identity
         self.watchers: dict[Callable[[], None], None] = {}
-        self._directories: dict[str, Directory] = {}
+        self.registered_at: Callable[[str], Collection[str]] = lambda _address: ()
+        """Returns the identities of the members that are registered at an address."""
         self.current: Contexts | None = None
         """The TLS contexts in use. None until TLS is first used."""
         self._clock = clock
         same_app = _NODE.fullmatch(identity)
         own = f"{glob.escape(same_app[1])}*" if same_app else glob.escape(identity)
         self.members: Sequence[str] = (own, *members)
-        self.peers: Sequence[str] = ()
-        """Patterns of accepted identities outside the app. Only a block that guards the Wire may add any."""
 
     def contexts(self) -> Contexts:
         if self.current is None:
@@ -85,23 +81,11 @@ class NodeCredentials:
             why = self.out_of_date(certificate)
             if why:
                 raise PermissionDenied(why)
-        if not name or not any(fnmatchcase(name, pattern) for pattern in (*self.members, *self.peers)):
-            raise PermissionDenied(f"{name} is not among the members or peers of {self.identity}")
+        if not name or not any(fnmatchcase(name, pattern) for pattern in self.members):
+            raise PermissionDenied(f"{name} is not among the members of {self.identity}")
         expected = self.registered_at(address) if address else ()
-        if expected and not any(name == each or fnmatchcase(name, each) for each in expected):
+        if expected and name not in expected:
             raise PermissionDenied(f"{name} answers at the address of {' or '.join(expected)}")
-
-    def expect(self, kind: str, directory: Directory) -> None:
-        """Register a lookup of the identities allowed at an address, replacing any of the same `kind`."""
-        self._directories[kind] = directory
-
-    def registered_at(self, address: str) -> Collection[str]:
-        """Return the identities allowed at an address, from the first directory that has any."""
-        for directory in self._directories.values():
-            identities = directory(address)
-            if identities:
-                return identities
-        return ()
 
     def out_of_date(self, certificate: Certificate) -> str:
         """Return why a certificate is not valid at this time; empty if it is."""
@@ -148,8 +132,7 @@ class KeyCredentials(NodeCredentials):
     from_key: bool = True
 
     def __init__(self, cluster_key: str, app: str, name: str, *, clock: Clock, entropy: Entropy) -> None:
-        super().__init__(_node_identity(app, name), clock)
-        self.peers: Sequence[str] = ("*",)
+        super().__init__(_node_identity(app, name), clock, ("*",))  # A holder of the key can take any name.
         self.keys: Sequence[str] = cluster_key.splitlines()
         """The cluster keys. The first signs this node's certificate, and peers may use any of them."""
         self._entropy = entropy

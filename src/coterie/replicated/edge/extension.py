@@ -30,7 +30,6 @@ from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
 from coterie._ops.http.app import Gateway, Route
 from coterie.access import Permissions, Role, permissions_of
 from coterie.services import ServiceBlock
-from coterie.services.exports import ExportBlock
 
 from ..large.block import LargeMapSettings
 from .device.block import EdgeBlock
@@ -102,7 +101,7 @@ class EdgesBlock(Extension):
         settings = config.of(EdgeSettings)
         if not settings.edge:
             return [*blocks, CentreBlock] if node and settings.edge_maps else blocks
-        kept = (cls, ServiceBlock, ExportBlock, PeersBlock)
+        kept = (cls, ServiceBlock, PeersBlock)
         return [*(each for each in blocks if each.order <= MembershipBlock.order or each in kept), EdgeBlock]
 
     async def open(self) -> None:

@@ -10,6 +10,7 @@ A call passes through these modules:
 
 `plans` holds each method's policy with its state, such as the retry budget. `hedging` sends a second request
 if a node is suspected to be dead. `quorums` and `fallbacks` are two optional ways to make a call.
+`engine_route` reaches the nodes to which there is no direct connection.
 
 Start reading at `binding`. See decision 86 (idempotency keys and replays) in docs/decisions.
 """

@@ -58,10 +58,13 @@ class ServiceBinding:
         entropy: Entropy,
         delegate: Send | None = None,
         is_foreign: bool = False,
+        provider: str = "",
         is_balanced: bool = False,
     ) -> None:
         self.is_foreign: bool = is_foreign
         """Whether the service belongs to another app, or to the central cluster of this edge node."""
+        self.provider: str = provider
+        """The name of the other app to which the service belongs, if any."""
         self.deduplicates: bool = delegate is not None
         """Whether the service deduplicates all calls by their idempotency keys, as actors do."""
         self.spec = spec
@@ -73,8 +76,16 @@ class ServiceBinding:
         self.errors: ErrorRegistry = errors
         self._entropy = entropy
         self.plans: dict[str, MethodPlan] = plans.build()
+        if is_foreign:
+            for plan in self.plans.values():
+                plan.has_fast_path = False  # It sends no idempotency keys.
         self._remote = Remote(
-            spec.name, directory=directory, channels=channels, errors=errors, entropy=entropy
+            spec.name,
+            directory=directory,
+            channels=channels,
+            errors=errors,
+            entropy=entropy,
+            has_one_address=bool(provider),
         )
         self._time = asyncio.get_running_loop().time
 
@@ -219,7 +230,9 @@ class ServiceBinding:
             return await self._call_locally(plan, sent, here, deadline)
         metadata = _outgoing(here)
         plan.budget.fresh += 1
-        if method.keeps_replies:
+        # The caller's copy of a foreign method may be wrong, so the provider decides whether it needs the
+        # key.
+        if method.keeps_replies or (self.is_foreign and (here.key or method.idempotent)):
             metadata = _with_idempotency_key(metadata, here.key or self._entropy.identifier())
         return await self._remote.run(self._pending(plan, sent, metadata, deadline, (args, kwargs)))
 

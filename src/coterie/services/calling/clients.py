@@ -22,7 +22,7 @@ from coterie._core.ports.context import Call, current
 from coterie._core.telemetry.tracing import is_tracing
 from coterie.errors import DeadlineExceeded, InvalidArgument, InvalidConfiguration, Outcome
 
-from ..contracts import Provider
+from ..apps.providers import Provider
 from ..methods import method_of
 from ..resilience import Balancer, Policy
 from ..spec import MethodSpec, ServiceSpec
@@ -56,7 +56,7 @@ class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     key: str | None = None
     """The name of the parameter whose value the balancer receives as the routing key."""
     provider: Provider | None = None
-    """The other app that exports the service, or None if the service belongs to this app."""
+    """The other app that provides the service, or None if the service belongs to this app."""
 
     def __repr__(self) -> str:
         return f"<client of {self.service.name!r}>"

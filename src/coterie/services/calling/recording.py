@@ -23,6 +23,7 @@ from coterie._core.ports.context import Call, Caller, Metadata, current
 from coterie._core.ports.wire import Failure
 from coterie.errors import CoterieError, DeadlineExceeded, Diverged, Outcome, Parked
 
+from ..apps.transport import NotSent, TokenRefused
 from ..settings import ServiceSettings
 from ..spec import MethodSpec
 from .binding import ServiceBinding
@@ -45,6 +46,14 @@ class _Reply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     error: tuple[str, str, str, Outcome] | None = None
     """The code, message, hint and outcome of the error, if the call failed."""
     is_fallback: bool = False
+
+
+class _ProviderIntent(Intent):
+    """The intent to call another app."""
+
+    def may_drop_key(self, error: BaseException) -> bool:
+        # A proxy may resend a request that has a key. A refusal then says nothing about the first copy.
+        return isinstance(error, NotSent) and super().may_drop_key(error)
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -104,17 +113,16 @@ async def _call_recorded(
     send: Callable[[Call], Awaitable[object]],
     by_quorum: bool,
 ) -> object:
-    key = here.key if method.keeps_replies or binding.deduplicates else None
+    key = here.key if method.keeps_replies or binding.deduplicates or binding.is_foreign else None
     ask = OperationId(f"call {method.target}", digest_of((arguments, key)))
     # Another app's writes are invisible here, and a method that stores replies may have external effects.
     is_effect = binding.is_foreign or key is not None or (method.keeps_replies and not binding.deduplicates)
     only_reads = method.is_reentrant or (by_quorum and not is_effect)
-    # In these cases the callee deduplicates only by the idempotency key, which expires.
-    key_may_expire = (key is not None or binding.is_foreign) and not method.is_harmless
     began = None
-    if key_may_expire:
-        began = await recorded(f"the time of a call of {method.target}", _now, float)
-    operation = RecordedStep(scope, ask) if only_reads else Intent(scope, ask, is_effect=is_effect)
+    if _needs_time(scope, binding, method, key):
+        began = await recorded(_time_of(method), _now, float)
+    intent = _ProviderIntent if binding.provider else Intent
+    operation = RecordedStep(scope, ask) if only_reads else intent(scope, ask, is_effect=is_effect)
     async with operation as step:
         if step.record is not None:
             result = _replayed(binding, method, _decode(step.answer))
@@ -122,30 +130,56 @@ async def _call_recorded(
                 step.withdraw()
             return result
         if isinstance(step, Intent) and step.resent and began is not None:
-            await _check_key_not_expired(method, began)
+            here = await _with_key_age(binding, method, here, began)
         if isinstance(step, Intent) and key is None:
             here = replace(_with_caller(binding, here, step.caller), key=step.key)
         elif by_quorum:
             here = _with_caller(binding, here, Caller())
         try:
             result = await send(here)
+        except TokenRefused as refusal:  # Failing would undo the work, only because a token has expired.
+            raise _stopped(scope, Parked(str(refusal))) from None
         except Exception as error:
             await _record_error(binding, step, error)
             raise
         if isinstance(result, UseFallback):
-            await _record_fallback(step, result, by_nature=method.is_naturally_idempotent)
+            await _record_fallback(binding, method, step, result)
         else:
             await step.replied(_encode(_Reply(method.result.encode(result))))
         return result
+
+
+def _stopped(scope: Execution, error: CoterieError) -> CoterieError:
+    scope.stop(error)
+    return error
+
+
+def _needs_time(scope: Execution, binding: ServiceBinding, method: MethodSpec, key: str | None) -> bool:
+    """Return whether the callee deduplicates a call only by its idempotency key, which expires."""
+    if not method.is_harmless:
+        return key is not None or binding.is_foreign
+    # Release 0.3 believed the caller's copy of a foreign method, so its journals lack the time.
+    is_of_0_3 = scope.will_replay(f"call {method.target}") and not scope.will_replay(_time_of(method))
+    return bool(binding.provider) and not is_of_0_3
+
+
+def _time_of(method: MethodSpec) -> str:
+    return f"the time of a call of {method.target}"
 
 
 async def _now() -> float:
     return await current().bindings[ClusterClock].now()
 
 
-async def _check_key_not_expired(method: MethodSpec, began: float) -> None:
-    """Raise `Diverged` if the idempotency key of a call that is being resent may have expired."""
+async def _with_key_age(binding: ServiceBinding, method: MethodSpec, here: Call, began: float) -> Call:
+    """Return the context for resending a call. Raises `Diverged` if its idempotency key may have expired.
+
+    Only a foreign callee knows how long it keeps keys, so that callee gets the age of the key, and decides.
+    """
     elapsed_s = await _now() - began
+    if binding.is_foreign:
+        metadata = replace(here.metadata or Metadata(), key_age_s=max(elapsed_s, 0.0))
+        return replace(here, metadata=metadata)
     kept_s = current().bindings[ServiceSettings].replies_s
     if elapsed_s > kept_s:
         raise Diverged(
@@ -153,6 +187,7 @@ async def _check_key_not_expired(method: MethodSpec, began: float) -> None:
             "reply. Its idempotency key has expired since, so the call could take effect twice",
             hint="look at what it has done, and restart or end the work; or raise the setting replies_s",
         )
+    return here
 
 
 async def stream_in_scope(
@@ -214,19 +249,22 @@ async def _next_item(
 
 
 def _with_caller(binding: ServiceBinding, here: Call, caller: Caller) -> Call:
-    """Return the call context with `caller` in its metadata, unless the call leaves this cluster."""
-    if binding.is_foreign:
+    """Return the call context with `caller` in its metadata. Other clusters cannot share its journal."""
+    if binding.is_foreign and caller.prefix:
         return here
     return replace(here, metadata=replace(here.metadata or Metadata(), caller=caller))
 
 
-async def _record_fallback(step: RecordedStep, fallback: UseFallback, *, by_nature: bool) -> None:
+async def _record_fallback(
+    binding: ServiceBinding, method: MethodSpec, step: RecordedStep, fallback: UseFallback
+) -> None:
     """Journal that a call falls back. If any attempt may have taken effect, raise the outage instead."""
     if isinstance(step, Intent):
         if fallback.error is not None and not step.had_no_effect(fallback.error):
             pages = step.execution.pages
             await pages.survey()
-            if not by_nature or step.is_effect or step.key in pages.changed:
+            has_written = (step.is_effect and not binding.provider) or step.key in pages.changed
+            if not method.is_naturally_idempotent or has_written:
                 raise fallback.error
         step.withdraw()
     await step.record_read(_encode(_Reply(fallback.last_good, is_fallback=True)))

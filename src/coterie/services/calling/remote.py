@@ -12,7 +12,6 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from coterie._core.cluster.node_requests import PEER_SETTINGS_HINT
 from coterie._core.codec.values import UNENCODABLE
 from coterie._core.codec.versions import fields_with_defaults
 from coterie._core.effects.error_registry import ErrorRegistry
@@ -139,7 +138,11 @@ def stored_call(spec: MethodSpec, args: tuple[object, ...]) -> tuple[str, bytes]
 
 
 class Remote:
-    """Sends the calls to one service over the wire, with failover and retries."""
+    """Sends the calls to one service over the wire, with failover and retries.
+
+    If `has_one_address`, the service is behind a load balancer. There is then no other node to wait for, so a
+    refused connection is retried by the policy like any other error.
+    """
 
     def __init__(
         self,
@@ -149,7 +152,9 @@ class Remote:
         channels: Channels,
         errors: ErrorRegistry,
         entropy: Entropy,
+        has_one_address: bool = False,
     ) -> None:
+        self._has_one_address = has_one_address
         self._service = service
         self._directory = directory
         self._channels = channels
@@ -263,7 +268,11 @@ class Remote:
             if pause_s is None:
                 raise answer from None
             return pause_s
-        if isinstance(error, Unavailable) and not (idempotent and error.outcome is Outcome.UNKNOWN):
+        if (
+            isinstance(error, Unavailable)
+            and not self._has_one_address
+            and not (idempotent and error.outcome is Outcome.UNKNOWN)
+        ):
             self.give_up_or_retry(call, peer, error)
             return 0.0
         pause_s = self._retry_after_s(call, peer, error)
@@ -283,13 +292,12 @@ class Remote:
             return True
         return call.allow_unknown_defaults(refusal)
 
-    @staticmethod
-    def give_up_or_retry(call: PendingCall, peer: Peer, error: Unavailable) -> None:
+    def give_up_or_retry(self, call: PendingCall, peer: Peer, error: Unavailable) -> None:
         """Let the call go to another endpoint if it certainly reached no node; else raise `error`.
 
         The policy does not count that as a retry, since the call has not cost any node work yet.
         """
-        if error.outcome is not Outcome.NOT_APPLIED:
+        if error.outcome is not Outcome.NOT_APPLIED or self._has_one_address:
             raise error
         call.unreachable = error.message
         call.tried.append(peer.address)
@@ -392,13 +400,10 @@ class Remote:
 
     def _no_endpoint(self, endpoints: Sequence[ServiceEndpoint], why: str) -> Unavailable:
         if endpoints:
-            hint = "they may just have died: look at `coterie status`"
-            if all(each.is_on_foreign_loopback for each in endpoints):
-                hint = PEER_SETTINGS_HINT
             return Unavailable(
                 f"none of the {len(endpoints)} nodes that offer {self._service} can be reached"
                 + (f" ({why})" if why else ""),
-                hint=hint,
+                hint="they may just have died: look at `coterie status`",
                 outcome=Outcome.NOT_APPLIED,
             )
         return Unavailable(

@@ -109,7 +109,7 @@ class Router:
     def update(self, endpoints: Sequence[ServiceEndpoint], now: float) -> None:
         """Set the endpoints of the service."""
         self.endpoints = endpoints
-        self._targets = tuple(BalancerTarget(each.address, each.zone, each.weight) for each in endpoints)
+        self._targets = tuple(BalancerTarget(each.address) for each in endpoints)
         addresses = [each.address for each in endpoints]
         # A new node may have the address of a dead one.
         self._suspected = frozenset(each.address for each in endpoints if each.suspected).difference(

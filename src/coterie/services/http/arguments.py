@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from typing import Any
+from urllib.parse import unquote
 
 import msgspec
 
@@ -14,10 +15,19 @@ from coterie._ops.http.problems import ArgumentFault, BadArguments, HttpError
 from coterie._ops.http.request import Headers
 from coterie.errors import InvalidArgument
 
+from ..resilience import Policy
 from ..resilience.keys import MAX_KEY
 from ..spec import MethodSpec
 
-__all__ = ["argument_fault", "arguments", "check_content_type", "idempotency_key", "signature", "timeout"]
+__all__ = [
+    "argument_fault",
+    "arguments",
+    "check_content_type",
+    "idempotency_key",
+    "key_age_s",
+    "signature",
+    "timeout",
+]
 
 
 _SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]{1,9})?")
@@ -33,7 +43,7 @@ def arguments(method: MethodSpec, headers: Headers, body: bytes) -> Any:
     try:
         if body:  # First, since the codec would not screen a value that a repeated key hides.
             _SCANNER.raw_decode(body.decode().lstrip())
-        return method.arguments_json.decode_json(body or b"{}")
+        return method.arguments_json.decode_json(body or b"{}", ignored=_fields_with_defaults(headers))
     except InvalidArgument as error:
         raise _bad_arguments(method, error) from error
     except RecursionError:
@@ -42,6 +52,12 @@ def arguments(method: MethodSpec, headers: Headers, body: bytes) -> Any:
         raise _bad_body(str(error)) from None
     except ValueError as error:
         raise _bad_body(f"the body is not valid JSON: {error}") from None
+
+
+def _fields_with_defaults(headers: Headers) -> list[str]:
+    """Return the fields that have the caller's default values, and so may be ignored if they are unknown."""
+    names = headers.get(b"coterie-defaults")
+    return [] if names is None else unquote(names.decode("latin-1")).split(",")
 
 
 def check_content_type(value: bytes) -> None:
@@ -122,18 +138,37 @@ def signature(method: MethodSpec) -> str:
     return "{" + shown + "}"
 
 
-def timeout(headers: Headers, method: MethodSpec, config: GatewayConfig) -> float:
-    """Return the seconds that a call may take, from `Coterie-Timeout` or the default."""
-    value = headers.get(b"coterie-timeout")
-    limit = config.stream_timeout_s if method.streaming else config.max_timeout_s
+def timeout(headers: Headers, method: MethodSpec, config: GatewayConfig, policy: Policy | None) -> float:
+    """Return the seconds that a call may take: those of `Coterie-Timeout`, of `policy`, or of the gateway.
+
+    A timeout above the gateway's limit is shortened, because another app cannot know that limit.
+    """
+    limit_s = config.stream_timeout_s if method.streaming else config.max_timeout_s
+    timeout_s = _seconds(headers, "Coterie-Timeout")
+    if timeout_s == 0:
+        raise HttpError(400, "Coterie-Timeout must be above 0", hint="for instance `Coterie-Timeout: 2.5`")
+    if timeout_s is not None:
+        return min(timeout_s, limit_s)
+    if method.streaming:
+        return limit_s
+    if policy is not None:
+        return min(policy.timeout_s or limit_s, limit_s)
+    return config.timeout_s
+
+
+def key_age_s(headers: Headers) -> float:
+    """Return how long ago the caller may first have sent the request's idempotency key, or 0."""
+    return _seconds(headers, "Coterie-Key-Age") or 0.0
+
+
+def _seconds(headers: Headers, name: str) -> float | None:
+    value = headers.get(name.lower().encode())
     if value is None:
-        return limit if method.streaming else config.timeout_s
+        return None
     text = value.decode("latin-1").strip()
-    if not _SECONDS.fullmatch(text) or not 0 < float(text) <= limit:
+    if not _SECONDS.fullmatch(text):
         raise HttpError(
-            400,
-            f"Coterie-Timeout must be a number of seconds above 0 and at most {limit:g}, not {text[:40]!r}",
-            hint="for instance `Coterie-Timeout: 2.5`",
+            400, f"{name} must be a number of seconds, got {text[:40]!r}", hint=f"for instance `{name}: 2.5`"
         )
     return float(text)
 

@@ -20,10 +20,11 @@ from coterie._ops.http.tracing import start_span
 from coterie.errors import NotFound, Outcome, Unavailable
 
 from ..catalog import services_of
+from ..outcomes import KeyExpired
 from ..serving.dispatch import CallDispatcher
 from ..settings import ServiceSettings
 from ..spec import MethodSpec
-from .arguments import arguments, idempotency_key, timeout
+from .arguments import arguments, idempotency_key, key_age_s, timeout
 from .caching import READS, Caching, query_as_json
 from .index import TEMPLATE, html_index, json_index
 from .openapi import openapi
@@ -52,6 +53,7 @@ class ServiceRoutes:
             runtime, runtime.config.of(ServiceSettings).workflows, gateway.access
         )
         self._services = {**services_of(runtime.app).services, **self._workflows.specs}
+        self._replies_s = runtime.config.of(ServiceSettings).replies_s
         self._documents: dict[str, bytes] = {}
         gateway.on_shutdown.append(self._workflows.dispatcher.cutoff.end)
         if (
@@ -106,13 +108,17 @@ class ServiceRoutes:
     async def _call(self, exchange: Exchange, dispatcher: CallDispatcher, method: MethodSpec) -> None:
         headers = exchange.headers
         guard = exchange.guard
-        timeout_s = timeout(headers, method, self._config)
+        timeout_s = timeout(
+            headers, method, self._config, method.policy or self._services[method.service].policy
+        )
         metadata = exchange.metadata or Metadata()
-        if exchange.method in READS:  # Any web page can link here, so the call may have no effects.
+        # Any web page can link to a GET, and a read-only caller may repeat its call. So neither has effects.
+        if exchange.method in READS or b"coterie-read-only" in headers:
             metadata = msgspec.structs.replace(metadata, caller=Caller())
         else:
             key = idempotency_key(headers)
             if key:
+                self._check_key_age(method, key_age_s(headers))
                 metadata = msgspec.structs.replace(metadata, idempotency_key=key)
         if exchange.principal is not None and method.streaming:
             timeout_s = min(timeout_s, exchange.expires - self._runtime.ports.clock.time())
@@ -131,6 +137,14 @@ class ServiceRoutes:
             await self._caching.respond(exchange, method, given, method.result.encode_json(result))
         else:
             await exchange.respond(200, JSON, method.result.encode_json(result))
+
+    def _check_key_age(self, method: MethodSpec, age_s: float) -> None:
+        if age_s > self._replies_s and method.honours_keys:
+            raise KeyExpired(
+                f"the call was first sent {age_s:.0f} s ago, but idempotency keys are kept for only "
+                f"{self._replies_s:g} s (replies_s), so it could take effect twice",
+                hint="ask that app's team whether the first call took effect, and restart or end the work",
+            )
 
     async def _arguments(self, exchange: Exchange, method: MethodSpec, body: bytes) -> object:
         headers = exchange.headers

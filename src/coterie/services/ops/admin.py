@@ -20,7 +20,7 @@ from coterie._ops.admin.registry import Columns, action, query
 from coterie.errors import InvalidArgument
 
 from ..block import BREAKERS
-from ..calling.clients import make_client
+from ..calling.clients import ClientSpec, make_client
 from ..catalog import services_of
 from ..http.schemas import Schemas
 from ..spec import MethodSpec, ServiceSpec
@@ -36,7 +36,7 @@ __all__ = [
 ]
 
 
-GROUPS = {"services": "Call services, show their circuit breakers, and describe them for gRPC and Envoy."}
+GROUPS = {"services": "Call services, show their circuit breakers, and describe them for gRPC."}
 
 _STREAM_S = 3.0
 _STREAM_ITEMS = 20
@@ -60,13 +60,17 @@ class CallResult(msgspec.Struct, frozen=True):
     took_s: float
 
 
-def _specs(app: Declarations) -> dict[str, ServiceSpec]:
-    return {**services_of(app).clients, **services_of(app).services}
+def _clients(app: Declarations) -> dict[str, ClientSpec | ServiceSpec]:
+    """Return the services that the app hosts or calls, by name. Its own hide those of other apps."""
+    catalog = services_of(app)
+    foreign = {each.service.name: each for each in catalog.tuned if each.provider is not None}
+    return {**foreign, **catalog.clients, **catalog.services}
 
 
 def methods_of(app: Declarations) -> dict[str, MethodSpec]:
     """Return every service method that the app hosts or has a client for, keyed by `Service.method`."""
-    return {method.target: method for spec in _specs(app).values() for method in spec.methods.values()}
+    specs = (each.service if isinstance(each, ClientSpec) else each for each in _clients(app).values())
+    return {method.target: method for spec in specs for method in spec.methods.values()}
 
 
 def find_method(app: Declarations, name: str) -> MethodSpec:
@@ -112,7 +116,8 @@ async def replies(app: Declarations, method: MethodSpec, arguments: object) -> A
 
     `arguments` is the Struct that `MethodSpec.decode_named` returned.
     """
-    client = make_client(_specs(app)[method.service])
+    found = _clients(app)[method.service]
+    client = make_client(found.service, found) if isinstance(found, ClientSpec) else make_client(found)
     values = {each.name: getattr(arguments, each.name) for each in method.parameters}
     called = getattr(client, method.name)(**values)
     if method.streaming:

@@ -16,13 +16,9 @@ from .balance import (
     Balancer,
     BalancerTarget,
     ConsistentHash,
-    LeastRequests,
     Load,
     Loads,
-    Local,
     PowerOfTwo,
-    RoundRobin,
-    Weighted,
 )
 from .breaker import Breaker, BreakerConfig, BreakerState
 from .events import Listener, PolicyEvent, PolicyEventKind
@@ -44,12 +40,10 @@ __all__ = [
     "ConsistentHash",
     "Gcra",
     "Guard",
-    "LeastRequests",
     "Limiter",
     "Listener",
     "Load",
     "Loads",
-    "Local",
     "Policy",
     "PolicyEvent",
     "PolicyEventKind",
@@ -59,8 +53,6 @@ __all__ = [
     "Rate",
     "RetryBudget",
     "RetryBudgetConfig",
-    "RoundRobin",
     "Throttle",
-    "Weighted",
     "idempotency_key",
 ]

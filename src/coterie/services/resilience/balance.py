@@ -1,8 +1,7 @@
 """Load balancers choose the target of the next call. No I/O: time and randomness are inputs.
 
 Sources: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (2001); Finagle's peak EWMA;
-Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018); nginx's smooth weighted
-round robin.
+Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads" (2018).
 """
 
 from __future__ import annotations
@@ -23,13 +22,9 @@ __all__ = [
     "Balancer",
     "BalancerTarget",
     "ConsistentHash",
-    "LeastRequests",
     "Load",
     "Loads",
-    "Local",
     "PowerOfTwo",
-    "RoundRobin",
-    "Weighted",
 ]
 
 _MIN_LATENCY_S = 0.005
@@ -46,9 +41,6 @@ class BalancerTarget(msgspec.Struct, frozen=True):
     """An endpoint to which a balancer can send calls."""
 
     address: str
-    zone: str = ""
-    """The target's zone. Calls within a zone are cheaper than calls between zones."""
-    weight: float = 1.0
 
 
 class Load:
@@ -116,7 +108,7 @@ class Loads:
         load = self._loads.get(target.address) or self.of(target.address)
         if now >= load.cost_until:
             latency_s = max(load.latency.at(now), _MIN_LATENCY_S)
-            load.cost_s = latency_s / (target.weight * self.slow_start(target.address, now))
+            load.cost_s = latency_s / self.slow_start(target.address, now)
             load.cost_until = now + _COST_VALID_S
         return load.cost_s * (load.pending + 1)
 
@@ -151,48 +143,6 @@ class PowerOfTwo(msgspec.Struct, frozen=True):
     ) -> BalancerTarget:
         one, other = two_of(targets, chance)
         return one if loads.cost(one, now) <= loads.cost(other, now) else other
-
-
-class LeastRequests(msgspec.Struct, frozen=True):
-    """A balancer that picks two random targets and uses the one with fewer calls in flight."""
-
-    def choose(
-        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> BalancerTarget:
-        one, other = two_of(targets, chance)
-        if loads.of(one.address).pending <= loads.of(other.address).pending:
-            return one
-        return other
-
-
-class RoundRobin(msgspec.Struct):
-    """A balancer that uses each target in turn."""
-
-    _next: int = 0
-
-    def choose(
-        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> BalancerTarget:
-        self._next += 1
-        return targets[self._next % len(targets)]
-
-
-class Weighted(msgspec.Struct):
-    """A balancer that spreads calls evenly, in proportion to the targets' weights.
-
-    With weights of 95 and 5, the second target gets every twentieth call.
-    """
-
-    _credit: dict[str, float] = msgspec.field(default_factory=dict)
-
-    def choose(
-        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> BalancerTarget:
-        credit = {target.address: self._credit.get(target.address, 0.0) + target.weight for target in targets}
-        chosen = max(targets, key=lambda target: credit[target.address])
-        credit[chosen.address] -= sum(target.weight for target in targets)
-        self._credit = credit
-        return chosen
 
 
 class ConsistentHash:
@@ -235,28 +185,6 @@ class ConsistentHash:
         self._positions = [place for place, _ in ring]
         self._owners = [owner for _, owner in ring]
         self._built_for = addresses
-
-
-class Local(msgspec.Struct, frozen=True):
-    """A balancer that prefers targets in the caller's own zone, and lets `inner` choose among them.
-
-    If the zone has fewer than `least_share` times the targets of an average zone, calls go to all zones,
-    because they would otherwise overload the few local targets. An app's client uses the zone of its node,
-    unless `zone` is given.
-    """
-
-    zone: str = ""
-    inner: Balancer = msgspec.field(default_factory=PowerOfTwo)
-    least_share: float = 0.5
-
-    def choose(
-        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
-    ) -> BalancerTarget:
-        near = [target for target in targets if target.zone == self.zone]
-        average = len(targets) / len({target.zone for target in targets})
-        if len(near) < self.least_share * average or not near:
-            near = list(targets)
-        return self.inner.choose(near, loads, now=now, chance=chance, key=key)
 
 
 def _hash(text: str) -> int:

@@ -28,8 +28,9 @@ def idempotency_key(key: str) -> Iterator[None]:
     """Attach the idempotency key `key` to the calls that are made inside this `with` block.
 
     All calls to an `@idempotent` method with the same key, from any caller, take effect once and receive the
-    first call's reply, for as long as that reply is retained. Other methods ignore the key. The called
-    services do not pass the key on to their own calls.
+    first call's reply, for as long as that reply is retained. So do calls to any method of another app,
+    unless it is idempotent `by_nature`. The app's other methods ignore the key. The called services do not
+    pass the key on to their own calls.
     """
     join_only_app()
     current()  # Raises an error outside of a node.

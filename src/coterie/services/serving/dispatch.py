@@ -217,7 +217,7 @@ class CallDispatcher:
         statistics.began += 1
         try:
             sent = here.metadata
-            if sent is not None and (sent.caller or hosted.spec.keeps_replies) and not hosted.receives:
+            if sent is not None and (sent.caller or sent.idempotency_key) and not hosted.receives:
                 return finish(await self._run_once(hosted, arguments, here, sent))
             return finish(await hosted.call(*arguments))
         except Redirect:
@@ -489,7 +489,7 @@ class CallDispatcher:
                 caller = replace(caller, resent=True)
             execution = here.execution = replies.execution_for(caller)
             return await execution.answer(partial(hosted.call, *arguments), replies.is_kept)
-        if key is None or replies is None:
+        if key is None or replies is None or not hosted.spec.honours_keys:
             return await hosted.call(*arguments)
 
         async def work(execution: Execution) -> bytes:

@@ -128,18 +128,18 @@ async def test_an_intruder_is_refused_and_logged_once(
     assert await call(channel) == 1
 
 
-async def test_other_apps_are_refused_unless_listed_as_peers(wires: Wires, pki: Pki) -> None:
-    other = pki.host("x", app="blog", peers=["*"])
+async def test_other_apps_are_refused_unless_listed_as_members(wires: Wires, pki: Pki) -> None:
+    other = pki.host("x", app="blog", members=["*"])
     await wires.listen(credentials=pki.host("a"))
-    await refused(wires, wires.channel(credentials=other), "blog/node/x is not among the members or peers")
-    await wires.listen(credentials=pki.host("a", peers=["spiffe://coterie/app/blog/*"]))
+    await refused(wires, wires.channel(credentials=other), "blog/node/x is not among the members of")
+    await wires.listen(credentials=pki.host("a", members=["spiffe://coterie/app/blog/*"]))
     assert await call(wires.channel(credentials=other)) == 1
 
 
 async def test_a_member_cannot_answer_for_another(wires: Wires, pki: Pki) -> None:
     await wires.listen(credentials=pki.host("thief"))
     client = pki.host("client")
-    client.expect("members", lambda address: ["the dead node"])
+    client.registered_at = lambda address: ["the dead node"]
     await refused(wires, wires.channel(credentials=client), "thief answers at the address of the dead node")
 
 
@@ -243,18 +243,17 @@ def test_half_rotated_files_are_not_used(pki: Pki, name: str, why: str) -> None:
 
 
 @pytest.mark.slow
-async def test_certificates_of_an_external_pki_are_checked_against_members_and_peers(
+async def test_certificates_of_an_external_pki_are_checked_against_the_members(
     wires: Wires, tmp_path: Path
 ) -> None:
     names = {"shop": "URI:spiffe://example.org/ns/shop", "printer": "DNS:printer.example.org"}
     foreign_pki(tmp_path, names)
     shop = FileCredentials(tmp_path / "shop", clock=SystemClock())
-    printer = FileCredentials(tmp_path / "printer", clock=SystemClock())
-    printer.peers = ["*"]
+    printer = FileCredentials(tmp_path / "printer", clock=SystemClock(), members=["*"])
     await wires.listen(credentials=shop)
     assert await call(wires.channel(credentials=shop), 0, "who") == "spiffe://example.org/ns/shop"
     await refused(
-        wires, wires.channel(credentials=printer), "printer.example.org is not among the members or peers"
+        wires, wires.channel(credentials=printer), "printer.example.org is not among the members of"
     )
 
 

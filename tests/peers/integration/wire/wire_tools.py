@@ -247,11 +247,9 @@ class Pki:
         self.directory = directory
         self.authority = Authority.create(time.time() - 30 * 86400)
 
-    def host(self, name: str, *, age_s: float = 0, app: str = "shop", peers: Any = ()) -> FileCredentials:
+    def host(self, name: str, *, age_s: float = 0, app: str = "shop", members: Any = ()) -> FileCredentials:
         self.authority.issue_files(self.directory / name, app, name, time.time() - age_s)
-        credentials = FileCredentials(self.directory / name, clock=WrongClock())
-        credentials.peers = peers
-        return credentials
+        return FileCredentials(self.directory / name, clock=WrongClock(), members=members)
 
 
 def from_key(key: str, name: str) -> KeyCredentials:

@@ -23,7 +23,6 @@ from coterie.actors import ActorSpec
 from coterie.errors import InvalidConfiguration, Unsupported
 from coterie.services import ServiceBlock
 from coterie.services.catalog import services_of
-from coterie.services.contracts import ClientRoute
 from coterie.services.serving.dispatch import Receiver
 
 from ...merged.access.binding import MergedBinding
@@ -113,7 +112,7 @@ class EdgeBlock(Block):
         }
         self._route = CentreRoute(runtime, self.edge, remote)
         for name in remote:
-            runtime.bindings[ClientRoute, name] = self._route
+            runtime.block(ServiceBlock).route_with(name, self._route)
         for actor in actors:
             for method in actor.methods.values():
                 runtime.block(ServiceBlock).receive_with(method, Receiver(_refuse_message, _refuse_message))

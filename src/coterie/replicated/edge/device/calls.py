@@ -4,26 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Self
 
-import msgspec
-
-from coterie._core.kernel.runtime import Runtime
-
-from ..settings import EdgeSettings
-from .bindings import CentreOnly
-
-__all__ = ["CentreRoute"]
-
-
-import hashlib
-from http import HTTPStatus
+from msgspec.structs import replace
 
 from coterie._core.effects.error_registry import ErrorRegistry
-from coterie._core.ports.context import Metadata, trace_in
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.context import Metadata
 from coterie._core.ports.wire import Failure
 from coterie.errors import (
-    CoterieError,
     DeadlineExceeded,
     InvalidArgument,
     Outcome,
@@ -31,23 +21,19 @@ from coterie.errors import (
     Unavailable,
     Unsupported,
 )
+from coterie.services.apps.messages import failure_of, read_problem, request_of, result_of
+from coterie.services.apps.transport import Request
 from coterie.services.directory import ServiceEndpoint
-from coterie.services.spec import MethodSpec, ServiceSpec
+from coterie.services.spec import ServiceSpec
 
+from ..settings import EdgeSettings
+from .bindings import CentreOnly
 from .client import Edge
 
 if TYPE_CHECKING:
     from .http import Gateways, Response
 
-
-class _Problem(msgspec.Struct):
-    """The JSON body of an error response (problem details) from the centre's gateway."""
-
-    code: str
-    detail: str
-    outcome: Outcome
-    hint: str | None = None
-    fields: msgspec.Raw = msgspec.Raw(b"null")
+__all__ = ["CentreRoute"]
 
 
 class CentreRoute(CentreOnly):
@@ -65,9 +51,6 @@ class CentreRoute(CentreOnly):
         self._edge = edge
         self._methods = {each.target: each for spec in services.values() for each in spec.methods.values()}
         self._gateways: Gateways | None = None
-
-    def endpoints(self, service: str) -> Sequence[ServiceEndpoint]:
-        return self.serving.get(service, ())
 
     async def wait_changed(self) -> None:
         await asyncio.Event().wait()
@@ -89,7 +72,7 @@ class CentreRoute(CentreOnly):
         method = self._methods[target.partition("(")[0]]
         try:
             async with asyncio.timeout(timeout_s):
-                response = await self._post(method, _as_json(method, target, body), metadata, timeout_s)
+                response = await self._post(request_of(method, target, body, metadata, timeout_s))
         except TimeoutError:
             message = f"the centre did not answer in {timeout_s:.3g} s"
             raise DeadlineExceeded(message, outcome=Outcome.UNKNOWN) from None
@@ -102,26 +85,21 @@ class CentreRoute(CentreOnly):
         if response.status != HTTPStatus.OK:
             raise _error_of(response, self._runtime.app.errors)
         try:
-            return method.result.encode(method.result.decode_json(response.body))
+            return result_of(method, response.body)
         except InvalidArgument as error:
             raise method.bad_result(error) from error
 
-    async def _post(self, method: MethodSpec, body: bytes, metadata: Metadata, timeout_s: float) -> Response:
+    async def _post(self, request: Request) -> Response:
         from .http import Gateways  # aiohttp takes long to load.
 
         link = self._edge.connection()
         if self._gateways is None:
             self._gateways = Gateways(self._runtime.config.of(EdgeSettings))
-        headers = (trace_in(metadata.context) or {}) | {
-            "content-type": "application/json",
-            "coterie-timeout": f"{max(1, int(1000 * min(timeout_s, link.max_timeout_s))) / 1000:.3f}",
-        }
-        key = metadata.idempotency_key
-        if key:
-            if not key.isascii():  # The header takes only ASCII.
-                key = hashlib.sha256(key.encode()).hexdigest()
-            headers["idempotency-key"] = f'"{key}"'
-        return await self._gateways.post(link, f"/{method.service}/{method.name}", body, headers, timeout_s)
+        timeout_s = max(
+            min(request.timeout_s, link.max_timeout_s), 0.001
+        )  # Release 0.3 refuses a longer one.
+        headers = {**request.headers, "coterie-timeout": f"{timeout_s:.3f}"}
+        return await self._gateways.post(link, request.path, request.body, headers, request.timeout_s)
 
     async def close(self) -> None:
         """Close the connections to the centre."""
@@ -129,39 +107,12 @@ class CentreRoute(CentreOnly):
             await self._gateways.close()
 
 
-def _as_json(method: MethodSpec, target: str, body: bytes) -> bytes:
-    """Convert a call's encoded arguments to a JSON object, omitting those that have their default value."""
-    values = method.decoder(target)(body)
-    codec = method.arguments_json
-    given = method.given(values)
-    everything = codec.encode_json(
-        codec.type(**{p.name: v for p, v in zip(method.parameters, values, strict=True)})
-    )
-    encoded = msgspec.json.decode(everything, type=dict[str, msgspec.Raw])
-    return msgspec.json.encode({name: value for name, value in encoded.items() if name in given})
-
-
 def _error_of(response: Response, errors: ErrorRegistry) -> Exception:
     """Convert an HTTP error response of the centre to the exception that a `Channel` would raise."""
-    try:
-        problem = msgspec.json.decode(response.body, type=_Problem)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    problem = read_problem(response.body)
+    if problem is None:
         message = f"the centre answered {response.status}, but that answer is not from a gateway"
         return Unavailable(message, hint="check any proxy in between", outcome=Outcome.UNKNOWN)
-    code = problem.code
-    message = problem.detail
-    with_fields = errors.from_json(code, bytes(problem.fields))
-    if with_fields is not None:
-        return errors.to_failure(with_fields)
-    declared = errors.declares(code)
-    if response.status == HTTPStatus.UNAUTHORIZED and not declared:
-        code = PermissionDenied.code
-    arguments = msgspec.msgpack.encode(((message,), {})) if declared else b""
-    failure = Failure(code, message, hint=problem.hint or "", outcome=problem.outcome, detail=arguments)
-    error = errors.from_failure(failure)
-    if not declared and isinstance(error, CoterieError):
-        error.retry_after_s = None
-        if response.retry_after.isdecimal():
-            error.retry_after_s = min(float(response.retry_after), 86400)
-        return errors.to_failure(error)
-    return failure
+    if response.status == HTTPStatus.UNAUTHORIZED and not errors.declares(problem.code):
+        problem = replace(problem, code=PermissionDenied.code)
+    return failure_of(problem, errors, response.retry_after)

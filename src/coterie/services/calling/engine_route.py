@@ -1,4 +1,4 @@
-"""Carries messages for actors through the engine, between processes that cannot connect to each other.
+"""Carries calls through the engine, between processes that cannot connect to each other.
 
 The receiver passes a message to the same handlers as the wire does, so permissions, traces and errors are the
 same on both routes. The inbox applies the payload codec, and cancels the handler if the sender gives up.
@@ -9,21 +9,20 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple, NoReturn, cast
 
 import msgspec
-from msgspec.structs import replace
 
 from coterie._core.cluster.members import Member
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.cluster.node_requests import NodeRequest
+from coterie._core.cluster.membership.membership import Membership
+from coterie._core.cluster.node_requests import PEER_SETTINGS_HINT, NodeRequest, is_reachable_peer
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.concurrency.stepping import within
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import Metadata
-from coterie._core.ports.wire import Failure
-from coterie.errors import DeadlineExceeded, Outcome, TooLarge, Unavailable
-from coterie.services import ServiceBlock
-
-from .records import Moved
+from coterie._core.ports.wire import Channel, Failure, Handlers
+from coterie.errors import DeadlineExceeded, Outcome, TooLarge, Unavailable, Unsupported
 
 __all__ = ["EngineRoute"]
 
@@ -54,7 +53,8 @@ class _Request:
     identity: str = ""
 
 
-_MESSAGE = NodeRequest[_Message, _Reply]("actor_message", has_payloads=True)
+_MESSAGE = NodeRequest[_Message, _Reply]("call", has_payloads=True)
+_SCHEME = "engine"
 _ENVELOPE_BYTES = 4096
 """Room for what the inbox and a payload codec add to a message or a reply."""
 
@@ -62,12 +62,24 @@ _ENVELOPE_BYTES = 4096
 class EngineRoute:
     """Sends messages through the engine and, on a node, receives them."""
 
-    def __init__(self, services: ServiceBlock) -> None:
-        self._services = services
-        self._runtime = services.runtime
-        self._membership = services.runtime.block(MembershipBlock).membership
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._membership = runtime.block(MembershipBlock).membership
         self._time = asyncio.get_running_loop().time
-        _MESSAGE.answer(self._runtime, self._receive)
+        runtime.channels.schemes[_SCHEME] = self._connect
+
+    def serve(self, handlers: Handlers) -> None:
+        """Pass the messages that this node receives to `handlers`."""
+        _MESSAGE.answer(self._runtime, partial(self._receive, handlers))
+
+    def address_of(self, member: Member) -> str:
+        """Return the address of a member if it is reachable, or else one that leads through the engine."""
+        if is_reachable_peer(self._runtime, member):
+            return member.address
+        return f"{_SCHEME}:{member.id}"
+
+    def _connect(self, address: str) -> Channel:
+        return cast("Channel", _EngineChannel(self, self._membership, address))
 
     async def request(
         self, owner: Member, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
@@ -91,14 +103,8 @@ class EngineRoute:
         while owner.id in self._membership.view.members:
             await self._membership.wait_changed()
 
-    async def _receive(self, message: _Message) -> _Reply:
-        dispatcher = self._services.dispatcher
-        if dispatcher is None:
-            return _failed(self._runtime.app.errors.to_failure(Moved("the node has not started yet")))
-        handlers = dispatcher.handlers()
-        # The inbox may deliver a message twice. So the actor must check whether it has already replied.
-        metadata = replace(message.metadata, retry=max(message.metadata.retry, 1))
-        request = _Request(message.target, message.body, self._time() + message.timeout_s, metadata)
+    async def _receive(self, handlers: Handlers, message: _Message) -> _Reply:
+        request = _Request(message.target, message.body, self._time() + message.timeout_s, message.metadata)
         try:
             body = await within(handlers.request(request), request.deadline, partial(_late, message.target))
             self._check_size(f"the reply of {_method_of(message.target)}", body, Outcome.UNKNOWN)
@@ -114,6 +120,52 @@ class EngineRoute:
                 hint="send a reference to the data, or connect the nodes as peers",
                 outcome=outcome,
             )
+
+
+class _EngineChannel:
+    """The part of a `Channel` that clients of services use."""
+
+    pending = 0
+
+    def __init__(self, route: EngineRoute, membership: Membership, address: str) -> None:
+        self._route = route
+        self._membership = membership
+        self._node = address.partition(":")[2]
+
+    async def request(
+        self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
+    ) -> bytes:
+        member = self._membership.view.members.get(self._node)
+        if member is None:
+            raise Unavailable("the node has left the cluster", outcome=Outcome.NOT_APPLIED)
+        return await self._route.request(member, target, bytes(body), timeout_s=timeout_s, metadata=metadata)
+
+    def stream(self, target: str, body: bytes, **_options: object) -> _NoStream:
+        return _NoStream(target)
+
+    async def close(self) -> None:
+        pass
+
+
+class _NoStream(NamedTuple):
+    """A stream that is refused at its first item, so that the client tries the other nodes."""
+
+    target: str
+
+    def __aiter__(self) -> _NoStream:
+        return self
+
+    async def __anext__(self) -> NoReturn:
+        raise Failure(
+            Unsupported.code,
+            f"the stream {_method_of(self.target)} needs a direct connection to a node",
+            hint=f"read it on a node or over HTTP; or connect the nodes: {PEER_SETTINGS_HINT}",
+            outcome=Outcome.NOT_APPLIED,
+            refused=True,
+        )
+
+    async def aclose(self) -> None:
+        pass
 
 
 def _method_of(target: str) -> str:

@@ -1,0 +1,60 @@
+"""The journal entry of a step that waits for a run of another app. An extension provides such steps."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ..codec import record_decoder
+from ..effects import StepRecord, read_record
+from .client import Runs
+from .state import RunRecord, encode
+from .writer import RunWriter
+
+__all__ = ["REMOTE_SUFFIX", "RemoteWait", "delete_wait", "describe_wait", "read_wait", "store_wait"]
+
+REMOTE_SUFFIX = "-remote/"
+"""The suffix of the entry's key. The slash excludes it from replay."""
+
+
+class RemoteWait(NamedTuple):
+    """Says that a step may have started a remote run. Times are in seconds since 1970."""
+
+    run: str
+    """Names the run and its app, for people."""
+    began: float
+    cancelled_at: float | None = None
+    state: str = ""
+    """Why the wait may take longer than expected, as a relative clause about the run."""
+
+
+_read = record_decoder(RemoteWait, "the wait for a remote run")
+
+
+async def read_wait(writer: RunWriter, step_key: str) -> RemoteWait | None:
+    """Return the entry of the step whose journal key is `step_key`, if it has one."""
+    entry = await writer.get(step_key + REMOTE_SUFFIX)
+    if entry is None:
+        return None
+    return _read(read_record(entry.value).detail)
+
+
+async def store_wait(writer: RunWriter, step_key: str, wait: RemoteWait) -> None:
+    """Store the entry of a step durably."""
+    put = await writer.journal.put(step_key + REMOTE_SUFFIX, StepRecord("remote run", detail=encode(wait)))
+    await writer.commit((put,))
+
+
+async def delete_wait(writer: RunWriter, step_key: str) -> None:
+    """Delete the entry of a step, because its run has certainly not started."""
+    await writer.delete([step_key + REMOTE_SUFFIX])
+
+
+async def describe_wait(runs: Runs, run: RunRecord, position: str) -> str | None:
+    """Return the remote run that the step at `position` waits for, with its state, if there is one."""
+    entry = await runs.store.get(
+        runs.keys.journal(run.path, run.progress.generation) + position + REMOTE_SUFFIX
+    )
+    if entry is None:
+        return None
+    wait = _read(read_record(entry.value).detail)
+    return ", ".join(filter(None, (wait.run, wait.state)))

@@ -1,0 +1,139 @@
+"""Sends requests to another app with aiohttp's client."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import math
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import aiohttp
+
+from coterie.errors import CoterieError, InvalidConfiguration, Unavailable
+
+from ..settings import ProviderSettings
+from .providers import TokenSource, variable_of
+from .transport import NotSent, Request, Response
+
+__all__ = ["HttpClient"]
+
+_CONNECT_S = 5.0
+_CONNECT_SHARE = 0.8
+"""The most of a request's time that connecting may take. A timeout before that is certainly not applied."""
+_IDLE_S = 4.0
+"""Shorter than the idle timeouts of uvicorn and of the gateway, so that the client closes first."""
+_MAX_CONNECTIONS = 1024
+_REQUESTS_PER_CONNECTION = 50
+"""A TCP load balancer chooses a replica only for a new connection, so connections must not last forever."""
+_LARGE_BYTES = 1024 * 1024
+"""A request body of this size or more is passed to aiohttp as a file, so that it is sent in parts."""
+
+
+class HttpClient:
+    """A `Transport` with a pool of connections. It verifies certificates, and follows no redirects.
+
+    No error of aiohttp becomes the cause of an error that this class raises, because some hold the headers.
+    """
+
+    def __init__(self, app: str, settings: ProviderSettings, tokens: TokenSource) -> None:
+        self.location: str = settings.url.rstrip("/")
+        self._app = app
+        self._tokens = tokens
+        self._requests = 0
+        tls = _tls_context(app, settings.ca_file)
+        self._pooled = _session(
+            aiohttp.TCPConnector(ssl=tls, limit=_MAX_CONNECTIONS, keepalive_timeout=_IDLE_S)
+        )
+        # A retry uses a new connection, so that a TCP load balancer can choose another replica.
+        self._unpooled = _session(aiohttp.TCPConnector(ssl=tls, limit=_MAX_CONNECTIONS, force_close=True))
+
+    @asynccontextmanager
+    async def post(self, request: Request) -> AsyncIterator[Response]:
+        time = asyncio.get_running_loop().time
+        deadline = time() + request.timeout_s
+        headers = await self._headers(request)
+        session = self._unpooled if request.is_retry else self._pooled
+        body = request.body if len(request.body) < _LARGE_BYTES else io.BytesIO(request.body)
+        try:
+            async with session.post(
+                self.location + request.path,
+                data=body,
+                headers=headers,
+                allow_redirects=False,
+                timeout=_timeout(deadline - time()),
+            ) as response:
+                retry_after = response.headers.get("retry-after", "")
+                yield Response(
+                    response.status, response.content_type, retry_after, response.content.iter_any()
+                )
+        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+            raise self._not_connected(error) from None
+        except TimeoutError:
+            raise TimeoutError from None
+        except (OSError, aiohttp.ClientError) as error:
+            message = f"the connection to the app {self._app!r} broke ({type(error).__name__})"
+            raise Unavailable(message) from None
+
+    async def _headers(self, request: Request) -> dict[str, str]:
+        headers = dict(request.headers)
+        token = await self._token(request.timeout_s)
+        if token:
+            headers["authorization"] = f"Bearer {token}"
+        self._requests += 1
+        if self._requests % _REQUESTS_PER_CONNECTION == 0:
+            headers["connection"] = "close"
+        return headers
+
+    async def _token(self, timeout_s: float) -> str:
+        try:
+            return await self._tokens.current(_CONNECT_SHARE * timeout_s)
+        except Exception as error:  # noqa: BLE001 - the identity provider may be down, so it is an outage
+            # The error of an OAuth client may quote its secret.
+            reason = str(error) if isinstance(error, CoterieError) else type(error).__name__
+            message = f"cannot get a token for the app {self._app!r}: {reason}"
+            raise NotSent(message, hint="check its token file, or the function in token=") from None
+
+    def _not_connected(self, error: aiohttp.ClientError) -> NotSent:
+        message = f"cannot connect to the app {self._app!r} at {self.location}"
+        if isinstance(error, aiohttp.ClientConnectorCertificateError):
+            return NotSent(
+                f"{message}: {error.certificate_error}",
+                hint=f"if a private CA signed its certificate, set {variable_of(self._app, 'ca_file')}",
+            )
+        reason = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else "timed out"
+        return NotSent(
+            f"{message}: {reason}", hint="check that the app is running, and that its URL is right"
+        )
+
+    async def close(self) -> None:
+        await self._pooled.close()
+        await self._unpooled.close()
+
+
+def _session(connector: aiohttp.TCPConnector) -> aiohttp.ClientSession:
+    return aiohttp.ClientSession(
+        connector=connector,
+        cookie_jar=aiohttp.DummyCookieJar(),
+        headers={"accept-encoding": "identity"},
+        auto_decompress=False,
+    )
+
+
+def _timeout(timeout_s: float) -> aiohttp.ClientTimeout:
+    timeout_s = max(timeout_s, 0.001)  # For aiohttp, 0 means no limit.
+    connect_s = min(_CONNECT_S, _CONNECT_SHARE * timeout_s)
+    return aiohttp.ClientTimeout(total=timeout_s, connect=connect_s, ceil_threshold=math.inf)
+
+
+def _tls_context(app: str, ca_file: str) -> ssl.SSLContext | bool:
+    """Return a context that trusts only `ca_file`, or True for aiohttp's, which trusts the system's CAs."""
+    if not ca_file:
+        return True
+    try:
+        return ssl.create_default_context(cafile=ca_file)
+    except OSError as error:
+        raise InvalidConfiguration(
+            f"cannot load the ca_file {ca_file} of the app {app!r}: {error}", hint="it must be a PEM file"
+        ) from None

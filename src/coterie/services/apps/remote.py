@@ -1,0 +1,269 @@
+"""`RemoteWorkflow`: a workflow or a task of another app, which this app can start and wait for."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from coterie._core.codec.annotations import signature_of
+from coterie._core.codec.values import Codec
+from coterie._core.concurrency.synchronous import Synchronous, counts_as_async
+from coterie._core.effects.outages import is_outage
+from coterie._core.effects.steps import recorded, within_scope
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.remote_methods import describe_with
+from coterie._core.replay.commands import Arguments, Coro
+from coterie._core.replay.definition import WorkflowDefinition
+from coterie._core.runs.causes import Cause
+from coterie._core.runs.exceptions import MustPark
+from coterie._core.runs.watching import in_time
+from coterie._core.tasks.running_step import RunningStep, StepKind
+from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, NotFound, RemoteError
+
+from .. import sync_types
+from .child import RemoteChild, poll_pause_s
+from .exported import ExportedRuns, RunReport
+from .messages import failure_of, read_problem
+from .route import explained
+
+__all__ = ["RemoteHandle", "RemoteWorkflow"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_log = logging.getLogger("coterie.workflows")
+
+
+class _Provided(NamedTuple, Generic[R]):
+    """How to reach a workflow of the app `provider`, and how to read what it sends."""
+
+    caller: Declarations
+    provider: str
+    definition: WorkflowDefinition[..., R]
+    runs: ExportedRuns[Any]
+    """The client of the provider's service."""
+
+    def describe(self, id_: str) -> str:
+        return f"the run {self.definition.name}/{id_} of the app {self.provider!r}"
+
+    def arguments(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        return self.definition.arguments.decode(self.definition.encode_call(args, kwargs))
+
+    def not_exported(self) -> NotFound:
+        return NotFound(
+            f"the app {self.provider!r} does not export a workflow or task {self.definition.name!r}",
+            hint="check the URL and the name; that app must declare it with @export_workflow",
+        )
+
+    def result(self, id_: str, text: str) -> R:
+        try:
+            return self.definition.result.decode_json(text, strict=False)
+        except InvalidArgument as error:
+            message = f"the result of {self.describe(id_)} is {error.message}"
+            raise RemoteError(message, hint="copy the signature from that app") from None
+
+    def error(self, id_: str, report: RunReport) -> Exception:
+        problem = read_problem(report.problem or "")
+        if problem is None:
+            return RemoteError(f"{self.describe(id_)} has failed")
+        errors = self.caller.errors
+        problem = explained(problem, self.provider, f"the run {self.definition.name}/{id_}", errors)
+        if problem.code == "internal":
+            detail = f"{self.describe(id_)} failed with an error that it does not declare"
+            problem = replace(problem, detail=detail, hint="that app's `coterie runs show` has the details")
+        return errors.from_failure(failure_of(problem, errors))
+
+
+class RemoteHandle(Synchronous, Generic[R]):
+    """A reference to a run of another app. Only the app that has started the run can use it."""
+
+    def __init__(self, provided: _Provided[R], id_: str) -> None:
+        self.id: str = id_
+        """The id of the run in the other app."""
+        self.presence = provided.caller.presence
+        self._provided = provided
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingRemoteHandle[R]: ...
+
+    def __repr__(self) -> str:
+        return f"<{self._provided.describe(self.id)}>"
+
+    async def result(self) -> R:
+        """Poll until the run has ended, and return its result.
+
+        Raises the run's error if both apps declare it, `Cancelled`, `TimedOut`, `NotFound` if there is no
+        such run, and otherwise `RemoteError`. The wait continues while the run is parked or the other app is
+        down, and ends only at the caller's deadline. The run then continues.
+        """
+        name = self._provided.describe(self.id)
+        report = await recorded(
+            f"result of {name}",
+            lambda: in_time(self._wait_for_end(), f"the deadline passed while waiting for {name}"),
+            RunReport,
+            answers=(DeadlineExceeded,),
+            is_final=lambda report: report.result is not None,
+        )
+        if report.result is None:
+            raise self._provided.error(self.id, report)
+        return self._provided.result(self.id, report.result)
+
+    async def status(self) -> str:
+        """Return the status of the run, such as `"running"`, `"parked"` or `"done"`. Raises `NotFound`."""
+        report = await recorded(f"status of {self._provided.describe(self.id)}", self._poll, RunReport)
+        return report.status
+
+    async def cancel(self) -> None:
+        """Cancel the run, as `Handle.cancel` does. Raises `Conflict` if it has reached its pivot."""
+        await self._provided.runs.cancel(self.id)
+
+    async def _poll(self) -> RunReport:
+        with within_scope(None):  # Only the last report belongs into the caller's journal.
+            report = await self._provided.runs.poll(self.id)
+        if report is None:
+            raise NotFound(f"{self._provided.describe(self.id)} does not exist, or is not this app's")
+        return report
+
+    async def _wait_for_end(self) -> RunReport:
+        time = asyncio.get_running_loop().time
+        began = time()
+        has_warned = False
+        while True:
+            try:
+                report = await self._poll()
+            except CoterieError as error:
+                if not is_outage(error):
+                    raise
+                if not has_warned:
+                    has_warned = True
+                    _log.warning("still waiting for %s: %s", self._provided.describe(self.id), error)
+            else:
+                if report.has_ended:
+                    return report
+            await asyncio.sleep(poll_pause_s(time() - began))
+
+
+class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
+    """A workflow or a task of another app. See `remote_workflow`."""
+
+    is_a_run = True
+
+    def __init__(
+        self,
+        function: Callable[P, Coro[R]],
+        caller: Declarations,
+        provider: str,
+        connect: Callable[[WorkflowDefinition[P, R]], ExportedRuns[Any]],
+    ) -> None:
+        definition = WorkflowDefinition(function.__name__, function)
+        self.name: str = definition.name
+        self.presence = caller.presence
+        self.__name__: str = function.__name__
+        self.__qualname__: str = f"{provider}.{function.__name__}"
+        self.__doc__ = function.__doc__
+        self.__signature__: inspect.Signature = signature_of(function)
+        self.__annotations__: dict[str, Any] = {"return": definition.result.type}
+        self._provided = _Provided(caller, provider, definition, connect(definition))
+
+    if TYPE_CHECKING:
+
+        @property
+        def sync(self) -> sync_types.BlockingRemoteWorkflow[P, R]: ...
+
+    def __repr__(self) -> str:
+        return f"<remote workflow {self.__qualname__}>"
+
+    @counts_as_async
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Coro[R]:
+        """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
+        return self._run(*args, **kwargs)
+
+    async def _run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        handle = await self.start(*args, **kwargs)
+        return await handle.result()
+
+    async def start(self, /, *args: P.args, **kwargs: P.kwargs) -> RemoteHandle[R]:
+        """Start a run, and return its handle. The run continues whatever becomes of the caller.
+
+        A task, a step or a handler starts the run once. Other code can use `idempotency_key` for that.
+        """
+        try:
+            return self.handle(await self._provided.runs.start(self._provided.arguments(args, kwargs)))
+        except NotFound:
+            raise self._provided.not_exported() from None
+
+    def handle(self, id: str) -> RemoteHandle[R]:  # noqa: A002
+        """Return the handle of a run that this app has started."""
+        return RemoteHandle(self._provided, id)
+
+    # The interface `StepKind`.
+
+    def remote_run(self, step_key: str) -> str:
+        return self._provided.describe(step_key)
+
+    async def attempt(self, step: RunningStep, given: Arguments) -> R:
+        try:
+            report = await self._child(step, given).run()
+        except NotFound:
+            raise self._provided.not_exported() from None
+        if report.result is None:
+            raise self._provided.error(step.step_key, report)
+        try:
+            return self._provided.result(step.step_key, report.result)
+        except RemoteError as error:  # The run has succeeded, so failing the step would undo it.
+            raise MustPark(f"{error}; {error.hint}, and retry this run") from None
+
+    async def settle(self, step: RunningStep, cause: Cause) -> bool:
+        step.detach()
+        try:
+            child = self._child(step, step.call.arguments)
+        except InvalidArgument:  # So nothing was sent.
+            return False
+        return await child.settle()
+
+    def _child(self, step: RunningStep, given: Arguments) -> RemoteChild:
+        arguments = self._provided.arguments(given.positional, given.keywords)
+        return RemoteChild(step, self._provided.runs, arguments, self.remote_run(step.step_key))
+
+
+class _HandleCodec(NamedTuple):
+    """Stores the result of a step that starts a remote run, as the id of that run."""
+
+    workflow: RemoteWorkflow[..., object]
+    type: object = RemoteHandle
+
+    def encode(self, handle: RemoteHandle[object]) -> bytes:
+        return msgspec.msgpack.encode(handle.id)
+
+    def decode(self, encoded: bytes) -> RemoteHandle[object]:
+        return self.workflow.handle(msgspec.msgpack.decode(encoded, type=str))
+
+
+class _AsStep(NamedTuple):
+    """Implements `RemoteMethod`, so that the methods of remote workflows and handles can be steps."""
+
+    name: str
+    result: Codec[Any]
+    leading: tuple[object, ...] = ()
+
+
+def _start_as_step(workflow: RemoteWorkflow[..., object]) -> _AsStep:
+    return _AsStep(f"start {workflow.__qualname__}", cast("Codec[Any]", _HandleCodec(workflow)))
+
+
+def _result_as_step(handle: RemoteHandle[object]) -> _AsStep:
+    provided = handle._provided  # noqa: SLF001 - hidden only from applications
+    name = f"result of {provided.provider}.{provided.definition.name}"
+    return _AsStep(name, provided.definition.result, (handle.id,))
+
+
+describe_with(RemoteWorkflow.start, _start_as_step)
+describe_with(RemoteHandle.result, _result_as_step)

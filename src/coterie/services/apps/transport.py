@@ -1,0 +1,62 @@
+"""What a route needs from an HTTP client. Tests and simulations replace the client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import NamedTuple, Protocol
+
+from coterie.errors import Outcome, PermissionDenied, Unavailable
+
+__all__ = ["NotSent", "Request", "Response", "TokenRefused", "Transport"]
+
+
+class NotSent(Unavailable):
+    """The request has not left this process, so not even a proxy can have delivered it."""
+
+    default_outcome = Outcome.NOT_APPLIED
+
+
+class TokenRefused(PermissionDenied):
+    """Another app has refused this app's token. Only an operator can fix that, so durable work is parked."""
+
+
+class Request(NamedTuple):
+    """A POST request. `path` is relative to the provider's URL."""
+
+    path: str
+    headers: Mapping[str, str]
+    body: bytes
+    timeout_s: float
+    """The time limit of the whole exchange, including the body of the response."""
+    is_retry: bool = False
+
+
+class Response(NamedTuple):
+    """A response from the provider's gateway, or from a proxy in front of it."""
+
+    status: int
+    content_type: str
+    """The media type, without parameters."""
+    retry_after: str
+    chunks: AsyncIterator[bytes]
+
+
+class Transport(Protocol):
+    """Sends requests to one provider, with this app's credentials."""
+
+    @property
+    def location(self) -> str:
+        """Where the requests go, for messages. It contains no credentials."""
+        ...
+
+    def post(self, request: Request) -> AbstractAsyncContextManager[Response]:
+        """Send a request. Leaving the block before the end of the response cancels the request.
+
+        Raises `NotSent`, `TimeoutError`, or `Unavailable` with an unknown outcome.
+        """
+        ...
+
+    async def close(self) -> None:
+        """Close all connections. Idempotent."""
+        ...

@@ -1,0 +1,20 @@
+"""A balancer for tests that must know exactly which node gets a call."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import count
+
+from coterie.services.resilience import BalancerTarget, Loads
+
+
+class RoundRobin:
+    """Chooses the targets in turn, whatever their load."""
+
+    def __init__(self) -> None:
+        self._turns = count()
+
+    def choose(
+        self, targets: Sequence[BalancerTarget], loads: Loads, *, now: float, chance: float, key: str | None
+    ) -> BalancerTarget:
+        return targets[next(self._turns) % len(targets)]
