@@ -14,6 +14,7 @@ from coterie._core.runs.encoding import decode_run
 from coterie._core.runs.journal import START_SUFFIX, StepDetail, read_detail, read_journal
 from coterie._core.runs.keys import RunKeys
 from coterie._core.runs.payloads import is_verbatim
+from coterie._core.runs.remote_waits import REMOTE_SUFFIX
 from coterie._core.schedules import TickStatus
 from coterie._core.schedules.policy import read_record
 from coterie._core.storage.names import unquoted
@@ -23,6 +24,12 @@ from coterie.testing.simulation.program.recording.history import SimulationHisto
 __all__ = ["Journal", "RunRecords", "Schedules"]
 
 _RUN_RECORD_KEY = re.compile(r"/run/[^~][^/]*/[^/]+/$")
+
+
+def _is_rewritten(key: str) -> bool:
+    """Return whether a key in a journal holds some state of the execution, and not a step."""
+    name = key.rpartition("/")[2]
+    return name.startswith((TRIES, PARKED, BATCH)) or "/delays/" in key or key.endswith(REMOTE_SUFFIX)
 
 
 class Journal(MemoryWatch):
@@ -39,8 +46,8 @@ class Journal(MemoryWatch):
         for change in batch.changes:
             if change.value is None:
                 self._committed.discard(change.key)
-            elif change.key.rpartition("/")[2].startswith((TRIES, PARKED, BATCH)) or "/delays/" in change.key:
-                continue  # These are no steps, and are rewritten.
+            elif _is_rewritten(change.key):
+                continue
             elif change.key in self._committed:
                 execution, _, step = change.key[len(self.prefix) :].rpartition("/")
                 self._history.repeated_steps.append(f"step {step.lstrip('0')} of {execution}")

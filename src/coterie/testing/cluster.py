@@ -1,4 +1,4 @@
-"""A test cluster that runs several nodes of an app in one process."""
+"""A test cluster that runs the nodes of one or several apps in one process."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from coterie._core.sql.block import TablesBlock
 from coterie._core.storage.reading import read_all
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie._core.tasks.workflow import Workflow
-from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
+from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotRunning, Outcome, Unavailable
 
 from . import sync_types
-from .extensions import settings_for
+from .extensions import check_distinct, gateways_for, settings_for
 from .memory.network import MemoryNetwork
 
 __all__ = ["Cluster"]
@@ -77,6 +77,10 @@ async def _arguments_of_runs(task: Workflow[..., Any]) -> list[dict[str, object]
     return found
 
 
+def _names_of(nodes: list[Node]) -> list[str]:
+    return [node.name for node in nodes]
+
+
 class Cluster:
     """Runs `nodes` nodes of `app` in this process. The app's handles work inside the `async with` block.
 
@@ -88,6 +92,10 @@ class Cluster:
     machines, except for a node's calls to services that it hosts itself. The handles act on the first node
     that is still running, including in the endpoints of a web application that uses `app.asgi().middleware`.
 
+    Each of the `others` gets its own nodes and its own engine, and the apps call each other whatever their
+    URLs are. An app with access rules sees its callers as `app:NAME`. To fake an app, pass a small one with
+    the same name. `of` and `on` reach the other apps, and `network.cut("web", "billing")` separates two.
+
     `engine` is the URL of the shared engine, or `"sqlite"` for a database in a temporary folder. The default
     is the memory engine, or SQLite if the app requires durable writes.
 
@@ -98,13 +106,15 @@ class Cluster:
     def __init__(
         self,
         app: App,
-        *,
+        /,
+        *others: App,
         nodes: int = 3,
         lease_s: float = 1.0,
         engine: str | None = None,
         edge_maps: str = "",
         workers: int | None = None,
     ) -> None:
+        check_distinct((app, *others))
         self.app = app
         self.nodes: list[Node] = []
         self.network: MemoryNetwork = MemoryNetwork()
@@ -127,19 +137,33 @@ class Cluster:
         self._resources: AsyncExitStack = AsyncExitStack()
         self._call: Call = Call("cluster", Bindings())
         """The call context inside the `async with` block. `_use_first_node` points it at a live node."""
+        self._others = [
+            Cluster(each, nodes=nodes, lease_s=lease_s, engine=engine, workers=workers) for each in others
+        ]
+        self._by_app: dict[str, Cluster] = {each.app.name: each for each in (self, *self._others)}
+        """The clusters of all apps in the test, by the name of the app."""
+        for other in self._others:
+            other.network = self.network
+            other._by_app = self._by_app  # noqa: SLF001 - another object of this class
 
     async def __aenter__(self) -> Self:
+        await self._open()
+        self._token = CURRENT.set(self._call)
+        return self
+
+    async def _open(self) -> None:
         self.app.presence.tested.append(self._call)
         self._resources.callback(self.app.presence.tested.remove, self._call)
         try:
+            for other in self._others:
+                await other._open()  # noqa: SLF001
+                self._resources.push_async_callback(other._close)  # noqa: SLF001
             await self._open_engine()
             for _ in range(self._count):
                 await self.add()
         except BaseException:
             await self._close()
             raise
-        self._token = CURRENT.set(self._call)
-        return self
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
@@ -155,8 +179,17 @@ class Cluster:
         """
         return on_own_loop(self, self.app.presence)
 
+    def of(self, app: App) -> Cluster:
+        """Return the cluster of one of the test's apps, with which to kill, add or inspect its nodes."""
+        found = self._by_app.get(app.name)
+        if found is None or found.app is not app:
+            raise InvalidConfiguration(
+                f"the app {app.name!r} is not in this cluster", hint="pass it to Cluster"
+            )
+        return found
+
     async def run_until_idle(self, timeout_s: float = 30.0) -> None:
-        """Wait until no run is in progress or due, and all events and outbox rows have been processed.
+        """Wait until no app has a run that is in progress or due, or an unprocessed event or outbox row.
 
         Runs that have finished, are parked, or are waiting for a signal or a later time do not count. After
         `timeout_s`, raises `DeadlineExceeded` with a list of the remaining work. Note that a failing task is
@@ -165,8 +198,11 @@ class Cluster:
         until = self._clock.monotonic() + timeout_s
         quiet = 0
         while quiet < 2:  # Require two idle checks, because work may move between blocks during a check.
-            with self.on(self.nodes[0]):
-                left = await self._unfinished(Block)
+            left: list[str] = []
+            for cluster in self._by_app.values():
+                if cluster.nodes:
+                    with self.on(cluster.nodes[0]):
+                        left += await cluster._unfinished(Block)  # noqa: SLF001 - another object of this class
             if left and self._clock.monotonic() > until:
                 raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
             quiet = 0 if left else quiet + 1
@@ -219,7 +255,7 @@ class Cluster:
                 stack.push_async_callback(node.close)
             self.nodes.clear()
 
-    async def add(self, *, zone: str = "", weight: float | None = None, queues: str = "") -> Node:
+    async def add(self, *, zone: str = "", queues: str = "") -> Node:
         """Start one more node and return it. The parameters are the node settings of the same names."""
         self._started += 1
         name = f"{self.app.name}-{self._started}"
@@ -227,7 +263,7 @@ class Cluster:
         if self._works_offline:  # Each node has a disk of its own.
             data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
         http = "127.0.0.1:0" if self._edge_maps else "off"
-        extensions = settings_for(self.app, weight=weight, edge_maps=self._edge_maps)
+        extensions = settings_for(self.app, edge_maps=self._edge_maps)
         config = NodeConfig(name=name, zone=zone, queues=queues, data=data, http=http)
         return await self._start(replace(config, workers=self._workers, extensions=extensions))
 
@@ -262,9 +298,15 @@ class Cluster:
 
     @staticmethod
     @contextmanager
-    def on(node: Node) -> Generator[None, None, None]:
-        """Make the app's handles act on `node` inside the `with` block."""
-        token = CURRENT.set(node.call)
+    def on(node: Node | App) -> Generator[None, None, None]:
+        """Make handles act on `node` inside the `with` block. An app stands for its first running node."""
+        if isinstance(node, Node):
+            call = node.call
+        elif node.presence.tested:
+            call = node.presence.tested[-1]
+        else:
+            raise NotRunning(f"no cluster runs the app {node.name!r}", hint="pass it to Cluster")
+        token = CURRENT.set(call)
         try:
             yield
         finally:
@@ -292,12 +334,12 @@ class Cluster:
             entropy=self._entropy,
             store=self._store_of(name, store),
             log=log,
-            wire=self.network.wire(name),
+            wire=self.network.wire(name, self.app.name),
             engines=(self._engine,),
             is_for_tests=True,
         )
         config = replace(config, listen="memory:0", lease_s=self._lease_s)
-        node = Node(self.app, config, ports=ports)
+        node = Node(self.app, config, ports=ports, blocks=self._gateway_blocks())
         # Save the context, because `Node.start` makes its node the current one.
         token = CURRENT.set(self._call)
         try:
@@ -310,6 +352,13 @@ class Cluster:
         self.nodes.append(node)
         self._use_first_node()
         return node
+
+    def _gateway_blocks(self) -> list[type[Block]]:
+        """Return the blocks that connect a node to the other apps of the test."""
+        clusters = self._by_app
+        nodes = {name: partial(_names_of, cluster.nodes) for name, cluster in clusters.items()}
+        modules = gateways_for([each.app for each in clusters.values()])
+        return [module.gateway_block("memory:{}/gateway".format, nodes) for module in modules]
 
     def _store_of(self, name: str, store: Store) -> Store:
         """Return the Store that the node called `name` uses."""

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, overload
 
@@ -15,9 +16,12 @@ import msgspec
 
 from coterie import App
 from coterie._core.codec.annotations import signature_of
+from coterie._core.ports.context import CURRENT, Call, current
 from coterie._core.ranges import Range
 from coterie._ops.http.request import ASGIApp
 from coterie.errors import InvalidConfiguration, NotRunning
+
+from .extensions import check_distinct
 
 __all__ = ["OutsideSystem", "Promise", "Simulation", "SimulationDeclarations", "Workload"]
 
@@ -79,6 +83,8 @@ class SimulationDeclarations:
         self.expected_errors: list[type[Exception]] = []
         self.schema: Callable[[str], object] | None = None
         """The function declared with `simulated_database`."""
+        self.other_apps: dict[str, App] = {}
+        """The apps that are simulated together with this one, by name."""
 
 
 class Simulation:
@@ -92,10 +98,31 @@ class Simulation:
     A promise is a condition that must hold; see `always` and `eventually`. The declarations belong to the
     app, so each module of an application may create its own `Simulation(app)`. They have no effect outside
     the simulator.
+
+    Each of the `others` is simulated too, with its own nodes, engine and database, and faults also hit the
+    calls between the apps. Workloads and promises run on clients of `app`. Of the others' own declarations,
+    only `simulated_database`, `expected_error` and `outside` apply.
     """
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: App, /, *others: App) -> None:
+        check_distinct((app, *others))
         self._declared = app.state(SimulationDeclarations)
+        self._declared.other_apps.update({other.name: other for other in others})
+
+    @contextmanager
+    def on(self, app: App) -> Generator[None, None, None]:
+        """In a promise, make the handles of another simulated app work inside the `with` block."""
+        call = current().bindings.get((Call, app.name))
+        if call is None:
+            raise NotRunning(
+                f"only a promise can use the handles of the app {app.name!r}, and only if it is simulated",
+                hint="pass it to Simulation(app, ...); a workload reaches it through a client",
+            )
+        token = CURRENT.set(call)
+        try:
+            yield
+        finally:
+            CURRENT.reset(token)
 
     def simulated_database(self, function: S) -> S:
         """Declare the function that creates the application's tables and initial rows for `coterie sim`.

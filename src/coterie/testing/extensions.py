@@ -6,16 +6,18 @@ own package `extensions`. That module is imported only for an app that uses the 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import fields
 from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
+from typing import cast
 
 from coterie._core.kernel.settings.config import Settings
 from coterie._core.node import App
 from coterie.errors import InvalidConfiguration
 
-__all__ = ["modules_for", "settings_for"]
+__all__ = ["check_distinct", "gateways_for", "modules_for", "settings_for"]
 
 
 def modules_for(package: str, *apps: App) -> list[ModuleType]:
@@ -23,6 +25,25 @@ def modules_for(package: str, *apps: App) -> list[ModuleType]:
     paths = (extension.__module__.split(".") for app in apps for extension in app.extensions)
     names = sorted({f"{package}.{path[1]}" for path in paths if path[0] == "coterie"})
     return [import_module(name) for name in names if find_spec(name)]
+
+
+def gateways_for(apps: Sequence[App]) -> list[ModuleType]:
+    """Return the modules whose `gateway_block` lets `apps` call each other. A single app needs none."""
+    if len(apps) == 1:
+        return []
+    return modules_for(f"{__package__}.gateways", *apps)
+
+
+def check_distinct(apps: Sequence[App]) -> None:
+    """Raise `InvalidConfiguration` unless the apps of one test are apps with different names."""
+    for index, app in enumerate(apps):
+        if not isinstance(cast("object", app), App):
+            raise InvalidConfiguration(f"expected an App, got {app!r}", hint="pass options by keyword")
+        if any(other.name == app.name for other in apps[:index]):
+            raise InvalidConfiguration(
+                f"two apps of the test have the name {app.name!r}",
+                hint="pass either the real app or its fake",
+            )
 
 
 def settings_for(app: App, **values: object) -> tuple[Settings, ...]:

@@ -19,7 +19,7 @@ from .cluster import Cluster
 __all__ = ["cluster_fixture"]
 
 
-def cluster_fixture(app: App, *, nodes: int = 1, anyio: bool = False, **options: Any) -> Any:
+def cluster_fixture(app: App, /, *others: App, nodes: int = 1, anyio: bool = False, **options: Any) -> Any:
     """Return a pytest fixture that runs a new, empty `Cluster` of `app` for each test.
 
         cluster = cluster_fixture(app)               # in conftest.py
@@ -31,18 +31,19 @@ def cluster_fixture(app: App, *, nodes: int = 1, anyio: bool = False, **options:
             shop.sync.buy(order)
             cluster.run_until_idle()
 
-    `options` are passed to `Cluster`. For a plain `def` test, the nodes run in the background, and the
-    cluster's methods block. An `async` test needs pytest-asyncio or, with `anyio=True`, anyio's plugin.
+    `others` and `options` are passed to `Cluster`. For a plain `def` test, the nodes run in the background,
+    and the cluster's methods block. An `async` test needs pytest-asyncio or, with `anyio=True`, anyio's
+    plugin.
     """
 
     def in_the_background(request: Any) -> Generator[Any, None, None]:
         if inspect.iscoroutinefunction(request.function):
             raise InvalidConfiguration("an `async` test needs pytest-asyncio, or cluster_fixture(anyio=True)")
-        with Cluster(app, nodes=nodes, **options).sync as running:
+        with Cluster(app, *others, nodes=nodes, **options).sync as running:
             yield running
 
     async def cluster(request: Any) -> AsyncGenerator[Any, None]:
-        new = Cluster(app, nodes=nodes, **options)
+        new = Cluster(app, *others, nodes=nodes, **options)
         if inspect.iscoroutinefunction(request.function):
             async with new:
                 yield new

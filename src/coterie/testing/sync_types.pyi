@@ -3,7 +3,7 @@
 from contextlib import AbstractContextManager
 from typing import Any, Self
 
-from coterie import Node, Workflow
+from coterie import App, Node, Workflow
 
 class _Form:
     @property
@@ -12,19 +12,21 @@ class _Form:
 class BlockingCluster(_Form):
     @property
     def nodes(self) -> list[Node]: ...
+    def of(self, app: App) -> BlockingCluster:
+        """Return the cluster of one of the test's apps, with which to kill, add or inspect its nodes."""
     def run_until_idle(self, timeout_s: float = 30.0) -> None:
-        """Wait until no run is in progress or due, and all events and outbox rows have been processed."""
+        """Wait until no app has a run that is in progress or due, or an unprocessed event or outbox row."""
     def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
         """Return the arguments of each run of a task or workflow, as dicts by parameter name, oldest first."""
-    def add(self, *, zone: str = "", weight: float | None = None, queues: str = "") -> Node:
+    def add(self, *, zone: str = "", queues: str = "") -> Node:
         """Start one more node and return it. The parameters are the node settings of the same names."""
     def restart(self, node: Node) -> Node:
         """Restart a killed or stopped node with the same name and disk. Return the new `Node`."""
     def add_edge(self, name: str, sync: str) -> Node:
         """Start an edge node that syncs `sync`, such as `"hours=hall-7/"`."""
     @staticmethod
-    def on(node: Node) -> AbstractContextManager[None]:
-        """Make the app's handles act on `node` inside the `with` block."""
+    def on(node: Node | App) -> AbstractContextManager[None]:
+        """Make handles act on `node` inside the `with` block. An app stands for its first running node."""
     def stop(self, index: int) -> Node:
         """Stop a node as SIGTERM would: it drains and leaves the cluster."""
     def kill(self, index: int) -> Node:

@@ -23,7 +23,7 @@ from ..simulation import Edits
 from ..simulation.host import django_project
 from ..simulation.program import Campaign, Trial, importable
 from ..simulation.program.faults.aimed import FAULTS
-from ..simulation.program.stage import plugins_for
+from ..simulation.program.stage import plugins_for, trials_of
 from ..simulation.standin import Weakness
 from ..simulation.universes.forks import run_sealed
 from .check import old_program
@@ -75,14 +75,16 @@ def command(
     and shown, and its seed reproduces it on any machine. Exits with 1 if a universe failed. Exits with 3 if a
     universe was inconclusive, no run of a workload succeeded, or a @sim.sometimes was never true.
 
-    With --from, the nodes start on an old version. They are upgraded one by one, and some are rolled back,
-    while clients of both versions are running.
+    With `Simulation(app, other, ...)`, each of the apps gets its own nodes, engine and database.
+
+    With --from, the nodes of the first app start on an old version. They are upgraded one by one, and some
+    are rolled back, while clients of both versions are running.
 
     Options:
         --universes: The maximum number of universes to run. The first failure stops the search.
         --jobs: How many universes run in parallel; by default one per CPU.
         --seed: The seed of the first universe.
-        --nodes: Nodes in each universe.
+        --nodes: Nodes of each app in each universe.
         --edges: Edge nodes, which run the schedules.
         --sync MAP=PREFIX: What each edge syncs; {name} stands for the edge's name. Repeatable.
         --faults CLASS,...: Only these classes of faults (or none); by default each universe picks some.
@@ -145,7 +147,8 @@ def _check(trial: Trial) -> tuple[str, str]:
     if bool(trial.sync.strip(", ")) != bool(trial.edges):
         raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
     found = importable(trial.app)
-    plugins_for(trial, app)
+    for its_trial, each in trials_of(trial, app):
+        plugins_for(its_trial, each)
     return found
 
 

@@ -236,12 +236,16 @@ class Switchboard:
     def release(self, address: str) -> None:
         self._listeners.pop(address, None)
 
+    def is_cut(self, a: str, b: str) -> bool:
+        """Return whether the link between two nodes is broken."""
+        return frozenset((a, b)) in self._cuts
+
     def reach(self, node: str, address: str) -> MemoryListener:
         """Return the listener at `address`. Raises `Unavailable` if `node` cannot reach it."""
         listener = self._listeners.get(address)
         if listener is None:
             raise Unavailable(f"nobody listens at {address}", outcome=Outcome.NOT_APPLIED)
-        if frozenset((node, listener.node)) in self._cuts:
+        if self.is_cut(node, listener.node):
             raise Unavailable(
                 f"the link between {node} and {listener.node} is cut", outcome=Outcome.NOT_APPLIED
             )

@@ -8,7 +8,8 @@
         await shop.buy(order)
 
 The app is given as an `App`, which all hosts then share, or as `module:attribute`, of which each
-host executes its own copy, except in a Django project.
+host executes its own copy, except in a Django project. `module:attribute#NAME` is one of the other apps
+in that app's `Simulation`.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from coterie._core.ports.wire import NoWire
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import CoterieError, InvalidArgument, Unsupported
 
+from ..declarations import SimulationDeclarations
 from ..extensions import settings_for
 from .host.process import Process
 from .network.loop import SimulationLoop
@@ -103,7 +105,10 @@ def load_app(engine: StandIn, app: App | str) -> App:
     process = engine.world.loop.environment
     if not isinstance(process, Process):
         raise InvalidArgument("an app is loaded by code that runs on a host")
-    found: App = engine.world.modules.find(process.host, app if ":" in app else f"{app}:app")
+    target, _, other = app.partition("#")
+    found: App = engine.world.modules.find(process.host, target if ":" in target else f"{target}:app")
+    if other:
+        found = found.state(SimulationDeclarations).other_apps[other]
     return _without_brokers(found)
 
 

@@ -9,10 +9,10 @@ from types import MethodType
 from coterie._core.codec import fields_of
 from coterie._core.node import App
 from coterie.services import Policy
+from coterie.services.apps.exported import ExportedRuns
 from coterie.services.calling.clients import ClientSpec, called_by
 from coterie.services.calling.fallbacks import has_fallback
 from coterie.services.catalog import services_of
-from coterie.services.contracts import Export
 from coterie.services.methods import method_of
 from coterie.services.policies import policy_of
 from coterie.services.spec import MethodSpec, ParameterSpec
@@ -30,6 +30,8 @@ class _Services(Support):
     def parts(self, program: ReviewedProgram) -> Iterator[DeclaredPart]:
         catalog = services_of(program.app)
         for service in catalog.services.values():
+            if issubclass(service.cls, ExportedRuns):  # Its methods are not the application's code.
+                continue
             actor = program.actors.get(service.name)
             instance = SelfPlaceholder((actor or service).cls)
             for name, method in service.methods.items():
@@ -52,10 +54,12 @@ class _Services(Support):
             method = called.spec
             tuned = called.client if isinstance(called.client, ClientSpec) else None
             own = tuned.policy if tuned else None
-            policy = policy_of(catalog.clients[method.service], method, client=own, app=catalog.policy)
+            spec = tuned.service if tuned else catalog.clients[method.service]
+            policy = policy_of(spec, method, client=own, app=catalog.policy)
         else:  # A stream, or a call by a quorum, is known by the method that its function wraps.
             wrapped = inspect.unwrap(target.__func__)
-            services = (each for each in catalog.clients.values() if target.__name__ in each.methods)
+            known = (*catalog.clients.values(), *(each.service for each in catalog.tuned))
+            services = (each for each in known if target.__name__ in each.methods)
             service = next((s for s in services if method_of(s.cls, target.__name__) is wrapped), None)
             if service is None:
                 return None
@@ -76,7 +80,7 @@ class _Services(Support):
         return multiplied_retries(program)
 
     def changes(self, old: App, new: App) -> Iterable[DeclarationChange]:
-        return [*_services(old, new), *_exports(old, new)]
+        return _services(old, new)
 
 
 def _services(old: App, new: App) -> Iterator[DeclarationChange]:
@@ -91,14 +95,6 @@ def _services(old: App, new: App) -> Iterator[DeclarationChange]:
         )
     for name in before.keys() & after.keys():
         yield from _method(before[name], after[name])
-
-
-def _exports(old: App, new: App) -> Iterator[DeclarationChange]:
-    for name, export in old.declared(Export).items():
-        for version in export.versions:
-            if not new.declared(Export).get(name, Export(name, ())).satisfies(version):
-                reason = "other apps may still ask for it: export it until all of them have moved on"
-                yield DeclarationChange(Compatibility.TWO_STEPS, f"the export {name} {version}", reason)
 
 
 def _methods(app: App) -> dict[str, MethodSpec]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import NoReturn
 
@@ -20,12 +21,14 @@ from .backend import ServerProcess
 from .dialect import with_own_timeouts
 from .locks import LockWaits
 from .messages import read_greeting
-from .server import PostgresServer
+from .server import PostgresServer, database_of
 from .session import SessionContext, SimulatedSession
 
-__all__ = ["ADDRESS", "HOST", "URL", "SimulatedDatabase"]
+__all__ = ["ADDRESS", "HOST", "SETUP_HOST", "URL", "SimulatedDatabase"]
 
 HOST = "db"
+SETUP_HOST = "setup"
+"""The host on which the first app creates its tables."""
 ADDRESS = (HOST, 5432)
 URL = f"postgresql://postgres@{HOST}/postgres"
 _KEEPALIVE_S = 10.0
@@ -33,10 +36,19 @@ _KEEPALIVE_S = 10.0
 
 
 class SimulatedDatabase:
-    """The PostgreSQL proxy of one simulation. It serves a single database, under any one name."""
+    """The PostgreSQL proxy of one simulation. It serves each app a database, under any one name.
+
+    `apps` has the name of the app for each host of a further app. All other hosts belong to the first app,
+    which has the name "" here.
+    """
 
     def __init__(
-        self, world: World, server: PostgresServer, injector: FaultInjector, writes: RecentWrites
+        self,
+        world: World,
+        server: PostgresServer,
+        injector: FaultInjector,
+        writes: RecentWrites,
+        apps: Mapping[str, str],
     ) -> None:
         self.world = world
         self.server = server
@@ -47,7 +59,9 @@ class SimulatedDatabase:
         self._numbers = itertools.count(1)
         self._idle_backends: dict[object, list[ServerProcess]] = {}
         """Idle backends by connection parameters. They are slow to start, and Django connects often."""
-        self._name = b""
+        self._apps = apps
+        self.names: dict[str, bytes] = {}
+        """The database name with which each app connects."""
         self._roles = server.monitor.run_sql("SELECT rolname FROM pg_roles WHERE rolcanlogin")
 
     @property
@@ -96,8 +110,8 @@ class SimulatedDatabase:
     async def _hold_session(
         self, given: dict[bytes, bytes], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        parameters = self._parameters(given)
         peer = writer.get_extra_info("peername")
+        parameters = self._parameters(given, self.world.network.name_of(peer[0]))
         spare = self._idle_backends.setdefault(tuple(parameters.items()), [])
         backend = spare.pop() if spare else ServerProcess(self.server.folder, parameters)
         session = SimulatedSession(
@@ -118,14 +132,24 @@ class SimulatedDatabase:
                 backend.close()
             self._context.locks.wake_unblocked()
 
-    def _parameters(self, given: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    def _app_of(self, host: str, name: bytes) -> str:
+        """Return the app whose database a host means by `name`. A promise may read those of all apps."""
+        app = self._apps.get(host, "")
+        if name == b"postgres" or self.names.get(app) == name:
+            return app
+        owners = [other for other, its_name in self.names.items() if its_name == name]
+        if owners and not app and host != SETUP_HOST:
+            return owners[0]
+        if app in self.names:
+            hint = f"each app has only one, and this one has {self.names[app].decode()!r}: use schemas"
+            raise Refused(f"the second database {name.decode()!r}", hint=hint)
+        self.names[app] = name
+        return app
+
+    def _parameters(self, given: dict[bytes, bytes], host: str) -> dict[bytes, bytes]:
         """Rewrite a client's startup parameters for the real server. Unknown users become the superuser."""
-        name = given.pop(b"database", b"postgres")
-        if name != b"postgres":
-            if self._name not in {b"", name}:
-                hint = f"there is only one, {self._name.decode()!r}: use schemas"
-                raise Refused(f"the second database {name.decode()!r}", hint=hint)
-            self._name = name
+        app = self._app_of(host, given.pop(b"database", b"postgres"))
+        given[b"database"] = database_of(app).encode()
         if given.get(b"user", b"").decode() not in self._roles:
             given.pop(b"user", None)
         return with_own_timeouts(given)

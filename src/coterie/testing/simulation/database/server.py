@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from ...postgres.folder import Folder, is_ready, tail
@@ -16,7 +17,7 @@ from ..host.patches import outside
 from .backend import SERVER_TIMEOUT_S, ServerProcess
 from .dialect import SETUP, TIMEOUTS
 
-__all__ = ["DatabaseTemplate", "PostgresServer"]
+__all__ = ["DatabaseTemplate", "PostgresServer", "database_of"]
 
 _SETTINGS = {
     "listen_addresses": "",
@@ -36,6 +37,11 @@ _SETTINGS = {
 }
 
 
+def database_of(app: str) -> str:
+    """Return the real name of the database of a further app, or of the first app if `app` is empty."""
+    return f"of {app[:60]}" if app else "postgres"
+
+
 class DatabaseTemplate(Folder):
     """The data directory that each simulation copies. It exists as long as this process and its forks."""
 
@@ -46,9 +52,14 @@ class DatabaseTemplate(Folder):
 
 
 class PostgresServer:
-    """A PostgreSQL server on a copy of `template` or, with `in_place`, on the empty template itself."""
+    """A PostgreSQL server on a copy of `template` or, with `in_place`, on the empty template itself.
 
-    def __init__(self, template: DatabaseTemplate, *, in_place: bool = False) -> None:
+    The first app uses the database `postgres`, and each of `other_apps` the one that `database_of` names.
+    """
+
+    def __init__(
+        self, template: DatabaseTemplate, other_apps: Sequence[str], *, in_place: bool = False
+    ) -> None:
         self._last_line = b"\n" if in_place else b""
         with outside():
             self.folder: Path = template.data if in_place else template.path / str(os.getpid())
@@ -58,6 +69,8 @@ class PostgresServer:
         if in_place:
             for sql in (SETUP, "DROP DATABASE template0", "DROP DATABASE template1"):
                 self.monitor.run_sql(sql)
+            for app in other_apps:
+                self.monitor.run_sql(f'CREATE DATABASE "{database_of(app)}" TEMPLATE postgres')
 
     def _connect(self) -> ServerProcess:
         end_s = time.monotonic() + SERVER_TIMEOUT_S

@@ -178,6 +178,13 @@ class SqliteFiles:
         finally:
             connection.close()
 
+    def reset_default(self) -> None:
+        """Begin a new, empty default database. The files that were copied from the old one stay."""
+        if _DEFAULT in self._paths:
+            self._close(lambda _: True)
+            with outside():
+                self._paths[_DEFAULT].write_bytes(b"")
+
     def contents(self) -> dict[str, bytes]:
         """Close all connections and return each file's committed bytes, as a template for later runs."""
         self._close(lambda _: True)

@@ -58,8 +58,9 @@ def outside_systems(stage: Stage) -> Generator[None, None, None]:
     """Within the block, let HTTP clients reach the fake services, and refuse all unknown addresses."""
     stage.world.network.on_unknown = _refuse_address
     with closing(Patches()) as patches:
-        if stage.declared.stand_ins:
-            patched_tls.patch(patches, stage.declared.stand_ins)
+        names = {name for each in stage.apps for name in each.declared.stand_ins}
+        if names:
+            patched_tls.patch(patches, names)
         for httpx in filter(None, map(sys.modules.get, ("httpx", "httpx2"))):
             fakes = _MockTransportFaults(stage, httpx)
             answers = {"handle_request": fakes.answer, "handle_async_request": fakes.answer_async}
@@ -80,6 +81,8 @@ async def start_outside(stage: Stage) -> list[str]:
     world = stage.world
     systems = dict[str, _FakeService]()
     for name in stage.declared.stand_ins:
+        if name in world.hosts and stage is not stage.apps[0]:
+            continue  # An earlier app has a stand-in for the same server.
         system = systems[name] = _FakeService(stage, name)
         world.add_host(name).modules = world.add_host(OBSERVER).modules
         process = await world.start(name, system.main, systems)

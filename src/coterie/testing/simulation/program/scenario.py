@@ -3,7 +3,8 @@
     for result in explore_pinned(Target(f"{__name__}:scenario", (Trial(app="shop:app"),)), requests): ...
 
 The hosts are `engine`, `node-1`, `node-2`, ..., one for each client of a workload, named after it, and
-`observer`, which checks the app's `always` and `eventually` conditions.
+`observer`, which checks the app's `always` and `eventually` conditions. A further app called `billing` has
+the hosts `billing-engine`, `billing-1`, `billing-2`, and so on.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from importlib import import_module
+from typing import Any
 
 from coterie._core.node import App
 from coterie._core.tasks.workflow import Workflow
 
 from ...declarations import SimulationDeclarations
+from ...extensions import gateways_for
 from ..database import fake_redis
 from ..database.host import HOST
 from ..database.setup import make_template, own_database
@@ -42,7 +45,7 @@ from .faults.upgrade import begin_with_old, upgrade
 from .outside import outside_systems, start_outside
 from .recording.coverage import parts_of
 from .recording.trace_events import add_to_trace
-from .stage import Stage, plugins_for
+from .stage import Stage, plugins_for, trials_of
 from .target import find_app
 from .trial import Trial
 
@@ -55,16 +58,23 @@ NETWORK_FAULTS = ("partition", "latency", "loss", "bandwidth", "fragment", "rese
 def scenario(trial: Trial) -> Scenario:
     """Return the scenario for an app; raise `InvalidConfiguration` if it has no workload."""
     app = _import_program(trial)
-    declared = app.state(SimulationDeclarations)
-    plugins = plugins_for(trial, app)
-    parts = [*parts_of(app), *(part for plugin in plugins for part in plugin.parts(app))]
+    trials = trials_of(trial, app)
+    apps = [each for _, each in trials]
+    plugins = {each.name: plugins_for(its_trial, each) for its_trial, each in trials}
+    parts: list[str] = []
+    for each in apps:
+        parts += [*parts_of(each), *(part for plugin in plugins[each.name] for part in plugin.parts(each))]
     template = make_template(trial, app)
-    if declared.stand_ins:
-        import_module("aiohttp.web")  # Once, and not in each universe.
+    # Import these once, and not in each universe.
+    gateways_for(apps)
+    if any(each.state(SimulationDeclarations).stand_ins for each in apps):
+        import_module("aiohttp.web")
 
     async def universe(world: World) -> dict[str, object]:
         drawn = with_lease(with_length(trial, app, world.tape), world.tape)
-        stage = Stage(world, drawn, app, plugins)
+        stage = Stage(world, drawn, app, plugins[app.name])
+        for its_trial, other in trials_of(drawn, app)[1:]:
+            Stage(world, its_trial, other, plugins[other.name], stage)
         jumps = TimeJumps(stage)
         try:
             with (
@@ -78,8 +88,9 @@ def scenario(trial: Trial) -> Scenario:
             return {**statistics, "parts": {part: int(part in stage.coverage.ran) for part in parts}}
         finally:
             if world.trace.recording:
-                more = (noted for plugin in stage.plugins for noted in plugin.operations())
-                add_to_trace(world, stage.history, more)
+                for traced in stage.apps:
+                    more = (noted for plugin in traced.plugins for noted in plugin.operations())
+                    add_to_trace(world, traced.history, more)
 
     return universe
 
@@ -88,7 +99,8 @@ def _import_program(trial: Trial) -> App:
     """Import the app and its libraries once, before the simulations are forked, and return the app."""
     with installed():  # A function that a shared module keeps, as in `default=time.time`, must be simulated.
         app = find_app(trial.app)
-        app.presence.load()
+        for each in (app, *app.state(SimulationDeclarations).other_apps.values()):
+            each.presence.load()
         if django_project.is_set_up():
             django_project.prepare()
         else:
@@ -105,26 +117,32 @@ async def _run(stage: Stage, jumps: TimeJumps) -> dict[str, object]:
     stage.injector.clients.update(client.name for client in clients)
     observer = PromiseChecker(stage)
     begin_with_old(stage, [client.name for client in clients])
-    await stage.engine.start()
-    outside = await start_outside(stage)
+    outside: list[str] = []
+    for each in stage.apps:
+        await each.engine.start()
+        outside += await start_outside(each)
     if HOST in world.hosts:
         outside.append(HOST)
     await members.start()
+    for other in stage.apps[1:]:
+        for name in other.nodes:
+            await world.start(name, _node, other)
     for client in clients:
         await world.start(client.name, client.main)
     await world.start(OBSERVER, observer.main)
-    hosts = [*members.first, stage.engine.name]
-    for plugin in stage.plugins:
-        hosts += await plugin.start(members.first)
+    nodes = [name for each in stage.apps for name in each.nodes]
+    hosts = [*nodes, *(each.engine.name for each in stage.apps)]
+    for plugin in stage.all_plugins:
+        hosts += await plugin.start(plugin.stage.nodes)
     async with _faults(stage, hosts, [*(client.name for client in clients), *outside]):
         await _run_fault_phase(stage, clients, observer)
-    for name in members.first:
+    for name in nodes:
         world.revive(name)
     await _pass_time(stage, jumps, clients, observer)
     if not _has_failed(stage, clients, observer):
         await _settle(stage, clients)
     if not _has_failed(stage, clients, observer):
-        for plugin in stage.plugins:
+        for plugin in stage.all_plugins:
             await plugin.settle()
         await _final_check(stage, observer)
     await _raise_first_failure(stage, clients, observer)
@@ -196,7 +214,7 @@ async def _pass_time(
     stage: Stage, jumps: TimeJumps, clients: list[WorkloadClient], observer: PromiseChecker
 ) -> None:
     if jumps.most():
-        if any(plugin.judges_before_jumps for plugin in stage.plugins):
+        if any(plugin.judges_before_jumps for plugin in stage.all_plugins):
             await _check_guarantees(stage)
         await jumps.run(
             lambda: any(each.running for each in clients), lambda: _has_failed(stage, clients, observer)
@@ -245,9 +263,8 @@ def _check_locks(world: World) -> None:
 async def _final_check(stage: Stage, observer: PromiseChecker) -> None:
     observer.finish()
     limit_s = 60.0 + max((goal.within_s for goal in stage.declared.goals), default=0.0)
-    if stage.app.declared(Workflow):
-        limit_s += 3 * SETTLE_S
-    limit_s += sum(plugin.finish_s for plugin in stage.plugins)
+    limit_s += sum(3 * SETTLE_S for each in stage.apps if each.app.declared(Workflow))
+    limit_s += sum(plugin.finish_s for plugin in stage.all_plugins)
     try:
         async with asyncio.timeout(limit_s):
             await stage.world.wait(OBSERVER)
@@ -261,10 +278,10 @@ async def _final_check(stage: Stage, observer: PromiseChecker) -> None:
 async def _check_guarantees(stage: Stage) -> BrokenPromise | None:
     """Run the plugins' checks. Raise the first violation, or else return the first inconclusive result."""
     inconclusive = None
-    for plugin in stage.plugins:
+    for plugin in stage.all_plugins:
         broken = await plugin.judge()
         if broken is not None and not broken.inconclusive:
-            stage.history.witness = broken.witness
+            plugin.stage.history.witness = broken.witness
             raise Violation(broken.sentence, promise=broken.promise, witness=broken.text())
         if inconclusive is None:
             inconclusive = broken
@@ -286,15 +303,27 @@ async def _raise_first_failure(stage: Stage, clients: list[WorkloadClient], obse
 
 
 def _statistics(stage: Stage, clients: list[WorkloadClient], observer: PromiseChecker) -> dict[str, object]:
-    history = stage.history
+    histories = [each.history for each in stage.apps]
+    operations = (noted for history in histories for noted in (*history.operations, *history.merged))
+    of_plugins: dict[str, Any] = {}
+    for plugin in stage.all_plugins:
+        for name, value in plugin.statistics().items():
+            of_plugins[name] = _added(of_plugins[name], value) if name in of_plugins else value
     return {
-        "operations": dict(Counter(noted.outcome for noted in (*history.operations, *history.merged))),
-        "calls": dict(Counter(call.outcome for call in history.calls)),
+        "operations": dict(Counter(noted.outcome for noted in operations)),
+        "calls": dict(Counter(call.outcome for history in histories for call in history.calls)),
         "runs": {client.name: client.runs for client in clients},
         "worked": [each.workload for each in clients if each.has_worked],
         "refused": {each.workload: each.refusal for each in clients if each.refusal},
         "sometimes": {each.name: int(each.name in observer.occurred) for each in stage.declared.occasions},
         "looks": observer.looks,
         "workflows": dict(observer.workflow_runs),
-        **{name: value for plugin in stage.plugins for name, value in plugin.statistics().items()},
+        **of_plugins,
     }
+
+
+def _added(one: Any, other: Any) -> object:
+    """Add the statistics of two apps, which are numbers, lists, or counts by name."""
+    if isinstance(one, dict):
+        return dict(Counter(one) + Counter(other))
+    return one + other

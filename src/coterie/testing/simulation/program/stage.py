@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 
@@ -14,7 +15,7 @@ from coterie._core.ports.store import ChangeBatch
 from coterie.errors import InvalidConfiguration, Unsupported
 
 from ...declarations import SimulationDeclarations
-from ...extensions import modules_for
+from ...extensions import gateways_for, modules_for
 from ..database.host import SimulatedDatabase
 from ..nodes import HostWatcher
 from ..standin import StandIn
@@ -33,20 +34,59 @@ from .recording.ports import Gate, recorded
 from .recording.writes import RecentWrites
 from .trial import Trial
 
-__all__ = ["Plugin", "Stage", "plugins_for"]
+__all__ = ["Plugin", "Stage", "plugins_for", "trials_of"]
+
+_GATEWAY_PORT = 8400
+
+
+def trials_of(trial: Trial, app: App) -> list[tuple[Trial, App]]:
+    """Return `trial` with its app, and then a trial for each app that is simulated together with it."""
+    trials = [(trial, app)]
+    for name, other in app.state(SimulationDeclarations).other_apps.items():
+        trials.append((replace(trial, app=f"{trial.app}#{name}", edges=0, sync=""), other))
+    return trials
 
 
 class Stage:
-    """The engine, history, fault injector and checkers that all hosts of one simulation share."""
+    """The engine and the history of one app, and the fault injector and checkers that all hosts share.
 
-    def __init__(self, world: World, trial: Trial, app: App, plugins: Iterable[type[Plugin]] = ()) -> None:
+    In a simulation of several apps, each further app has a stage that shares those parts with the `first`.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        trial: Trial,
+        app: App,
+        plugins: Iterable[type[Plugin]] = (),
+        first: Stage | None = None,
+    ) -> None:
         self.world = world
         self.trial = trial
         self.app = app
         """The app with its declarations. Hosts run copies of their own, except in a Django project."""
         self.declared: SimulationDeclarations = app.state(SimulationDeclarations)
-        self.engine: StandIn = StandIn(world, weak=trial.weak)
+        engine = "engine" if first is None else f"{app.name}-engine"
+        self.engine: StandIn = StandIn(world, engine, weak=trial.weak)
+        prefix = "node" if first is None else app.name
+        self.nodes: tuple[str, ...] = tuple(f"{prefix}-{number + 1}" for number in range(trial.nodes))
+        """The hosts of the nodes that the app begins with."""
         self.history: SimulationHistory = SimulationHistory(app.name, lambda: round(world.time * 1e9))
+        if first is None:
+            self._create_shared_parts()
+        else:
+            self._share_parts_of(first)
+        self.apps.append(self)
+        self.database: SimulatedDatabase | None = None
+        self._holders = LockHolders(self.engine.memory.store.snapshot)
+        self._changes = _CommitCounter(self.engine, self.history.prefix)
+        self.engine.memory.store.follow(self._changes)
+        self.plugins: list[Plugin] = [kind(self) for kind in plugins]
+
+    def _create_shared_parts(self) -> None:
+        world = self.world
+        self.apps: list[Stage] = []
+        """The stages of all simulated apps, beginning with the one that has the workloads."""
         self.workload_seed: int = world.tape.stream("workload").seed()
         self.gate: Gate = Gate()
         """Closed during an invariant check, to hold back the clients' next requests."""
@@ -57,7 +97,7 @@ class Stage:
         self.rhythm: ClientRhythm = ClientRhythm(world.tape)
         self.writes: RecentWrites = RecentWrites(world, self.history)
         self.exceptions: ExceptionChecker = ExceptionChecker(
-            world, app, self.writes, is_upgrade=bool(trial.old)
+            world, self.app, self.writes, is_upgrade=bool(self.trial.old)
         )
         self.coverage: Coverage = Coverage()
         self.parts: HostWatcher = HostWatcher(
@@ -65,19 +105,40 @@ class Stage:
             forgives=partial(self.exceptions.judge, part="a lifespan"),
         )
         """The observers that record a host's code coverage and check its exceptions."""
-        self.database: SimulatedDatabase | None = None
-        self._holders = LockHolders(self.engine.memory.store.snapshot)
-        self._changes = _CommitCounter(self.engine, self.history.prefix)
-        self.engine.memory.store.follow(self._changes)
-        self.plugins: list[Plugin] = [kind(self) for kind in plugins]
+
+    def _share_parts_of(self, first: Stage) -> None:
+        self.apps = first.apps
+        self.history.share_numbers(first.history)
+        self.gate = first.gate
+        self.running_handlers = first.running_handlers
+        self.injector = first.injector
+        self.exceptions = first.exceptions
+        self.parts = replace(first.parts, observers=(first.exceptions, first.coverage))
+        self.injector.other_nodes.update(self.nodes)
+        self.exceptions.learn(self.app)
 
     @property
     def changes(self) -> int:
-        """A number that rises with each commit to the maps, or to the program's own database."""
-        count = self._changes.count + self.world.sqlite.changes
+        """A number that rises with each commit to the maps, or to the own database, of any app."""
+        count = sum(stage._changes.count for stage in self.apps) + self.world.sqlite.changes  # noqa: SLF001
         if self.database:
             count += self.database.changes
         return count
+
+    @property
+    def activity(self) -> int:
+        """A number that rises whenever an operation of any app begins or ends."""
+        return sum(stage.history.activity for stage in self.apps)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether an operation of any app is in flight."""
+        return any(stage.history.busy for stage in self.apps)
+
+    @property
+    def all_plugins(self) -> list[Plugin]:
+        """The plugins of all apps."""
+        return [plugin for stage in self.apps for plugin in stage.plugins]
 
     def watch(self, host: str, *, client: bool = False, quiet: bool = False) -> HostWatcher:
         """Return the port wrappers, observers and components that instrument `host`.
@@ -98,10 +159,17 @@ class Stage:
         blocks: list[type[Block]] = []
         for plugin in self.plugins:
             blocks.extend(plugin.blocks())
+        blocks.extend(self._gateway_blocks())
         blocks.append(workers_block(self.world, self.injector, self.exceptions))
         # During an upgrade, one version may have to wait until the other has gone.
         fatal = (Unsupported,) if self.trial.old else (Unsupported, InvalidConfiguration)
         return HostWatcher(wrap, observers, blocks, self.parts.forgives, fatal)
+
+    def _gateway_blocks(self) -> list[type[Block]]:
+        """Return the blocks that connect a host to the other apps."""
+        nodes = {stage.app.name: partial(tuple, stage.nodes) for stage in self.apps}
+        modules = gateways_for([stage.app for stage in self.apps])
+        return [module.gateway_block(f"{{}}:{_GATEWAY_PORT}".format, nodes) for module in modules]
 
 
 class Plugin:

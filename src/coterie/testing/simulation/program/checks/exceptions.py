@@ -88,7 +88,7 @@ class ExceptionChecker(Observer):
         self._world = world
         self._writes = writes
         self._is_upgrade = is_upgrade
-        self._stand_ins = app.state(SimulationDeclarations).stand_ins
+        self._stand_ins: set[str] = set()
         self._failed: ProgramFailure | None = None
         self._declared: set[tuple[str, str]] = set()
         """The declared error classes as (module, name), because each host has its own copy of a class."""
@@ -101,6 +101,7 @@ class ExceptionChecker(Observer):
             *app.state(SimulationDeclarations).expected_errors,
         )
         self._declared.update((cls.__module__, cls.__qualname__) for cls in classes)
+        self._stand_ins.update(app.state(SimulationDeclarations).stand_ins)
 
     def is_expected(self, error: BaseException, *, retried: bool = False) -> bool:
         """Return whether `error` is acceptable. `retried` means that the failed code will run again."""

@@ -7,12 +7,14 @@ import dis
 import inspect
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import suppress
-from itertools import pairwise
+from contextlib import AsyncExitStack, suppress
+from itertools import pairwise, product
+from typing import NamedTuple
 
 from coterie._core.concurrency.background import wait_at_most
 from coterie._core.concurrency.synchronous import as_async
 from coterie._core.node import App
+from coterie._core.ports.context import CURRENT, Call, current
 from coterie._core.tasks.workflow import Workflow
 from coterie.errors import CoterieError, Unavailable
 
@@ -35,6 +37,14 @@ _CHECK_TIMEOUT_S = 2.0
 _POLL_S = 0.25
 
 
+class _Connection(NamedTuple):
+    """The checking host's connection to one app, with that host's copy of the app."""
+
+    stage: Stage
+    app: App
+    call: Call
+
+
 class PromiseChecker:
     """Checks the app's declared conditions periodically during a simulation, and once more at its end."""
 
@@ -53,7 +63,9 @@ class PromiseChecker:
         """Run the periodic checks until `finish` is called, and then the final ones."""
         stage = self._stage
         every_s = stage.world.tape.stream("swarm/looks").choose(_EVERY_S)
-        async with connected(stage.engine, stage.trial.app, watch=stage.watch(OBSERVER, quiet=True)) as app:
+        async with AsyncExitStack() as stack:
+            connections = await self._connect(stack)
+            app = connections[-1].app
             while not self._final.is_set() and self.failed is None:
                 await wait_at_most(self._final, every_s)
                 await stage.jump_gate.passed()
@@ -62,11 +74,28 @@ class PromiseChecker:
                     await self._check_sometimes(app)
             if self.failed is None:
                 await self._check_at_end(app)
-                if app.declared(Workflow):  # A run that is stuck says more than what follows from it.
-                    self.failed = await settle_runs(app, self.workflow_runs) or self.failed
-                for plugin in stage.plugins:
-                    await plugin.finish(app)
+                for connection in reversed(connections):
+                    CURRENT.set(connection.call)
+                    await self._finish_app(connection)
+                CURRENT.set(connections[-1].call)
                 await self._check_sometimes(app)
+
+    async def _connect(self, stack: AsyncExitStack) -> list[_Connection]:
+        """Connect to each app, and last to the one that has the promises, so that its handles work."""
+        connections = []
+        for stage in reversed(self._stage.apps):
+            watch = stage.watch(OBSERVER, quiet=True)
+            app = await stack.enter_async_context(connected(stage.engine, stage.trial.app, watch=watch))
+            connections.append(_Connection(stage, app, current()))
+        for one, other in product(connections, repeat=2):
+            one.call.bindings[Call, other.app.name] = other.call  # For `Simulation.on`.
+        return connections
+
+    async def _finish_app(self, connection: _Connection) -> None:
+        if connection.app.declared(Workflow):  # A run that is stuck says more than what follows from it.
+            self.failed = await settle_runs(connection.app, self.workflow_runs) or self.failed
+        for plugin in connection.stage.plugins:
+            await plugin.finish(connection.app)
 
     def finish(self) -> None:
         """Start the final checks. Call this once the faults have ended and the clients have stopped."""
@@ -74,20 +103,20 @@ class PromiseChecker:
 
     async def _check_always(self, app: App) -> None:
         """Pause the clients and check the `always` conditions, unless operations stay in flight too long."""
-        history = self._stage.history
-        gate = self._stage.gate
+        stage = self._stage
+        gate = stage.gate
         if not app.state(SimulationDeclarations).invariants:
             return
         gate.close()
         try:
             for _ in range(int(_QUIET_S / 0.05)):
-                if not history.busy:
+                if not stage.is_busy:
                     break
                 await asyncio.sleep(0.05)
             else:
                 return
             for declared in app.state(SimulationDeclarations).invariants:
-                before = (history.activity, self._stage.changes)
+                before = (stage.activity, stage.changes)
                 try:
                     async with asyncio.timeout(_CHECK_TIMEOUT_S):
                         problem = await self._evaluate(app, declared)
@@ -95,7 +124,7 @@ class PromiseChecker:
                     return
                 if problem is not None:
                     # It counts only if nothing changed meanwhile: a late write may have arrived.
-                    if before == (history.activity, self._stage.changes):
+                    if before == (stage.activity, stage.changes):
                         self.failed = problem
                     return
             self.looks += 1

@@ -49,6 +49,8 @@ class FaultInjector:
     def __init__(self, world: World) -> None:
         self.clients: set[str] = set()
         """The hosts that run workloads."""
+        self.other_nodes: set[str] = set()
+        """The nodes of the further apps, which are not among `world.members`."""
         self._world = world
         self._storm: Storm | None = None
         self._began_s = self._down_until_s = 0.0
@@ -135,7 +137,9 @@ class FaultInjector:
         return self.is_node(host) or host in self.clients
 
     def is_node(self, host: str) -> bool:
-        """Return whether `host` is a node of the cluster."""
+        """Return whether `host` is a running node of one of the apps."""
+        if host in self.other_nodes:
+            return bool(self._world.host(host).running)
         return self._world.members is not None and host in self._world.members.present
 
     def kill(self, host: str, fault: AimedFault) -> None:

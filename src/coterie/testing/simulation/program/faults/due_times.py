@@ -100,7 +100,8 @@ class DueTimes:
 
     def _timers(self) -> dict[TimerHandle, float]:
         """Return the event loop timers of all hosts but the engine, with the seconds until each fires."""
-        hosts = [host for host in self._stage.world.hosts.values() if host is not self._stage.engine.host]
+        engines = [stage.engine.host for stage in self._stage.apps]
+        hosts = [host for host in self._stage.world.hosts.values() if host not in engines]
         scopes = {process.scope for host in hosts for process in host.running}
         return {each: each.when() - self._loop.time() for each in self._loop.timers() if each.scope in scopes}
 

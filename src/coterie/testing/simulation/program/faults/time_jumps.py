@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
+from typing import TypeVar
 from weakref import WeakSet
 from zoneinfo import ZoneInfo
 
@@ -32,6 +33,8 @@ from .aimed import AIMED, TIME
 from .due_times import HOUR_S, DueTimes
 
 __all__ = ["TimeJumps"]
+
+T = TypeVar("T")
 
 _MAX_JUMPS = 4
 _EVENT_BUDGET = (20_000, 400_000)
@@ -64,7 +67,7 @@ class TimeJumps:
             self._is_on = TIME in faults
         self._stage = stage
         self._world = stage.world
-        self._due_times = DueTimes(stage)
+        self._due_times = [DueTimes(each) for each in stage.apps]
         self._leases: WeakSet[StoreLease] = WeakSet()
         self._storm = Storm(stage.world.loop, Plan(()), lambda _: None)
 
@@ -76,7 +79,8 @@ class TimeJumps:
             return
         stream = self._world.tape.stream("date")
         if stream.chance(0.9):
-            timings = (schedule.timing for schedule in self._stage.app.declared(Schedule).values())
+            apps = (stage.app for stage in self._stage.apps)
+            timings = (schedule.timing for app in apps for schedule in app.declared(Schedule).values())
             zones = sorted({each.zone for each in timings if isinstance(each, Cron)} - {"UTC"})
             self._world.loop.epoch_s = _draw_date(stream, zones)
             self._storm.note("date", TIME, f"it is {self._date()}", 0.0)
@@ -97,9 +101,13 @@ class TimeJumps:
         """Return how many jumps to make at most: none if they could make no difference to the program."""
         if not self._is_on:
             return 0
-        if self._due_times.goals() or any(host.clock.was_read for host in self._world.hosts.values()):
+        if self._due(DueTimes.goals) or any(host.clock.was_read for host in self._world.hosts.values()):
             return _MAX_JUMPS
-        return 1 if self._due_times.retentions() else 0
+        return 1 if self._due(DueTimes.retentions) else 0
+
+    def _due(self, find: Callable[[DueTimes], list[T]]) -> list[T]:
+        """Return what `find` finds in all apps."""
+        return [found for each in self._due_times for found in find(each)]
 
     async def run(self, is_at_work: Callable[[], bool], has_failed: Callable[[], bool]) -> None:
         """Make a random number of time jumps. `is_at_work` returns whether a workload is executing."""
@@ -122,7 +130,7 @@ class TimeJumps:
             if stream.chance(0.6 if number else 1.0):
                 if not await ready_to_hop():
                     break
-                for plugin in stage.plugins:
+                for plugin in stage.all_plugins:
                     await plugin.before_jump()
                 is_aimed = stream.chance(0.3) and AIMED in (stage.trial.faults or (AIMED,))
                 async with stage.injector.active() if is_aimed else nullcontext():
@@ -132,18 +140,19 @@ class TimeJumps:
     async def _jump(self, label: str, stream: Stream, ready_to_hop: Callable[[], Awaitable[bool]]) -> None:
         """Advance time in hops to a random destination. The clients run there, and at some earlier stops."""
         world = self._world
-        goals = sorted((*self._due_times.goals(), *self._due_times.retentions()))
+        goals = sorted((*self._due(DueTimes.goals), *self._due(DueTimes.retentions)))
         span_s = stream.choose([*goals[:1], *goals[len(goals) // 2 :][:1], *goals[-1:], *_SPANS_S])
         began_s = worked_s = world.time
         end_s = began_s + span_s * stream.choose((1.0, 1.2, 2.1))
-        self._due_times.is_far = end_s > began_s + 10 * DAY_S
+        for each in self._due_times:
+            each.is_far = end_s > began_s + 10 * DAY_S
         share = stream.choose((0.0, 0.1, 0.5))
-        skipped = ", ".join(sorted({schedule.label for schedule in self._due_times.frequent()}))
+        skipped = ", ".join(sorted({schedule.label for schedule in self._due(DueTimes.frequent)}))
         self._storm.note(label, TIME, "time passes", 0.0)
         while world.time < end_s and await ready_to_hop():
             left_s = end_s - world.time
             most_s = _GROWTH * (world.time - worked_s) + _LEAST_HOP_S
-            hop_s = min(left_s, most_s, *self._due_times.stops())
+            hop_s = min(left_s, most_s, *self._due(DueTimes.stops))
             is_working = hop_s == left_s or (hop_s < most_s and stream.chance(share))
             if is_working:
                 hop_s -= _WORK_S / 2
@@ -163,21 +172,15 @@ class TimeJumps:
             if lease.ttl_s <= MAX_RENEWED_LEASE_S:
                 lease.renewed_at += seconds
         self._world.loop.jump(seconds)
-        await self._stage.engine.end_long_leases()
-        await self._due_times.skip_ticks()
+        for stage, due_times in zip(self._stage.apps, self._due_times, strict=True):
+            await stage.engine.end_long_leases()
+            await due_times.skip_ticks()
 
     async def _wait_until_idle(self, is_at_work: Callable[[], bool]) -> bool:
         """Pause the clients, and wait until the cluster is idle. Return False after a timeout."""
         stage = self._stage
         world = self._world
         stage.jump_gate.close()
-        store = stage.engine.memory.store
-        storage = StoreStorage(store, RunKeys(stage.app.name))
-        work = (
-            storage.with_status(Status.RUNNING),
-            *storage.without_queue,
-            *(prefix for plugin in stage.plugins for prefix in plugin.work),
-        )
         end_s = world.time + _IDLE_TIMEOUT_S
         idle_polls = 0
         while idle_polls < 3 and world.time < end_s:  # One poll could fall between an event and its handler.
@@ -187,9 +190,9 @@ class TimeJumps:
                 any(world.time < each.at_s + each.duration_s + _RECOVERY_S for each in faults)
                 or is_at_work()
                 or stage.gate.is_closed
-                or stage.history.busy
+                or stage.is_busy
                 or stage.running_handlers.is_any()
-                or any(store.snapshot(prefix).changes for prefix in work)
+                or any(map(_has_work, stage.apps))
             )
             idle_polls = 0 if is_busy else idle_polls + 1
         return idle_polls == 3
@@ -197,6 +200,18 @@ class TimeJumps:
     def _date(self) -> str:
         now = datetime.fromtimestamp(self._world.loop.epoch_s + self._world.time, UTC)
         return f"{now:%a %Y-%m-%d %H:%M} UTC"
+
+
+def _has_work(stage: Stage) -> bool:
+    """Return whether the Store of an app holds work that is in progress or due."""
+    store = stage.engine.memory.store
+    storage = StoreStorage(store, RunKeys(stage.app.name))
+    prefixes = (
+        storage.with_status(Status.RUNNING),
+        *storage.without_queue,
+        *(prefix for plugin in stage.plugins for prefix in plugin.work),
+    )
+    return any(store.snapshot(prefix).changes for prefix in prefixes)
 
 
 def _draw_date(stream: Stream, zones: Sequence[str]) -> float:

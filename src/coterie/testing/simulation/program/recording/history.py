@@ -112,6 +112,13 @@ class SimulationHistory:
         self._passes = 0
         self._found = 0
         self._read = _ReadSet(-1, {}, set())
+        self._numbered_calls: list[ObservedCall] = []
+        self._numbered_streams: list[ObservedStream] = []
+
+    def share_numbers(self, other: SimulationHistory) -> None:
+        """Number calls and streams together with another app's history, so that either finds them all."""
+        self._numbered_calls = other._numbered_calls
+        self._numbered_streams = other._numbered_streams
 
     @property
     def full(self) -> bool:
@@ -176,23 +183,25 @@ class SimulationHistory:
         call = ObservedCall(
             host, "call", method, None, self._next_position(), self._clock(), target=target, quiet=quiet
         )
-        call.number = len(self.calls) + 1
+        call.number = len(self._numbered_calls) + 1
+        self.add(call, self._numbered_calls)
         self.add(call, self.calls)
         return call
 
     def called(self, number: int) -> ObservedCall | None:
         """Return the call with this number."""
-        return self.calls[number - 1] if 0 < number <= len(self.calls) else None
+        return self._numbered_calls[number - 1] if 0 < number <= len(self._numbered_calls) else None
 
     def stream(self, host: str, method: str, target: str) -> ObservedStream:
         """Record that `host` asks `target` for a stream."""
-        streamed = ObservedStream(self.begin(host, "stream", method), len(self.streams) + 1, target)
+        streamed = ObservedStream(self.begin(host, "stream", method), len(self._numbered_streams) + 1, target)
+        self.add(streamed, self._numbered_streams)
         self.add(streamed, self.streams)
         return streamed
 
     def streamed(self, number: int) -> ObservedStream | None:
         """Return the request for a stream with this number."""
-        return self.streams[number - 1] if 0 < number <= len(self.streams) else None
+        return self._numbered_streams[number - 1] if 0 < number <= len(self._numbered_streams) else None
 
     def under(self, method: str, key: str, who: Principal | None = None) -> IdempotentCalls:
         """Return the executions and replies for an idempotency key. Each principal has its own keys."""
