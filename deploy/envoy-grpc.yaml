@@ -1,6 +1,5 @@
-# Envoy in front of the gRPC ports of the shop's nodes, which it learns from a file:
-#   coterie services endpoints shop.py --grpc --to /var/lib/envoy/shop-grpc.json --watch
-node: {id: front, cluster: front}
+# Envoy in front of the gRPC ports of the shop's nodes, which run with --grpc 0.0.0.0:9000.
+# See envoy.yaml for the DNS name "shop", and for a canary.
 static_resources:
   listeners:
     # To serve other hosts, terminate TLS here.
@@ -19,7 +18,8 @@ static_resources:
                     - name: shop
                       domains: ["*"]
                       routes:
-                        # Only for methods that are @idempotent: any other ignores the key.
+                        # Only for methods that are @idempotent. With a key, any other method commits its
+                        # transactions once, but a retry may repeat its other effects.
                         - match:
                             path: /shop.Shop/Pay
                             headers: [{name: idempotency-key, present_match: true}]
@@ -45,12 +45,15 @@ static_resources:
                               host_selection_retry_max_attempts: 5
                               retry_host_predicate: *another_node
   clusters:
-    - name: shop  # The name of the app.
-      type: EDS
-      eds_cluster_config:
-        eds_config: {path_config_source: {path: /var/lib/envoy/shop-grpc.json}}
+    - name: shop
+      type: STRICT_DNS
+      dns_lookup_family: V4_PREFERRED
+      load_assignment:
+        cluster_name: shop
+        endpoints:
+          - lb_endpoints:
+              - endpoint: {address: {socket_address: {address: shop, port_value: 9000}}}
       connect_timeout: 2s
-      ignore_health_on_host_removal: true
       # Envoy allows 3 retries at a time by default, and a node that dies fails more requests than that.
       circuit_breakers: {thresholds: [{max_retries: 512}]}
       health_checks:

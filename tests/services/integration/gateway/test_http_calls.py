@@ -10,6 +10,7 @@ import pytest
 from ops.http.server.gateway_sample import Sample
 
 from coterie._core.telemetry.logs import request_id
+from coterie._ops.http import GatewayConfig
 
 ORDER = {"id": "o1", "sku": "tea", "quantity": 2}
 
@@ -206,11 +207,19 @@ async def test_only_json_bodies_are_accepted(
         assert "Content-Type: application/json" in reply.json()["hint"]
 
 
-@pytest.mark.parametrize("value", ["0", "-1", "x", "", "nan", "inf", "1e3", "301", "1,5", "0x10", "9" * 50])
+@pytest.mark.parametrize("value", ["0", "-1", "x", "", "nan", "inf", "1e3", "1,5", "0x10", "9" * 50])
 async def test_a_bad_timeout_is_a_400(client: httpx.AsyncClient, value: str) -> None:
     reply = await client.post("/Shop/nothing", headers={"Coterie-Timeout": value})
     assert reply.status_code == 400
     assert "Coterie-Timeout" in reply.json()["detail"]
+
+
+async def test_a_timeout_above_the_limit_is_shortened(sample: Sample) -> None:
+    transport = httpx.ASGITransport(sample.asgi(GatewayConfig(timeout_s=0.1, max_timeout_s=0.1)))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+        reply = await client.post("/Shop/hold", headers={"Coterie-Timeout": "3600"})
+    assert reply.status_code == 504
+    assert sample.shop.cancelled.is_set()
 
 
 async def test_the_deadline_of_the_client_holds(client: httpx.AsyncClient, sample: Sample) -> None:

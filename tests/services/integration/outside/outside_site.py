@@ -5,18 +5,31 @@ from __future__ import annotations
 import re
 import socket
 import subprocess
+import threading
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 import httpx
 from free_ports import free_ports
+from name_server import NameServer
 from process_harness import Coterie, eventually
 from requirements import program
 
 ROOT = Path(__file__).parents[4]
 TILL = str(Path(__file__).with_name("till.py"))
+
+_RESOLVER = """
+typed_dns_resolver_config:
+  name: envoy.network.dns_resolver.cares
+  typed_config:
+    "@type": type.googleapis.com/envoy.extensions.network.dns_resolver.cares.v3.CaresDnsResolverConfig
+    resolvers: [{socket_address: {address: 127.0.0.1, port_value: PORT}}]
+    dns_resolver_options: {no_default_search_domain: true}
+"""
+"""Makes Envoy ask the site's name server instead of the machine's."""
 
 
 @dataclass
@@ -33,21 +46,41 @@ class Site:
         self.stack.callback(process.kill)
         return process
 
-    def node(self, name: str, *options: str, target: str = TILL) -> str:
+    def node(self, name: str, *options: str, target: str = TILL, http: str = "127.0.0.1:0") -> str:
         """Start a node, and return its URL when it is ready."""
-        node = self.start("run", target, "--name", name, "--http", "127.0.0.1:0", "--json", *options)
+        node = self.start("run", target, "--name", name, "--http", http, "--json", *options)
         self.nodes[name] = node
         return str(node.wait_event("ready")["http"])
 
-    def watch(self, *options: str, to: str = "shop.json") -> Coterie:
-        """Keep a file for Envoy up to date."""
-        return self.start("services", "endpoints", TILL, "--to", to, "--watch", "--json", *options)
+    def replica(self, name: str, *options: str, under: str = "shop", grpc: bool = False) -> None:
+        """Start a node at an address of its own, as a platform does, and add that to the DNS name `under`."""
+        host = f"127.0.1.{len(self.nodes) + 1}"
+        if grpc:
+            options += ("--grpc", f"{host}:{self.port + 1}")
+        self.node(name, *options, http=f"{host}:{self.port}")
+        self.dns.records.setdefault(under, []).append(host)
+
+    @cached_property
+    def port(self) -> int:
+        """The HTTP port of all replicas. The next two are for their gRPC and for Envoy."""
+        return free_ports(3)
+
+    @cached_property
+    def dns(self) -> NameServer:
+        server = self.stack.enter_context(NameServer())
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        self.stack.callback(thread.join)
+        self.stack.callback(server.shutdown)
+        return server
 
     def envoy(self, file: str = "envoy.yaml", changes: Mapping[str, str] | None = None) -> str:
-        """Start Envoy with a file of deploy/, and return its address."""
-        port, text = free_ports(), (ROOT / "deploy" / file).read_text()
-        text = re.sub(r"port_value: \d+", f"port_value: {port}", text)
-        for old, new in {"/var/lib/envoy": str(self.folder), **(changes or {})}.items():
+        """Start Envoy with a file of deploy/, in front of the replicas. Return its address."""
+        port, text = self.port + 2, (ROOT / "deploy" / file).read_text()
+        ports = {"8080": port, "9090": port, "8400": self.port, "9000": self.port + 1}
+        text = re.sub(r"(?<=port_value: )\d+", lambda found: str(ports[found[0]]), text)
+        text += _RESOLVER.replace("PORT", str(self.dns.server_address[1]))
+        for old, new in (changes or {}).items():
             assert old in text
             text = text.replace(old, new)
         (self.folder / file).write_text(text)
@@ -83,8 +116,3 @@ class Site:
 
         eventually(answers, "Varnish answers")
         return f"http://{front}", f"http://{purges}"
-
-
-def wait_listed(watcher: Coterie, *names: str) -> None:
-    """Return when the file has become a list of just these nodes."""
-    watcher.wait_until(lambda event: event["nodes"] == sorted(names))

@@ -1,4 +1,4 @@
-"""A real Envoy as in deploy/, informed by `coterie services endpoints`. Clients never retry."""
+"""A real Envoy as in deploy/, which finds the nodes by DNS. Clients never retry."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ from typing import Any
 import grpc
 import httpx
 import pytest
-from outside_site import Site, wait_listed
+from outside_site import Site
 from process_harness import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.exhaustive
 
-GRPC = ("--grpc", "127.0.0.1:0")
 SAFE = "connect-failure,refused-stream,reset-before-request,retriable-headers"
 
 
@@ -39,12 +38,11 @@ class Front:
 
 def three_nodes(site: Site, changes: dict[str, str] | None = None) -> Front:
     for name in "abc":
-        site.node(name)
-    wait_listed(site.watch(), *"abc")
+        site.replica(name)
     return Front(site, changes)
 
 
-def restart_all(site: Site, ask: Callable[[], tuple[str, bytes]], *options: str) -> set[str]:
+def restart_all(site: Site, ask: Callable[[], tuple[str, bytes]], *, grpc: bool = False) -> set[str]:
     """Replace each node while eight clients `ask` for a status and a node's name; return the statuses."""
     done, answered = threading.Event(), set[bytes]()
 
@@ -62,7 +60,8 @@ def restart_all(site: Site, ask: Callable[[], tuple[str, bytes]], *options: str)
             for old, new in zip("abc", "xyz", strict=True):
                 site.nodes[old].signal(signal.SIGTERM)
                 assert site.nodes[old].wait() == 0
-                site.node(new, *options)  # On another port, so Envoy must have read the file again.
+                del site.dns.records["shop"][0]
+                site.replica(new, grpc=grpc)  # At another address, so Envoy must look up the name again.
                 eventually(lambda new=new: new.encode() in answered, "the new node gets requests")
         finally:
             done.set()
@@ -83,8 +82,7 @@ def test_a_rolling_restart_fails_no_request(site: Site) -> None:
 
 def test_a_rolling_restart_fails_no_call_over_grpc(site: Site) -> None:
     for name in "abc":
-        site.node(name, *GRPC)
-    wait_listed(site.watch("--grpc", to="shop-grpc.json"), *"abc")
+        site.replica(name, grpc=True)
     options = [("grpc.enable_retries", 0), ("grpc.enable_http_proxy", 0)]
     channel = site.stack.enter_context(grpc.insecure_channel(site.envoy("envoy-grpc.yaml"), options))
     where = channel.unary_unary("/shop.Shop/Where")
@@ -95,37 +93,37 @@ def test_a_rolling_restart_fails_no_call_over_grpc(site: Site) -> None:
         except grpc.RpcError as error:
             return f"{error.code()}: {error.details()}", b""
 
-    assert restart_all(site, ask, *GRPC) == {"OK"}
+    assert restart_all(site, ask, grpc=True) == {"OK"}
 
 
-def test_a_canary_gets_its_share_wherever_it_stands(site: Site) -> None:
-    site.node("old-1", "--release", "1.4", "--zone", "b")
-    site.node("old-2", "--release", "1.4", "--zone", "b")
-    site.node("new", "--release", "1.5", "--zone", "a")
-    wait_listed(site.watch("--zone", "a", "--share", "1.4=90", "--share", "1.5=10"), "old-1", "old-2", "new")
-    answers = Front(site).answers(500)
+def test_a_canary_gets_its_share(site: Site) -> None:
+    site.replica("old-1")
+    site.replica("old-2")
+    site.replica("new", under="shop-canary")
+    answers = Front(site, {"weight: 100}": "weight: 90}", "weight: 0}": "weight: 10}"}).answers(1000)
     print(answers)
-    assert 40 <= answers["new"] <= 60
+    assert answers.keys() == {"old-1", "old-2", "new"}
+    assert 55 <= answers["new"] <= 150  # Envoy chooses at random. This allows five standard deviations.
 
 
-def test_requests_stay_in_the_zone_as_long_as_it_has_a_node(site: Site) -> None:
-    site.node("near", "--zone", "a")
-    site.node("far-1", "--zone", "b")
-    site.node("far-2", "--zone", "c")
-    watcher = site.watch("--zone", "a")
-    wait_listed(watcher, "near", "far-1", "far-2")
+def test_a_canary_gets_nothing_until_it_has_a_weight(site: Site) -> None:
+    site.replica("old")
+    site.replica("new", under="shop-canary")
+    assert Front(site).answers(300) == {"old": 300}
+
+
+def test_a_healthy_node_keeps_getting_requests_if_its_name_vanishes(site: Site) -> None:
+    site.replica("only")
     front = Front(site)
-    assert front.answers(150) == {"near": 150}
-    site.nodes["near"].signal(signal.SIGTERM)
-    wait_listed(watcher, "far-1", "far-2")
-    assert set(front.answers(150)) == {"far-1", "far-2"}
+    site.dns.records.clear()
+    eventually(lambda: site.dns.unknown.count("shop") > 2, "Envoy has looked up the name twice")
+    assert front.answers(20) == {"only": 20}
 
 
 def test_envoy_may_start_before_the_nodes(site: Site) -> None:
-    wait_listed(site.watch())
     front = Front(site)
     assert front.call("where").status_code == 503
-    site.node("first")
+    site.replica("first")
     eventually(lambda: front.call("where").is_success, "the node gets requests")
 
 

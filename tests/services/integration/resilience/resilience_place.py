@@ -18,11 +18,11 @@ __all__ = ["calling", "counted", "eventually", "samples", "waiting"]
 
 
 @asynccontextmanager
-async def calling(app: App, cluster: Cluster, *, zone: str = "") -> AsyncIterator[Connection]:
+async def calling(app: App, cluster: Cluster) -> AsyncIterator[Connection]:
     """Let the handles of `app` work as in `app.connect()`."""
     wire = cluster.network.wire("caller")
     ports = replace(cluster.nodes[0].runtime.ports, wire=wire)
-    config = NodeConfig(lease_s=1.0, zone=zone)
+    config = NodeConfig(lease_s=1.0)
     try:
         async with connect(app, config=config, ports=ports) as connection:
             yield connection

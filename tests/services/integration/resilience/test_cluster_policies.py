@@ -9,6 +9,7 @@ from contextlib import suppress
 
 import pytest
 from resilience_place import calling, counted, eventually
+from round_robin import RoundRobin
 from virtual import virtual
 
 from coterie import App, Retry, deadline
@@ -29,7 +30,6 @@ from coterie.services.resilience import (
     QueueConfig,
     Rate,
     RetryBudgetConfig,
-    RoundRobin,
 )
 from coterie.testing import Cluster
 

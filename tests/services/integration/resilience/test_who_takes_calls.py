@@ -1,4 +1,4 @@
-"""Which node takes a call: by weight, by zone, and none that is about to leave."""
+"""Which node takes a call: the one that the balancer chooses, and none that is about to leave."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from collections.abc import AsyncIterator
 
 import pytest
 from resilience_place import calling, eventually
+from round_robin import RoundRobin
 from virtual import virtual
 
 from coterie import App
 from coterie._core.node import NodeConfig
 from coterie._core.ports.context import current
 from coterie.errors import InvalidConfiguration
-from coterie.services import ServiceSettings, client, service
-from coterie.services.resilience import Balancer, LeastRequests, Local, Policy, RoundRobin, Weighted
+from coterie.services import client, service
+from coterie.services.resilience import Policy
 from coterie.testing import Cluster
 
 
@@ -39,56 +40,6 @@ def an_app(site: Site) -> tuple[App, type]:
             yield current().node[-1]
 
     return app, Work
-
-
-@virtual
-async def test_a_canary_gets_its_twentieth() -> None:
-    site = Site()
-    app, cls = an_app(site)
-    work = client(app, cls, balancer=Weighted())
-    async with Cluster(app, nodes=1) as cluster:
-        await cluster.add(weight=1 / 19)
-        async with calling(app, cluster):
-            for _ in range(200):
-                await work.once()
-    assert site.calls == {"1": 190, "2": 10}
-
-
-@pytest.mark.parametrize("inner", [LeastRequests(), Weighted()])
-@virtual
-async def test_calls_stay_in_the_zone_of_their_caller(inner: Balancer) -> None:
-    site = Site()
-    app, cls = an_app(site)
-    near, west = client(app, cls, balancer=Local(inner=inner)), client(app, cls, balancer=Local("west"))
-    async with Cluster(app, nodes=1) as cluster:
-        await cluster.add(zone="east")
-        await cluster.add(zone="west")
-        async with calling(app, cluster, zone="east"):
-            for _ in range(30):
-                await near.once()
-            assert site.calls == {"2": 30}
-            for _ in range(30):
-                await west.once()
-            assert site.calls == {"2": 30, "3": 30}
-        async with calling(app, cluster, zone="north"):
-            for _ in range(60):
-                await near.once()
-        assert min(site.calls.values()) > 0, "a zone without the service calls all others"
-
-
-@pytest.mark.parametrize("zones", [2, 6, 12])
-@virtual
-async def test_calls_stay_in_their_zone_however_many_zones_there_are(zones: int) -> None:
-    site = Site()
-    app, cls = an_app(site)
-    near = client(app, cls, balancer=Local())
-    async with Cluster(app, nodes=1) as cluster:
-        for zone in range(1, zones):
-            await cluster.add(zone=f"zone-{zone}")
-        async with calling(app, cluster, zone="zone-1"):
-            for _ in range(30):
-                await near.once()
-    assert site.calls == {"2": 30}
 
 
 @virtual
@@ -142,9 +93,6 @@ async def test_a_draining_node_finishes_its_calls_and_gets_no_new_ones() -> None
         await asyncio.gather(*calls, *later, drained)
 
 
-@pytest.mark.parametrize(
-    "wrong", [{"weight": 0.0}, {"weight": float("nan")}, {"zone": "a\nb"}, {"release": "a=b"}]
-)
-def test_a_wrong_weight_zone_or_release_is_refused(wrong: dict[str, float | str]) -> None:
+def test_a_wrong_zone_is_refused() -> None:
     with pytest.raises(InvalidConfiguration):
-        (NodeConfig if "zone" in wrong else ServiceSettings)(**wrong)  # type: ignore[arg-type]
+        NodeConfig(zone="a\nb")

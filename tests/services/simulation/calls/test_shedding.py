@@ -13,7 +13,7 @@ from virtual import virtual
 from coterie import App, CoterieError
 from coterie.errors import Outcome, Overloaded
 from coterie.services import Policy, client, service, set_defaults
-from coterie.services.resilience import RoundRobin
+from coterie.services.resilience import PowerOfTwo
 from coterie.testing import Cluster
 
 
@@ -38,7 +38,7 @@ async def outcomes(
             count["ok"] += 1
 
     # With a balancer, a call goes over the wire.
-    reports = client(app, Reports, balancer=RoundRobin())
+    reports = client(app, Reports, balancer=PowerOfTwo())
     async with Cluster(app, nodes=1, lease_s=60), asyncio.TaskGroup() as calls:
         for count, (number, pause_s) in zip(counts, phases, strict=True):
             for _ in range(number):

@@ -7,13 +7,14 @@ import random
 from collections import Counter
 
 import pytest
+from round_robin import RoundRobin
 from simulated_cluster import run_callers
 
 from coterie import App
 from coterie._core.ports.context import current
 from coterie.errors import Overloaded
 from coterie.services import client, idempotent, service
-from coterie.services.resilience import Balancer, LeastRequests, PowerOfTwo, RoundRobin
+from coterie.services.resilience import Balancer, PowerOfTwo
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 
@@ -84,11 +85,10 @@ def test_one_slow_node_of_five_costs_less_than_a_tenth(slow: dict[str, float]) -
     assert p99(latencies_s(slow, balancer=PowerOfTwo())) < 1.1 * healthy_s
 
 
-@pytest.mark.parametrize("balancer", [RoundRobin(), LeastRequests()], ids=["round robin", "least requests"])
-def test_balancers_that_do_not_look_at_latency_cost_more(balancer: Balancer) -> None:
+def test_a_balancer_that_does_not_look_at_latency_costs_more() -> None:
     """So the test above can fail."""
-    healthy_s = p99(latencies_s(HEALTHY, balancer=balancer))
-    assert p99(latencies_s(SLOW, balancer=balancer)) > 5 * healthy_s
+    healthy_s = p99(latencies_s(HEALTHY, balancer=RoundRobin()))
+    assert p99(latencies_s(SLOW, balancer=RoundRobin())) > 5 * healthy_s
 
 
 def test_a_node_that_turns_all_calls_away_gets_few_and_no_caller_notices() -> None:

@@ -4,44 +4,23 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from itertools import pairwise
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.errors import InvalidConfiguration
-from coterie.services.resilience import (
-    Balancer,
-    BalancerTarget,
-    ConsistentHash,
-    LeastRequests,
-    Loads,
-    Local,
-    PowerOfTwo,
-    QueueConfig,
-    RoundRobin,
-    Weighted,
-)
+from coterie.services.resilience import BalancerTarget, ConsistentHash, Loads, PowerOfTwo, QueueConfig
 from coterie.services.resilience.queue import AdmissionQueue
 
-FIVE = [BalancerTarget(f"node-{n}", zone="east" if n < 2 else "west") for n in range(5)]
+FIVE = [BalancerTarget(f"node-{n}") for n in range(5)]
 
 
-def shares(
-    balancer: Balancer, targets: list[BalancerTarget], loads: Loads, calls: int = 5000
-) -> Counter[str]:
-    """Choose for calls that end at once, and count."""
-    chance, chosen = random.Random(1), Counter[str]()
-    for n in range(calls):
-        target = balancer.choose(targets, loads, now=n / 1000, chance=chance.random(), key=None)
-        chosen[target.address] += 1
-    return chosen
-
-
-@pytest.mark.parametrize("balancer", [PowerOfTwo(), LeastRequests(), RoundRobin(), Weighted()])
-def test_equal_targets_get_equal_shares(balancer: Balancer) -> None:
-    counted = shares(balancer, FIVE, Loads())
+def test_equal_targets_get_equal_shares() -> None:
+    loads, chance, counted = Loads(), random.Random(1), Counter[str]()
+    for n in range(5000):
+        target = PowerOfTwo().choose(FIVE, loads, now=n / 1000, chance=chance.random(), key=None)
+        counted[target.address] += 1
     assert min(counted.values()) > 850
     assert max(counted.values()) < 1150
 
@@ -78,15 +57,6 @@ def test_a_new_target_gets_a_slow_start_and_initial_targets_do_not() -> None:
     assert loads.cost(FIVE[4], 200.0) == pytest.approx(10 * loads.cost(FIVE[0], 200.0))
 
 
-def test_a_canary_gets_its_twentieth() -> None:
-    targets = [BalancerTarget("stable", weight=95), BalancerTarget("canary", weight=5)]
-    balancer, loads = Weighted(), Loads()
-    picks = [balancer.choose(targets, loads, now=0, chance=0, key=None).address for _ in range(100)]
-    assert picks.count("canary") == 5
-    places = [n for n, pick in enumerate(picks) if pick == "canary"]
-    assert {after - before for before, after in pairwise(places)} == {20}, "spread evenly"
-
-
 @given(st.sets(st.text(min_size=1, max_size=8), min_size=2, max_size=12), st.data())
 def test_a_key_stays_when_other_targets_leave(addresses: set[str], data: st.DataObject) -> None:
     targets = [BalancerTarget(address) for address in sorted(addresses)]
@@ -109,13 +79,6 @@ def test_no_target_is_loaded_beyond_its_bound(pending: list[int], key: str) -> N
         loads.of(target.address).pending = count
     chosen = ConsistentHash(balance=1.25).choose(FIVE, loads, now=0, chance=0, key=key)
     assert loads.of(chosen.address).pending < 1.25 * (sum(pending) + 1) / 5 + 1
-
-
-def test_calls_stay_in_the_zone_while_it_is_a_fair_part() -> None:
-    east = Local("east", least_share=0.6)
-    assert set(shares(east, FIVE, Loads())) == {"node-0", "node-1"}
-    assert len(shares(east, FIVE[1:], Loads())) == 4, "one of four is too few"
-    assert len(shares(Local("north"), FIVE, Loads())) == 5
 
 
 def test_a_queue_that_keeps_up_is_fair_and_one_that_does_not_serves_the_newest() -> None:

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from round_robin import RoundRobin
 
 from coterie.services.calling.routing import Peer, Router
 from coterie.services.directory import ServiceEndpoint
-from coterie.services.resilience import BreakerConfig, BreakerState, LeastRequests, PolicyEventKind
+from coterie.services.resilience import BreakerConfig, BreakerState, PolicyEventKind
 
 BREAKER = BreakerConfig(min_calls=4, open_s=1.0)
 
@@ -75,7 +76,7 @@ def test_an_endpoint_that_fails_is_left_out_and_comes_back() -> None:
 
 @pytest.mark.parametrize(("failing", "called"), [("ab", "c"), ("abc", "abc")])
 def test_open_breakers_are_avoided_unless_all_are_open(failing: str, called: str) -> None:
-    routes = router("abc", balancer=LeastRequests())
+    routes = router("abc", balancer=RoundRobin())
     play(routes, [(name, "fails", 0.0) for name in failing] * 4)
     assert routes.tripped() == [(name, BreakerState.OPEN) for name in failing]
     chosen = {peer.address for n in range(30) if (peer := routes.choose((), now=0.1, chance=n / 30))}

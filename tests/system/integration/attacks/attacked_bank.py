@@ -1,4 +1,4 @@
-"""A program with rules, encryption and an export, for hosts that are attacked over HTTPS."""
+"""A program with rules and encryption, for hosts that are attacked over HTTPS."""
 
 from collections.abc import AsyncIterator
 
@@ -16,12 +16,12 @@ class Encrypting:
 
 
 app = App("bank", payload_codec=Encrypting())
-CUSTOMER = grant(app, Role("customer"), to=["user:ada", "service:*", "cert:localhost", "app:web"])
+CUSTOMER = grant(app, Role("customer"), to=["user:ada", "service:*", "cert:localhost"])
 boxes = restrict(app, app.map("boxes", str), write=CUSTOMER)
 visits = Topic(app, "visits", str, partitions=1, publish=CUSTOMER, subscribe=CUSTOMER)
 
 
-@service(app, export="1.0")
+@service(app)
 class Bank:
     @allow(CUSTOMER)
     async def who(self) -> str:

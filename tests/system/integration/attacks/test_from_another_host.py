@@ -1,4 +1,4 @@
-"""Attacks on HTTPS, exports and backups, against `coterie run` in a namespace.
+"""Attacks on HTTPS, the wire and backups, against `coterie run` in a namespace.
 
 The other files of this folder try more variants on loopback.
 """
@@ -10,7 +10,6 @@ import ssl
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import attacked_bank as bank
 import httpx
@@ -24,12 +23,12 @@ from lab.servers.linux import entered
 from lab.servers.tls import make_certificates
 from payload_codecs import Encrypting
 
-from coterie import App, Principal, acting_as, services
+from coterie import App, Principal
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.node import NodeConfig
-from coterie._core.ports.wire import Failure
 from coterie._ops.http.api_keys import ApiKeys
-from coterie.errors import CorruptData, PermissionDenied
+from coterie.errors import CorruptData, Unavailable
+from coterie.peers import PeersBlock
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +72,7 @@ class Site:
         settings = SETTINGS.format(web=self.web, issuer=self.provider.url)
         (hosts.directory / host / "coterie.toml").write_text(settings)
         http = f"{hosts.network.address(host)}:{HTTP_PORT}"
-        await hosts.node(host, http=http, certificates=certificates, tls_peers="*")
+        await hosts.node(host, http=http, certificates=certificates)
 
     def issue(self, app: str, host: str) -> str:
         folder = self.hosts.directory / host / app
@@ -148,23 +147,16 @@ async def test_a_page_of_another_site_cannot_use_a_session(site: Site) -> None:
     assert (await site.honest.post("/Bank/who", headers=own)).json() == "user:ada"
 
 
-async def test_another_app_of_the_same_ca_reaches_only_exported_methods(site: Site) -> None:
+async def test_another_app_of_the_same_ca_gets_nothing_over_the_wire(site: Site) -> None:
     at, web = f"{site.hosts.network.address('one')}:{PORT}", App("web")
-    client: Any = services.client(web, bank.Bank, app="bank", version="1.0", at=at)
-    config = NodeConfig(
-        engine="memory:",
-        http="off",
-        certificates=site.issue("web", "attacker"),
-        extensions=(services.ServiceSettings(tls_peers="*"),),
-    )
+    web.use(PeersBlock)
+    certificates = site.issue("web", "attacker")
+    config = NodeConfig(engine="memory:", http="off", certificates=certificates, tls_members="*")
     with entered(site.hosts.network.of("attacker")):
         async with web.connect(config=config) as connection:
-            with acting_as(Principal("user", "ada")):
-                assert await client.who() == "app:web"
-                with pytest.raises(PermissionDenied):
-                    await client.private()
-            with pytest.raises(Failure, match="export"):
-                await connection.runtime.channels[at].request("Bank.private", b"\x90", timeout_s=60)
+            for target in ("Bank.who", "Bank.private"):
+                with pytest.raises(Unavailable, match="web/node/attacker is not among the members of"):
+                    await connection.runtime.channels[at].request(target, b"\x90", timeout_s=60)
 
 
 async def test_a_stolen_backup_is_unreadable_without_the_key(site: Site) -> None:

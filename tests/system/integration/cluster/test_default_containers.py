@@ -37,10 +37,14 @@ async def container(url: str) -> AsyncIterator[None]:
         await node.close()
 
 
+async def test_a_service_call_goes_through_the_engine(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/shop.db"
+    async with container(url), app.connect(url):
+        assert await client(app, Prices).quote() == 300
+
+
 async def test_what_needs_peers_names_the_missing_settings(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/shop.db"
     async with container(url), app.connect(url):
-        with pytest.raises(Unavailable, match=r"COTERIE_LISTEN.*COTERIE_CLUSTER_KEY"):
-            await client(app, Prices).quote()
         with pytest.raises(Unavailable, match=r"COTERIE_LISTEN.*COTERIE_CLUSTER_KEY"):
             await likes.get("tea")

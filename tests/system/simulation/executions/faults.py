@@ -266,8 +266,8 @@ class _Network(MemoryNetwork):
         self._stray = super().wire("stray")
         """Carries late messages, which outlive their senders."""
 
-    def wire(self, node: str) -> Any:
-        wire = super().wire(node)
+    def wire(self, node: str, app: str = "") -> Any:
+        wire = super().wire(node, app)
         connect = wire.connect
 
         def connect_faulty(address: str) -> Any:

@@ -1,4 +1,4 @@
-"""A host loses power at the commit that the seed names, and starts again, during calls to an export.
+"""A host loses power at the commit that the seed names, and starts again, during calls from other apps.
 
 Each scenario returns the number of commits. With the seed 0, nobody dies.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 from coterie import App, CoterieError, Transaction, principal
@@ -18,9 +19,13 @@ from coterie._core.ports.store import ChangeBatch
 from coterie.access import Role, grant
 from coterie.errors import Unavailable
 from coterie.services import client, idempotency_key, idempotent, service
+from coterie.testing.gateways.services import gateway_block
 from coterie.testing.simulation import World
-from coterie.testing.simulation.nodes import open_ports, run_node
+from coterie.testing.simulation.nodes import HostWatcher, open_ports, run_node
 from coterie.testing.simulation.standin import StandIn
+
+BLOCKS = [gateway_block("{}:8400".format, {"shop": lambda: ["provider"]})]
+"""They carry the HTTP requests of other apps to the gateway of `shop`."""
 
 
 class Killer(MemoryWatch):
@@ -44,7 +49,10 @@ class Killer(MemoryWatch):
 @asynccontextmanager
 async def opened(engine: StandIn, app: App) -> AsyncIterator[Runtime]:
     config = NodeConfig(http="off")
-    async with open_ports(engine) as ports, connect(app, config=config, ports=ports) as connection:
+    async with (
+        open_ports(engine) as ports,
+        connect(app, config=config, ports=ports, blocks=BLOCKS) as connection,
+    ):
         yield connection.runtime
 
 
@@ -56,8 +64,8 @@ async def retried(call: Callable[[], Awaitable[Any]], error: type[Exception] = U
     return await call()
 
 
-async def exporting(world: World, engine: StandIn, victim: str) -> Killer:
-    """Two apps call an export with the same idempotency key. Each is charged once, under its own name."""
+async def providing(world: World, engine: StandIn, victim: str) -> Killer:
+    """Two apps call a method with the same idempotency key. Each is charged once, under its own name."""
     shop = App("shop")
     charges = shop.map("charges", int)
 
@@ -66,17 +74,17 @@ async def exporting(world: World, engine: StandIn, victim: str) -> Killer:
         txn.put(charges, who := str(principal()), await txn.get(charges, who, 0) + 1)
         return who
 
-    @service(shop, export="1.0", allow=grant(shop, Role("partner"), to=["app:*"]))
+    @service(shop, allow=grant(shop, Role("partner"), to=["app:*"]))
     class Billing:
         @idempotent
         async def charge(self) -> str:
             return await book()
 
-    await world.start("provider", run_node, engine, shop)
+    await world.start("provider", partial(run_node, engine, shop, watch=HostWatcher(blocks=BLOCKS)))
     await asyncio.sleep(3)
     killer = Killer(engine, victim)
     for app in (App("web"), App("blog")):
-        billing = client(app, Billing, app="shop", version="1.0")
+        billing = client(app, Billing, app="shop")
         async with opened(engine, app):
             with idempotency_key("once"):
                 assert await retried(billing.charge, CoterieError) == f"app:{app.name}"
@@ -85,7 +93,7 @@ async def exporting(world: World, engine: StandIn, victim: str) -> Killer:
     return killer
 
 
-SCENARIOS = {"provider": exporting}
+SCENARIOS = {"provider": providing}
 
 
 def dying(victim: str) -> Any:

@@ -1,4 +1,4 @@
-"""Exported calls survive a loss of power at each of their commits."""
+"""Calls from other apps survive a loss of power at each of their commits."""
 
 from __future__ import annotations
 

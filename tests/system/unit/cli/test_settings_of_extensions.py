@@ -12,14 +12,8 @@ from coterie._core.kernel.settings.config import OPTIONS
 from coterie._core.node.settings import all_options, resolve
 from coterie._ops.cli.extensions import installed_extensions
 
-SHARED = {
-    "rows": "cassandra://h",
-    "replies_s": 9.0,
-    "weight": 2.0,
-    "release": "1.4",
-    "grpc": "127.0.0.1:9000",
-}
-CENTRE = {"tls_peers": "*", "edge_maps": "m"}
+SHARED = {"rows": "cassandra://h", "replies_s": 9.0, "grpc": "127.0.0.1:9000"}
+CENTRE = {"edge_maps": "m"}
 EDGE = {
     "edge": "wss://c", "sync": "m=a/", "sync_every_s": 60.0, "edge_token": "t",
     "edge_ca": "ca.pem", "edge_certificate": "edge.pem", "local_services": "Display",
@@ -44,4 +38,4 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path, values: dict[st
 
 def test_client_commands_take_the_settings_that_locate_the_cluster() -> None:
     options = all_options(installed_extensions()).values()
-    assert {each.name for each in options if each.for_clients} == CLUSTER | {"rows", "tls_peers", "edge"}
+    assert {each.name for each in options if each.for_clients} == CLUSTER | {"rows", "edge"}

@@ -18,8 +18,8 @@ class Bank:
     async def charge(self, cents: int) -> None: ...
 
 
-bank = client(app, Bank, app="bank", version="1.0")
-bank_once = client(app, Bank, app="bank", version="1.0", policy=Policy(retry=None))
+bank = client(app, Bank, app="bank")
+bank_once = client(app, Bank, app="bank", policy=Policy(retry=None))
 
 
 @service(app, policy=EAGER)
