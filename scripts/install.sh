@@ -84,15 +84,14 @@ apt_install() {
   fi
 }
 
-# Network namespaces, a browser for the console, and certificates.
+# Network namespaces, a load balancer, a browser for the console, and certificates.
 install_system_packages() {
-  apt_install nft=nftables ip=iproute2 "chromium=chromium fonts-liberation" openssl=openssl
+  apt_install nft=nftables ip=iproute2 haproxy=haproxy "chromium=chromium fonts-liberation" openssl=openssl
 }
 
 # Java for Kafka, MariaDB for own tables, and the programs that read the files in deploy/.
 install_more_system_packages() {
-  apt_install java=default-jre-headless mvn=maven mariadbd=mariadb-server-core haproxy=haproxy \
-    systemd-analyze=systemd curl=curl
+  apt_install java=default-jre-headless mvn=maven mariadbd=mariadb-server-core systemd-analyze=systemd curl=curl
 }
 
 install_promtool() {

@@ -37,7 +37,7 @@ class Pooler:
         self.address = f"127.0.0.1:{port}"
         self.socket_folder = str(folder)
         (folder / "pgbouncer.ini").write_text(
-            f"[databases]\ncoterie = host={self._server.host} port={self._server.port} user=postgres\n"
+            f"[databases]\n* = host={self._server.host} port={self._server.port} user=postgres\n"
             f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
             f"unix_socket_dir = {folder}\nauth_type = any\npool_mode = transaction\n"
             f"default_pool_size = {self._size}\nmax_client_conn = 1000\n"

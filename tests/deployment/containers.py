@@ -23,9 +23,9 @@ from requirements import program
 PROJECT = Path(__file__).with_name("project")
 
 
-async def until(is_met: Callable[[], object]) -> None:
+async def until(is_met: Callable[[], object], every_s: float = 0.1) -> None:
     while not is_met():
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(every_s)
 
 
 class Container:

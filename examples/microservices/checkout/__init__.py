@@ -1,0 +1,1 @@
+"""The checkout team's app."""

@@ -1,0 +1,1 @@
+"""The shipping team's app."""
