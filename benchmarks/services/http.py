@@ -78,7 +78,7 @@ async def serve_fastapi() -> int:
 
     buy.__annotations__["body"] = Body  # A class of this function cannot be found by its name.
     app.post("/Shop/buy")(buy)
-    return await _uvicorn(app)
+    return await serve_with_uvicorn(app)
 
 
 async def serve_raw() -> int:
@@ -102,7 +102,7 @@ async def serve_raw() -> int:
         result = msgspec.json.encode(f"receipt-{body.order.id}")
         await send({"type": "http.response.body", "body": result})
 
-    return await _uvicorn(app)
+    return await serve_with_uvicorn(app)
 
 
 async def serve_aiohttp() -> int:
@@ -122,7 +122,7 @@ async def serve_aiohttp() -> int:
     return int(runner.addresses[0][1])
 
 
-async def _uvicorn(app: Any) -> int:
+async def serve_with_uvicorn(app: Any) -> int:
     import uvicorn
 
     listening = socket.create_server((HOST, 0))
