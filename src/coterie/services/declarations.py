@@ -10,7 +10,6 @@ from coterie import App, Workflow
 from coterie._core.codec.annotations import signature_of
 from coterie._core.kernel.declarations import checked_name
 from coterie._core.kernel.rate import Rate
-from coterie._core.replay.definition import WorkflowDefinition
 from coterie.access import Who, permissions_of, rule_of
 from coterie.errors import InvalidConfiguration
 
@@ -208,9 +207,8 @@ def remote_workflow(
     _check_app(declaring, "remote_workflow")
     checked_name("the called app", app)
 
-    def connect(definition: WorkflowDefinition[..., Any]) -> ExportedRuns[Any]:
-        cls = service_class(definition.name, definition.arguments.type)
-        return client(declaring, cls, app=app, at=at, token=token)
+    def connect(name: str, arguments: type[object]) -> ExportedRuns[Any]:
+        return client(declaring, service_class(name, arguments), app=app, at=at, token=token)
 
     return lambda function: RemoteWorkflow(function, declaring, app, connect)
 

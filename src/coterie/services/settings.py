@@ -9,6 +9,7 @@ import msgspec
 
 from coterie._core.kernel.settings.config import Settings, check_address, setting
 from coterie._core.ranges import DAY_S, Range
+from coterie._core.telemetry.logs import redact
 
 __all__ = ["ProviderSettings", "ServiceSettings"]
 
@@ -26,7 +27,8 @@ class ProviderSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """A PEM file with the CAs to trust for HTTPS, instead of the system's."""
 
     def __repr__(self) -> str:
-        return "ProviderSettings(...)"  # Without the token, which must not get into a log.
+        """Leave out the token, which must not get into a log."""
+        return f"ProviderSettings(url={redact(self.url)!r}, ...)"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from itertools import zip_longest
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 import msgspec
 
@@ -20,10 +20,11 @@ from .descriptions import UNSET_KEY, is_model
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-__all__ = ["dump_model", "load_model"]
+__all__ = ["dump_for_json", "dump_model", "load_model"]
 
 _ROOT_KEY = "__root__"
 """The key for the data of a model that is not dumped as a mapping, such as a `RootModel` of a list."""
+_SEQUENCES = (list, tuple, set, frozenset, deque)
 _decode_unset = msgspec.json.Decoder(dict[str, list[str]]).decode
 
 
@@ -78,6 +79,42 @@ def load_model(cls: type[BaseModel], data: object) -> BaseModel:
         if path in unset and _is_instance(part):
             part.model_fields_set.difference_update(unset[path])
     return model
+
+
+def dump_for_json(model: BaseModel) -> object:
+    """Return the data to encode as JSON, with computed fields. Raises `ValueError` if JSON cannot hold it.
+
+    Bytes are written as the model reads them, which is as UTF-8 by default. msgspec would write base64.
+    """
+    data = model.model_dump(by_alias=True)
+    if not _has_bytes(data):
+        return data
+    try:
+        return _with_bytes_of(model.model_dump(by_alias=True, mode="json"), data)
+    except ValueError:
+        raise ValueError(
+            f"the bytes in {type(model).__name__} must be UTF-8, unless its model_config sets ser_json_bytes "
+            'and val_json_bytes to "base64"'
+        ) from None
+
+
+def _has_bytes(data: object) -> bool:
+    if isinstance(data, dict):
+        return any(map(_has_bytes, data.values()))
+    if isinstance(data, _SEQUENCES):
+        return any(map(_has_bytes, data))
+    return isinstance(data, bytes)
+
+
+def _with_bytes_of(as_json: Any, data: object) -> object:
+    """Return `data` with its bytes taken from `as_json`, in which pydantic has also masked the secrets."""
+    if not _has_bytes(data):
+        return data
+    if isinstance(data, dict) and isinstance(as_json, dict):
+        return dict(zip(data, map(_with_bytes_of, as_json.values(), data.values()), strict=True))
+    if isinstance(data, _SEQUENCES) and isinstance(as_json, list):
+        return list(map(_with_bytes_of, as_json, data))
+    return as_json
 
 
 def _is_instance(value: object) -> TypeGuard[BaseModel]:

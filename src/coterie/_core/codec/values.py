@@ -33,7 +33,7 @@ from .descriptions import (
     type_info,
 )
 from .losses import find_loss, loss_check
-from .models import dump_model, load_model
+from .models import dump_for_json, dump_model, load_model
 from .screening import Screen, shallow
 from .unions import choose, tagged, tagged_classes
 from .unknown import Find, field_finder
@@ -100,37 +100,52 @@ def _declared_hook(value: Any) -> object:
 
 def _json_hook(value: Any) -> object:
     # Used for display and for HTTP, where a model's computed fields are included too.
-    return value.model_dump(by_alias=True) if is_model(type(value)) else encode_hook(value)
+    return dump_for_json(value) if is_model(type(value)) else encode_hook(value)
 
 
 def decode_hook(cls: type, value: object) -> object:
     """Build a pydantic model from decoded data. Validation errors become msgspec errors, with the path."""
     if isinstance(cls, Choice):
         return choose(cls, value, _read_json)
-    return _build(cls, value, received=False)
+    return _build(cls, value, _validate_python)
+
+
+def _json_decode_hook(cls: type, value: object) -> object:
+    """Like `decode_hook`, for JSON. A model then applies its rules for JSON, even if it is strict."""
+    if isinstance(cls, Choice):
+        return choose(cls, value, _read_json)
+    return _build(cls, value, _validate_json)
 
 
 def received_hook(cls: type, value: object) -> object:
     """Like `decode_hook`, for data that a `Codec` has written."""
     if isinstance(cls, Choice):
         return choose(cls, value, _read_msgpack)
-    return _build(cls, value, received=True)
+    return _build(cls, value, load_model)
 
 
 def _read_json(data: object, tp: object) -> object:
-    return msgspec.json.decode(_JSON_ENCODER.encode(data), type=tp, dec_hook=decode_hook)
+    return msgspec.json.decode(_JSON_ENCODER.encode(data), type=tp, dec_hook=_json_decode_hook)
 
 
 def _read_msgpack(data: object, tp: object) -> object:
     return msgspec.msgpack.decode(ENCODER.encode(data), type=tp, dec_hook=received_hook)
 
 
-def _build(cls: type[Any], value: object, *, received: bool) -> object:
+def _validate_python(cls: type[BaseModel], value: object) -> BaseModel:
+    return cls.model_validate(value)
+
+
+def _validate_json(cls: type[BaseModel], value: object) -> BaseModel:
+    return cls.model_validate_json(_JSON_ENCODER.encode(value))
+
+
+def _build(cls: type[Any], value: object, load: Callable[[type[BaseModel], object], BaseModel]) -> object:
     if is_model(cls):
         if isinstance(value, cls):
             return value
         try:
-            return load_model(cls, value) if received else cls.model_validate(value)
+            return load(cls, value)
         except ValueError as error:
             details = getattr(error, "errors", None)
             if details is None:
@@ -192,7 +207,7 @@ class Codec(Generic[T]):
         self.read = msgspec.msgpack.Decoder(decodable(tp), dec_hook=received_hook).decode
         self.screen: Screen = Screen(tp, received_hook)
         """Checks untrusted data from outside the app. `decode_json` applies it automatically."""
-        self._from_json = msgspec.json.Decoder(decodable(tp), dec_hook=decode_hook).decode
+        self._from_json = msgspec.json.Decoder(decodable(tp), dec_hook=_json_decode_hook).decode
 
     def decode(self, data: Buffer) -> T:
         """Decode msgpack `data`. Raises `InvalidArgument` if it is not a value of the codec's type."""

@@ -219,6 +219,11 @@ def mark_confidential(error: CoterieError, is_secret: bool) -> CoterieError:
 def _fields_of(cls: type[Exception]) -> Codec[Any] | None:
     if not dataclasses.is_dataclass(cls):
         return None
+    if issubclass(cls, CoterieError):  # The dataclass's constructor would not set its message or outcome.
+        raise InvalidConfiguration(
+            f"the error {cls.__name__} is a dataclass, so it must not inherit from CoterieError",
+            hint="inherit from Exception",
+        )
     hints = get_type_hints(cls)
     fields: list[Any] = []
     for field in dataclasses.fields(cls):

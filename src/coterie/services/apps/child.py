@@ -173,7 +173,7 @@ class RemoteChild:
         return report
 
     def _lost_track(self, why: object) -> MustPark:
-        return MustPark(f"the outcome of {self._name} is unknown: {why}. Fix the cause, and retry this run")
+        return MustPark(f"the outcome of {self._name} is unknown: {why}")
 
     async def _retrying(self, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request until the provider answers it. As for a local child, this uses no attempts."""
@@ -182,7 +182,7 @@ class RemoteChild:
                 with within_scope(None):
                     return await request()
             except TokenRefused as error:
-                raise MustPark(f"{error}. Then retry this run") from None
+                raise MustPark(str(error)) from None
             except CoterieError as error:
                 if not is_outage(error):
                     raise

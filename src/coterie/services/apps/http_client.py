@@ -11,11 +11,11 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 
-from coterie.errors import CoterieError, InvalidConfiguration, Unavailable
+from coterie.errors import CoterieError, InvalidConfiguration
 
 from ..settings import ProviderSettings
 from .providers import TokenSource, variable_of
-from .transport import NotSent, Request, Response
+from .transport import ConnectionBroke, NotSent, Request, Response
 
 __all__ = ["HttpClient"]
 
@@ -74,7 +74,7 @@ class HttpClient:
             raise TimeoutError from None
         except (OSError, aiohttp.ClientError) as error:
             message = f"the connection to the app {self._app!r} broke ({type(error).__name__})"
-            raise Unavailable(message) from None
+            raise ConnectionBroke(message) from None
 
     async def _headers(self, request: Request) -> dict[str, str]:
         headers = dict(request.headers)

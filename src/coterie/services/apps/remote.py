@@ -39,6 +39,8 @@ R = TypeVar("R")
 
 _log = logging.getLogger("coterie.workflows")
 
+_UNDECLARED_HINT = "that app's `coterie runs show` has the details, and only that app can retry the run"
+
 
 class _Provided(NamedTuple, Generic[R]):
     """How to reach a workflow of the app `provider`, and how to read what it sends."""
@@ -48,12 +50,17 @@ class _Provided(NamedTuple, Generic[R]):
     definition: WorkflowDefinition[..., R]
     runs: ExportedRuns[Any]
     """The client of the provider's service."""
+    given: type[msgspec.Struct]
+    """The type of the arguments that are sent."""
 
     def describe(self, id_: str) -> str:
         return f"the run {self.definition.name}/{id_} of the app {self.provider!r}"
 
     def arguments(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
-        return self.definition.arguments.decode(self.definition.encode_call(args, kwargs))
+        """Check the arguments of a call, and leave out those for which the provider's defaults apply."""
+        checked = self.definition.arguments.decode(self.definition.encode_call(args, kwargs))
+        names = (*self.given.__struct_fields__[: len(args)], *kwargs)
+        return self.given(**{name: getattr(checked, name) for name in names})
 
     def not_exported(self) -> NotFound:
         return NotFound(
@@ -76,7 +83,7 @@ class _Provided(NamedTuple, Generic[R]):
         problem = explained(problem, self.provider, f"the run {self.definition.name}/{id_}", errors)
         if problem.code == "internal":
             detail = f"{self.describe(id_)} failed with an error that it does not declare"
-            problem = replace(problem, detail=detail, hint="that app's `coterie runs show` has the details")
+            problem = replace(problem, detail=detail, hint=_UNDECLARED_HINT)
         return errors.from_failure(failure_of(problem, errors))
 
 
@@ -161,7 +168,7 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
         function: Callable[P, Coro[R]],
         caller: Declarations,
         provider: str,
-        connect: Callable[[WorkflowDefinition[P, R]], ExportedRuns[Any]],
+        connect: Callable[[str, type[object]], ExportedRuns[Any]],
     ) -> None:
         definition = WorkflowDefinition(function.__name__, function)
         self.name: str = definition.name
@@ -171,7 +178,8 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
         self.__doc__ = function.__doc__
         self.__signature__: inspect.Signature = signature_of(function)
         self.__annotations__: dict[str, Any] = {"return": definition.result.type}
-        self._provided = _Provided(caller, provider, definition, connect(definition))
+        given = _with_optional_fields(definition.arguments.type)
+        self._provided = _Provided(caller, provider, definition, connect(definition.name, given), given)
 
     if TYPE_CHECKING:
 
@@ -219,7 +227,7 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
         try:
             return self._provided.result(step.step_key, report.result)
         except RemoteError as error:  # The run has succeeded, so failing the step would undo it.
-            raise MustPark(f"{error}; {error.hint}, and retry this run") from None
+            raise MustPark(str(error)) from None
 
     async def settle(self, step: RunningStep, cause: Cause) -> bool:
         step.detach()
@@ -232,6 +240,12 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
     def _child(self, step: RunningStep, given: Arguments) -> RemoteChild:
         arguments = self._provided.arguments(given.positional, given.keywords)
         return RemoteChild(step, self._provided.runs, arguments, self.remote_run(step.step_key))
+
+
+def _with_optional_fields(arguments: type[msgspec.Struct]) -> type[msgspec.Struct]:
+    """Return a copy of a struct in which any field may be omitted."""
+    fields: list[Any] = [(each.name, each.type, msgspec.UNSET) for each in msgspec.structs.fields(arguments)]
+    return msgspec.defstruct(arguments.__name__, fields, kw_only=True)
 
 
 class _HandleCodec(NamedTuple):

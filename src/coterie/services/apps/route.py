@@ -31,7 +31,7 @@ from ..outcomes import KeyExpired, too_late
 from ..spec import MethodSpec, ServiceSpec
 from .messages import ReceivedProblem, failure_of, read_problem, request_of, result_of
 from .providers import variable_of
-from .transport import Response, TokenRefused, Transport
+from .transport import ConnectionBroke, Response, TokenRefused, Transport
 
 __all__ = ["ProviderRoute", "explained"]
 
@@ -40,9 +40,26 @@ _MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 _EVENTS = "text/event-stream"
 """Streams use server-sent events, because a proxy may hide that a response without an end marker was cut."""
 _PROXY_TIMEOUTS = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.GATEWAY_TIMEOUT, 524})
+_LONG_SILENCE_S = 5.0
+"""A connection that breaks after this much silence has probably met the idle timeout of a proxy."""
 _PROXY_DENIALS = frozenset({HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN})
 _OWN_CODES = frozenset({"internal", "bad_request", KeyExpired.code})
 """The codes that a gateway sends besides those of `coterie.errors` and of declared errors."""
+
+
+class _Silence:
+    """Measures how long the caller has been waiting for the provider."""
+
+    def __init__(self) -> None:
+        self._time = asyncio.get_running_loop().time
+        self.restart()
+
+    def restart(self) -> None:
+        self._since = self._time()
+
+    @property
+    def seconds(self) -> float:
+        return self._time() - self._since
 
 
 class ProviderRoute:
@@ -73,7 +90,7 @@ class ProviderRoute:
         """Make a call. The contract is that of `Channel.request`."""
         method = self._methods[target.partition("(")[0]]
         request = request_of(method, target, body, metadata, timeout_s)
-        with self._timed(method, timeout_s):
+        with self._timed(method, timeout_s, _Silence()):
             async with self._transport().post(request) as response:
                 await self._check(method, response, "application/json")
                 return self._result(method, await self._read(response))
@@ -86,7 +103,8 @@ class ProviderRoute:
         timeout_s = MAX_TIMEOUT_S if timeout_s is None else timeout_s
         request = request_of(method, target, body, metadata, timeout_s)
         request = request._replace(headers={**request.headers, "accept": _EVENTS})
-        with self._timed(method, timeout_s):
+        silence = _Silence()
+        with self._timed(method, timeout_s, silence):
             async with (
                 self._transport().post(request) as response,
                 aclosing(self._events(response)) as events,
@@ -98,10 +116,11 @@ class ProviderRoute:
                     if name == b"error":
                         raise self._error(method, response, data)
                     yield self._result(method, data)
-        raise Unavailable(f"the stream {method.target} of the app {self._app!r} was cut off")
+                    silence.restart()
+            raise ConnectionBroke(f"the stream {method.target} of the app {self._app!r} was cut off")
 
     @contextmanager
-    def _timed(self, method: MethodSpec, timeout_s: float) -> Iterator[None]:
+    def _timed(self, method: MethodSpec, timeout_s: float, silence: _Silence) -> Iterator[None]:
         if timeout_s <= 0:
             raise too_late(method, Outcome.NOT_APPLIED)
         try:
@@ -109,6 +128,12 @@ class ProviderRoute:
         except TimeoutError:
             message = f"the app {self._app!r} did not answer {method.target} within {timeout_s:.3g} s"
             raise DeadlineExceeded(message) from None
+        except ConnectionBroke as error:
+            if silence.seconds < _LONG_SILENCE_S:
+                raise Unavailable(error.message) from None
+            # As an outage, a method that is too slow for the proxy would be repeated forever.
+            message = f"{error.message} after {silence.seconds:.0f} s without an answer from {method.target}"
+            raise DeadlineExceeded(message, hint="check the idle timeouts of proxies") from None
 
     async def _check(self, method: MethodSpec, response: Response, expected_type: str) -> None:
         """Raise the error that a response stands for, unless the response is a result."""

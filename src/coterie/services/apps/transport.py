@@ -8,13 +8,17 @@ from typing import NamedTuple, Protocol
 
 from coterie.errors import Outcome, PermissionDenied, Unavailable
 
-__all__ = ["NotSent", "Request", "Response", "TokenRefused", "Transport"]
+__all__ = ["ConnectionBroke", "NotSent", "Request", "Response", "TokenRefused", "Transport"]
 
 
 class NotSent(Unavailable):
     """The request has not left this process, so not even a proxy can have delivered it."""
 
     default_outcome = Outcome.NOT_APPLIED
+
+
+class ConnectionBroke(Unavailable):
+    """The connection has ended before the response, so the request may have had an effect."""
 
 
 class TokenRefused(PermissionDenied):
@@ -53,7 +57,7 @@ class Transport(Protocol):
     def post(self, request: Request) -> AbstractAsyncContextManager[Response]:
         """Send a request. Leaving the block before the end of the response cancels the request.
 
-        Raises `NotSent`, `TimeoutError`, or `Unavailable` with an unknown outcome.
+        Raises `NotSent`, `TimeoutError` or `ConnectionBroke`.
         """
         ...
 

@@ -25,7 +25,7 @@ from coterie._ops.http.operators import ConsoleParts
 from coterie._ops.http.request import AsgiMessage
 from coterie.errors import DeadlineExceeded, Outcome, Unavailable
 from coterie.services import ServiceBlock
-from coterie.services.apps.transport import NotSent, Request, Response
+from coterie.services.apps.transport import ConnectionBroke, NotSent, Request, Response
 
 __all__ = ["gateway_block"]
 
@@ -120,7 +120,7 @@ class _Balancer:
                     continue
                 if isinstance(error, DeadlineExceeded):
                     raise TimeoutError from None
-                raise Unavailable(f"the connection to the app {self._app!r} broke") from None
+                raise ConnectionBroke(f"the connection to the app {self._app!r} broke") from None
             return
         raise NotSent(f"cannot connect to any node of the app {self._app!r}")
 

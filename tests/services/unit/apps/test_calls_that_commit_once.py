@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any
 
+import pydantic
 import pytest
 from virtual import entries, increment, simulate, until, virtual
 
@@ -12,7 +15,14 @@ from coterie import App, Retry, acting_as, principal, step
 from coterie._core.ports.context import Principal
 from coterie._core.ranges import DAY_S
 from coterie.access import Role, grant
-from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
+from coterie.errors import (
+    CoterieError,
+    DeadlineExceeded,
+    InvalidArgument,
+    InvalidConfiguration,
+    Outcome,
+    Unavailable,
+)
 from coterie.events import Topic
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
@@ -195,6 +205,59 @@ async def test_an_app_that_is_down_uses_no_attempt_and_a_slow_one_does() -> None
         with pytest.raises(DeadlineExceeded):
             await order(None)
         assert apps.began == 2
+
+
+@virtual
+async def test_a_connection_that_breaks_after_a_long_silence_uses_an_attempt() -> None:
+    apps = Apps(slow_s=30)
+
+    @apps.web.workflow
+    async def order() -> None:
+        await step(apps.stock.reserve, 1, timeout_s=60, retry=Retry(attempts=1))
+
+    async with apps.start() as cluster:
+        handle = await order.start()
+        await asyncio.sleep(10)
+        cluster.network.cut("web", "inventory")
+        with pytest.raises(DeadlineExceeded, match="idle timeouts of proxies"):
+            await handle.result()
+
+
+class Scan(pydantic.BaseModel, strict=True):
+    pages: list[bytes]
+    password: pydantic.SecretStr
+    at: datetime
+
+
+class Binary(pydantic.BaseModel, ser_json_bytes="base64", val_json_bytes="base64"):
+    data: bytes
+
+
+class Archive:
+    async def echo(self, scan: Scan, binary: Binary) -> tuple[Scan, Binary]:
+        return scan, binary
+
+
+@virtual
+async def test_pydantic_models_arrive_by_their_own_rules_for_json() -> None:
+    web, provider = App("web"), App("archive")
+    service(provider)(Archive)
+    archive = client(web, Archive, app="archive")
+    scan = Scan(pages=[b"hello"], password=pydantic.SecretStr("open"), at=datetime(2027, 1, 2, tzinfo=UTC))
+    binary = Binary(data=b"\xff\x00")
+    async with Cluster(web, provider, nodes=1):
+        assert await archive.echo(scan, binary) == (scan, binary)
+        with pytest.raises(InvalidArgument, match="must be UTF-8"):
+            await archive.echo(scan.model_copy(update={"pages": [b"\xff"]}), binary)
+
+
+def test_a_dataclass_error_must_not_be_a_coterie_error() -> None:
+    @dataclass
+    class Poor(CoterieError):
+        missing: int
+
+    with pytest.raises(InvalidConfiguration, match="inherit from Exception"):
+        App("bank").error(Poor)
 
 
 @virtual

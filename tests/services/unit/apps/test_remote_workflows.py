@@ -14,6 +14,7 @@ from coterie._ops.admin.runs import show_run
 from coterie.access import Role, grant
 from coterie.errors import (
     Cancelled,
+    InvalidArgument,
     InvalidConfiguration,
     NotFound,
     PermissionDenied,
@@ -97,7 +98,7 @@ remote_ship = remote_workflow(web, app="shipping")(ship)
 
 
 @remote_workflow(web, app="shipping")
-async def weigh(order: str) -> int:
+async def weigh(order: str, unit: str = "not known to the provider") -> int:
     raise AssertionError("the body must not run")
 
 
@@ -145,6 +146,8 @@ async def test_results_arrive_from_a_child_a_handle_and_a_task() -> None:
         assert await checkout("a") == Parcel("a", 250)
         assert await start_and_wait("b") == Parcel("b", 250)
         assert await weigh("c") == 250
+        with pytest.raises(InvalidArgument, match="unit"):
+            await weigh("d", "kg")
     assert happened == ["pack a", "pack b", "weigh c"]
 
 
