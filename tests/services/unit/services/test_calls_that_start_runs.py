@@ -30,6 +30,7 @@ desk = client(app, Desk)
 
 @on_cluster(app)
 async def test_code_that_has_started_a_run_does_not_count_as_safe_to_retry() -> None:
+    effects.clear()
     with pytest.raises(NotFound) as caught:
         await desk.order()
     assert (caught.value.outcome, effects) == (Outcome.UNKNOWN, ["order"])
