@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from functools import partial
 from typing import Annotated, Any
 
@@ -31,7 +31,7 @@ from coterie.services import client, idempotency_key, service
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from ..work.tasks import cpu_time_s, start_server
-from .http import HOST, serve_aiohttp, serve_with_uvicorn
+from .http import HOST, Order, serve_aiohttp, serve_with_uvicorn
 
 __all__ = ["TITLE", "run"]
 
@@ -50,14 +50,6 @@ _reservations = sa.Table(
 _replies = sa.Table(
     "replies", _tables, sa.Column("key", sa.Text, primary_key=True), sa.Column("reply", sa.Text)
 )
-
-
-@dataclass(frozen=True)
-class Order:
-    id: str
-    sku: str
-    quantity: int
-    amount: int
 
 
 ORDER = Order("order-000001", "green-tea", 2, 1990)

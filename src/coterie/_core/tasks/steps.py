@@ -162,13 +162,8 @@ def step(  # type: ignore[misc] # it takes them all
             f"the step {name!r} cannot be a pivot: it has an undo, or is interruptible",
             hint="after a pivot, nothing is undone: make it a step of its own",
         )
-    if described.is_run and (retry is not None or repeatable):
-        raise InvalidArgument(
-            f"the step {described.name!r} is a child run, so retry= and repeatable= would have no effect",
-            hint="give them to @app.task, or to the steps of that workflow",
-        )
-    if described.is_run and isinstance(fn, StartsRuns):
-        fn.template.check_as_child(timeout_s=timeout_s)
+    if described.is_run:
+        _check_child(fn, described.name, has_attempts=retry is not None or repeatable, timeout_s=timeout_s)
     hidden = "holds a client" if given.clients else described.hidden_state
     if key is None and hidden:
         return body.refuse(
@@ -273,7 +268,7 @@ def step_key() -> str:
 
 
 def current_run() -> RunInfo:
-    """Return the name, the id and the attempt of the run that the calling task, step or body belongs to.
+    """Return the name, id, attempt and attributes of the run of the calling task, step or body.
 
     `task.handle(current_run().id)` finds or cancels the run later. In the body of a workflow, the attempt is
     always 1, so that replays get the same answer. Raises `InvalidArgument` in other code.
@@ -472,6 +467,17 @@ def _describe(function: Any, count: int, keywords: tuple[str, ...]) -> _Descript
         return _Description(name, result, clashes, (owner.__name__,))
     is_run = isinstance(function, StartsRuns) or (isinstance(function, StepKind) and function.is_a_run)
     return _Description(name, result, clashes, (), _hidden_state(function), is_run)
+
+
+def _check_child(function: object, name: str, *, has_attempts: bool, timeout_s: float | None) -> None:
+    """Raise `InvalidArgument` for options that do not apply to a step that is a child run."""
+    if has_attempts:
+        raise InvalidArgument(
+            f"the step {name!r} is a child run, so retry= and repeatable= would have no effect",
+            hint="give them to @app.task, or to the steps of that workflow",
+        )
+    if isinstance(function, StartsRuns):
+        function.template.check_as_child(timeout_s=timeout_s)
 
 
 def _hidden_state(function: object) -> str:
