@@ -19,6 +19,7 @@ from django.db import DatabaseError, close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie._core.concurrency.background import Background
+from coterie._core.concurrency.synchronous import has_loop
 from coterie._core.sql.connector import DriverErrorKind, classify_error
 from coterie._core.system.entropy import SystemEntropy
 from coterie.errors import InvalidConfiguration
@@ -71,6 +72,9 @@ def in_any_transaction() -> bool:
 @contextmanager
 def managed() -> Generator[None, None, None]:
     """Manage the current thread's connections as Django does around a request."""
+    if has_loop():  # Async code reaches the database through other threads.
+        yield
+        return
     if SharedTestConnections.turn is not None:
         with SharedTestConnections.turn():
             yield

@@ -13,7 +13,7 @@ from django.core.management import call_command
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from coterie._core.sql.connector import Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
+from coterie._core.sql.connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .connections import (
@@ -113,7 +113,7 @@ class DjangoConnector(Connector):
         return f"the database {self._using!r}"
 
     @cached_property
-    def dialect(self) -> Dialect:  # type: ignore[override] # the settings may not be there yet
+    def dialect(self) -> Dialect:
         return Dialect.called(self._thread_connection().vendor)
 
     @property
@@ -151,7 +151,7 @@ class DjangoConnector(Connector):
             if is_borrowed:
                 connection.close()
 
-    def joined(self, session: None, after_commit: Callable[[], None]) -> Sql:
+    def joined(self, session: None, after_commit: AfterCommit) -> Sql:
         connection = self._thread_connection()
         others = [each.alias for each in connections.all(initialized_only=True) if in_transaction(each)]
         if others and not in_transaction(connection):
@@ -160,7 +160,7 @@ class DjangoConnector(Connector):
                 hint=f"no commit spans two databases: use DjangoTables(app, using={others[0]!r})",
             )
         tells = not in_test_case(connection) if connection.in_atomic_block else connection.get_autocommit()
-        return _Connection(connection, after_commit if tells else None)
+        return _Connection(connection, partial(after_commit, None) if tells else None)
 
     def listener(self) -> tuple[Sql, Any, Callable[[], None]]:
         connection = self._thread_connection().copy()

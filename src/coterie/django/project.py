@@ -51,7 +51,7 @@ app: App = App(app_name(), payload_codec=_payload_codec())
 db: DjangoTables = DjangoTables(app)
 
 app.lifespan(keep_async_connections)
-app.presence.around.append(managed)
+app.around_attempt(lambda _run: managed())
 app.presence.imports[TARGET] = str(Path(__file__).with_name("setup.py"))
 app.presence.launcher = "python manage.py"
 app.presence.check_engine = _refuse_in_tests

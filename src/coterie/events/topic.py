@@ -33,6 +33,7 @@ from coterie._core.codec.annotations import signature_of
 from coterie._core.codec.records import record_decoder
 from coterie._core.codec.values import UNENCODABLE
 from coterie._core.concurrency.synchronous.blocking import Synchronous
+from coterie._core.concurrency.synchronous.misuse import needs_no_node
 from coterie._core.concurrency.synchronous.plain import as_async, is_plain
 from coterie._core.effects.steps import recording
 from coterie._core.effects.supervisor import RetryPolicy
@@ -542,6 +543,7 @@ class Subscription(Synchronous, Generic[E]):
     def __repr__(self) -> str:
         return f"<subscription {self.name}>"
 
+    @needs_no_node
     async def __call__(self, event: E | Sequence[E]) -> None:
         """Call the handler directly, in a transaction if it takes one. This is meant for tests."""
         if self.transaction is None:

@@ -58,6 +58,9 @@ class Customers:
         assert self.sql("SELECT stock FROM products") == [(self.left,)]
         shipped = [(order,) for order, status in self.statuses.items() if status == "shipped"]
         assert self.sql("SELECT order_id FROM parcels ORDER BY order_id") == shipped
+        for order, status in self.statuses.items():
+            trail = self.sql(f"SELECT status FROM changes WHERE order_id = {order} ORDER BY id")
+            assert trail == [("reserved",)] * (status != "sold out") + [(status,)]
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ Urls = tuple[sa.URL, sa.URL]
 
 def lose_answers(monkeypatch: pytest.MonkeyPatch, shop: Shop) -> None:
     """Let each transaction that adds a sale raise an error after its commit."""
-    atomic = sqlalchemy._Connection.atomic
+    atomic = sqlalchemy._OwnConnection.atomic
 
     @contextmanager
     def losing(self: Any, isolation: Any = None) -> Iterator[None]:
@@ -36,7 +36,7 @@ def lose_answers(monkeypatch: pytest.MonkeyPatch, shop: Shop) -> None:
         if shop.sales != before:
             raise OSError("the answer was lost")
 
-    monkeypatch.setattr(sqlalchemy._Connection, "atomic", losing)
+    monkeypatch.setattr(sqlalchemy._OwnConnection, "atomic", losing)
 
 
 async def commits_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,8 +153,8 @@ async def test_misuse_of_an_sql_step_is_refused_and_rolled_back(urls: Urls) -> N
     task = shop.app.task(retry=QUICK)(shop.transaction(misuse))
     async with shop.running():
         for what, message in {
-            "commit": "commits when its function returns",
-            "rollback": "rolls back when",
+            "commit": "cannot be stored",  # It only flushes.
+            "rollback": "rolls back if",
             "handle": "await it" if shop.is_async else "only change its own database",
             "result": "cannot be stored",
         }.items():

@@ -7,14 +7,13 @@ so the clocks of different machines are never compared.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ..errors import InvalidArgument
-from ..ports.context import CURRENT, current, enter, leave
+from ..ports.context import CURRENT, enter, is_detached, leave
 from .synchronous import has_loop
-from .synchronous.presence import join_only_app
+from .synchronous.presence import detached_time, join_only_app
 from .threads import ProgramThreads
 
 __all__ = ["deadline", "remaining_s"]
@@ -52,5 +51,7 @@ def remaining_s() -> float | None:
 
 def _now() -> float:
     """Return the time of the node's event loop. Also works on a thread."""
-    loop = asyncio.get_running_loop() if has_loop() else current().bindings[ProgramThreads].loop
-    return loop.time()
+    here = CURRENT.get(None)
+    if has_loop() or here is None or is_detached(here):
+        return detached_time()
+    return here.bindings[ProgramThreads].loop.time()

@@ -149,8 +149,9 @@ def acting_as(who: Principal | None) -> Iterator[None]:
 
     Use this in tests, and in endpoints of your own web framework after they have authenticated a user.
     """
-    # Raises around `app.connect()` or in a workflow body, where `acting_as` would silently do nothing.
-    _call()
+    join_only_app()
+    if CURRENT.get(None) is not None:
+        _call()  # Raises in a workflow body, where `acting_as` would silently do nothing.
     inner, token = enter()
     who = None if who is None or who.kind == "node" else who
     inner.metadata = (inner.metadata or Metadata()).with_principal(who)

@@ -48,7 +48,7 @@ class Declarations:
         """The exceptions declared with `error`."""
         self.payload_hook: PayloadHook = PayloadHook(payload_codec)
         """Encodes the payloads that the app stores."""
-        self.presence: Presence = Presence(self.connect)
+        self.presence: Presence = Presence(self._connect_implicitly)
         """Lets threads find the nodes and connections of this app that run in this process."""
         self._declared: dict[type, dict[str, Any]] = {}
         self._state: dict[type, object] = {}
@@ -115,8 +115,8 @@ class Declarations:
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
 
-    def connect(self) -> AbstractAsyncContextManager[object]:
-        """Connect to the cluster as a client. Only `App` implements this."""
+    def _connect_implicitly(self) -> AbstractAsyncContextManager[object]:
+        """Connect as a client, for a handle that is used outside any node. Only `App` implements this."""
         raise NotImplementedError
 
     def declared(self, kind: type[D]) -> Mapping[str, D]:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from ..cluster.node_lease import NodeLease
+from ..concurrency.synchronous.forwarding import on_loop
 from ..concurrency.threads import Occupants
 from ..effects import Execution, Section
 from ..ports.store import Check, Fence
@@ -53,6 +54,7 @@ class Lease:
         self.occupants: Occupants = Occupants()
         self._fence = fence
         self._ended = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
         self._on_lost: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
@@ -81,7 +83,7 @@ class Lease:
 
     async def wait_lost(self) -> str:
         """Wait until the lease is lost or released, and return `reason`."""
-        await self._ended.wait()
+        await on_loop(self._loop, self._ended.wait)  # The lock may have been taken from another loop.
         return self.reason
 
     def when_lost(self, callback: Callable[[], None]) -> None:

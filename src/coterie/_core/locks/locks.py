@@ -7,6 +7,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from ..concurrency.synchronous import Synchronous, sync_types
+from ..concurrency.synchronous.forwarding import leave_block
 from ..concurrency.synchronous.portal import calling_thread
 from ..concurrency.synchronous.transactions import is_in_transaction
 from ..errors import InvalidArgument
@@ -68,7 +69,8 @@ class Lockable(Synchronous):
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> None:
-        await bound().leave(self._spec).__aexit__(exc_type, exc, tb)
+        block = leave_block(self) or bound().leave(self._spec)
+        await block.__aexit__(exc_type, exc, tb)
 
     async def acquire(self) -> Lease:
         """Wait for the lock and return the lease. Release it with `release(lease)`.

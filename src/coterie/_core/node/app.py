@@ -12,12 +12,13 @@ from ..maps.declarations import StateDeclarations
 from ..schedules.declarations import ScheduleDeclarations
 from ..sql.declarations import TablesDeclarations
 from ..tasks.declarations import WorkflowDeclarations
-from .connection import Connection, connect
+from .connection import Connection, connect, connect_implicitly
 from .extensions import Extensible
 from .lifespans import LifespanDeclarations
 
 if TYPE_CHECKING:
     from coterie._ops.mount import MountedNode
+from ..tasks.hooks import ContextDeclarations
 
 __all__ = ["App"]
 
@@ -29,12 +30,13 @@ class App(
     ScheduleDeclarations,
     TablesDeclarations,
     LifespanDeclarations,
+    ContextDeclarations,
     Extensible,
 ):
     """The declarations of one application, independent of where they run.
 
-    The declarations are handles. They work in any code that runs on a node of this app, or inside `async with
-    app.connect():`. `payload_codec` transforms the data that the app stores, usually to encrypt it: see
+    The declarations are handles. In a process without a node of this app, their first use connects to the
+    configured engine. `payload_codec` transforms the data that the app stores, usually to encrypt it: see
     `PayloadCodec`.
     """
 
@@ -58,6 +60,9 @@ class App(
         would use.
         """
         return connect(self, engine=engine, config=config)
+
+    def _connect_implicitly(self) -> AbstractAsyncContextManager[object]:
+        return connect_implicitly(self)
 
     def asgi(self, *, config: NodeConfig | None = None, member: bool = True) -> MountedNode:
         """Return an ASGI app that runs a node in its lifespan and serves the node's HTTP gateway.

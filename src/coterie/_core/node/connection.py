@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import logging
 import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
@@ -15,12 +16,15 @@ from ..kernel.operations import Observer
 from ..kernel.runtime import Block, Ports, Runtime
 from ..kernel.settings.config import NodeConfig
 from ..ports.context import CURRENT
+from ..ports.engine import mask_url
 from .default_engine import with_default_engine
 from .extensions import Extensible
 from .settings import resolve
 from .status import NodeStatus, node_statuses
 
-__all__ = ["Connection", "connect"]
+__all__ = ["Connection", "connect", "connect_implicitly"]
+
+_log = logging.getLogger("coterie.node")
 
 
 class Connection:
@@ -74,6 +78,16 @@ async def connect(
         finally:
             CURRENT.reset(token)
             await runtime.leave()
+
+
+@asynccontextmanager
+async def connect_implicitly(app: Extensible) -> AsyncIterator[None]:
+    """Like `connect`, but log the engine, which the application has not chosen in its code."""
+    async with connect(app) as connection:
+        config = connection.runtime.config
+        url = mask_url(config.store or config.engine_url(app.name))
+        _log.info("the app %s has connected to the engine %s; this process runs no work", app.name, url)
+        yield
 
 
 def _is_configured(app: Extensible, config: NodeConfig) -> bool:

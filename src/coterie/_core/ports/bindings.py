@@ -54,6 +54,10 @@ class Bindings:
                 raise error()
         return cast("T | None", found)
 
+    def is_of_this_thread(self) -> bool:
+        """Return whether the node of these bindings runs on the current thread."""
+        return get_ident() == self._thread
+
     def check_loop(self) -> None:
         """Raise `InvalidArgument` unless the caller is on the thread of the node's event loop."""
         if get_ident() != self._thread:

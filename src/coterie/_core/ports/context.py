@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import decimal
-from collections.abc import Awaitable, Coroutine, Generator
+from collections.abc import Awaitable, Coroutine, Generator, Mapping
 from contextvars import Context, ContextVar, Token, copy_context
 from functools import lru_cache
 from typing import Any, Protocol, TypeAlias, TypeVar
@@ -35,6 +35,7 @@ __all__ = [
     "context_of",
     "current",
     "enter",
+    "is_detached",
     "leave",
     "own_context",
     "principal_in",
@@ -178,6 +179,8 @@ class RunInfo(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The run's id, as accepted by `handle(id)`. For a batch input, the id of the run for its chunk."""
     attempt: int
     """The attempt number of the task or step, starting at 1. Outages and node crashes do not count."""
+    attributes: Mapping[str, str] = {}
+    """The run's attributes, from `options(attributes=...)`, `App.start_attributes` or the run's parent."""
 
 
 class Scope(Protocol):
@@ -232,6 +235,11 @@ CURRENT: ContextVar[Call] = ContextVar("coterie_call")
 
 
 _NOWHERE = Call("", Bindings())
+
+
+def is_detached(call: Call) -> bool:
+    """Return whether `call` belongs to no node, and only holds a deadline, a principal or a key."""
+    return call.bindings is _NOWHERE.bindings
 
 
 def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, Token[Call]]:

@@ -77,6 +77,8 @@ class StepCall(msgspec.Struct, kw_only=True, eq=False):
     interruptible: bool
     is_of_a_task: bool = False
     """Whether this is a task's only step, which needs no start record and always reports its last error."""
+    is_on_the_loop: bool = True
+    """False if `function` only passes the work on to a thread or another process."""
 
     @property
     def is_transaction(self) -> bool:

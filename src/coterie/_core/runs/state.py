@@ -341,7 +341,7 @@ class RunRecord(_Part, frozen=True, kw_only=True):
 
     def info(self, attempt: int) -> RunInfo:
         """Return the description of the run that user code sees."""
-        return RunInfo(self.name, self.id, attempt)
+        return RunInfo(self.name, self.id, attempt, dict(self.request.attributes))
 
 
 class StoredRun(NamedTuple):

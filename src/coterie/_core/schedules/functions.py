@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from ..concurrency.synchronous.plain import runs_on_a_thread
 from ..effects import Failed
 from ..effects.retry import Retry
 from ..locks.lease import Lease
@@ -70,7 +71,9 @@ class TickTask(Task[[float], None], StepKind):
         self._call = function
 
     def step_of(self, arguments: bytes) -> StepCall:
-        return self.as_step(self, Arguments((), self._decode(arguments)))
+        call = self.as_step(self, Arguments((), self._decode(arguments)))
+        call.is_on_the_loop = not runs_on_a_thread(self._call)
+        return call
 
     def parks(self, failed: Failed, *, has_effects: bool) -> bool:
         return has_effects and self.crashed == "again"

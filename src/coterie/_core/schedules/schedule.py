@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from ..codec import ENCODER
 from ..codec.annotations import signature_of
 from ..concurrency.synchronous import Synchronous, sync_types
+from ..concurrency.synchronous.misuse import needs_no_node
 from ..effects import begin_step, recorded
 from ..errors import (
     Conflict,
@@ -107,6 +108,7 @@ class Schedule(Synchronous):
     def __repr__(self) -> str:
         return f"Schedule({self.name!r}, {self.timing})"
 
+    @needs_no_node
     async def __call__(self, *args: Any) -> object:
         return await self.function(*args)
 

@@ -9,11 +9,13 @@ import enum
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import cache
 from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from ..errors import InvalidConfiguration, Outcome, Unavailable
 
 __all__ = [
+    "AfterCommit",
     "Connector",
     "Connectors",
     "Dialect",
@@ -39,6 +41,7 @@ class Dialect(enum.Enum):
     SQLITE = enum.auto()
 
     @classmethod
+    @cache
     def called(cls, name: str) -> Dialect:
         """Return the dialect that SQLAlchemy or Django calls `name`."""
         found = cls.__members__.get(name.upper().replace("MARIADB", "MYSQL"))
@@ -63,6 +66,10 @@ class Sql(Protocol):
         ...
 
 
+AfterCommit: TypeAlias = Callable[[Sql | None], None]
+"""A function to call with None after a commit. If that is impossible, it gets the connection just before."""
+
+
 class OwnSql(Sql, Protocol):
     """A connection that Coterie opened itself, and whose transactions it controls."""
 
@@ -71,7 +78,7 @@ class OwnSql(Sql, Protocol):
         ...
 
     def call(self, function: Callable[..., object], args: Sequence[object], kwargs: dict[str, object]) -> Any:
-        """Call the application's function inside the transaction, then flush its pending changes."""
+        """Call the application's function inside the transaction, which its changes become part of."""
         ...
 
     def discard(self) -> None:
@@ -82,10 +89,14 @@ class OwnSql(Sql, Protocol):
 class Connector(ABC):
     """Access to one database through one SQL library."""
 
-    dialect: Dialect
     is_async: bool = False
     takes_session: bool = True
     """Whether a step's function takes the library's session as its first parameter."""
+
+    @property
+    @abstractmethod
+    def dialect(self) -> Dialect:
+        """The kind of database. Raises `InvalidConfiguration` if the application has not chosen one yet."""
 
     @property
     @abstractmethod
@@ -101,7 +112,7 @@ class Connector(ABC):
         """Return a connection for the current thread."""
 
     @abstractmethod
-    def joined(self, session: Any, after_commit: Callable[[], None]) -> Sql:
+    def joined(self, session: Any, after_commit: AfterCommit) -> Sql:
         """Return the connection of the application's `session`, and call `after_commit` once it commits.
 
         Raises `InvalidArgument` if the session belongs to another database.

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ..kernel.declarations import Declarations
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine, MetaData
-    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
-    from sqlalchemy.orm import Session
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
+    from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
     from .tables import AsyncTables, Tables
 
 __all__ = ["TablesDeclarations"]
+
+S = TypeVar("S", bound="Session")
+A = TypeVar("A", bound="AsyncSession")
 
 
 class TablesDeclarations(Declarations):
@@ -21,30 +24,51 @@ class TablesDeclarations(Declarations):
 
     @overload
     def sqlalchemy(
-        self, engine: Engine, metadata: MetaData | None = None, *, name: str = "main"
+        self,
+        sessions: sessionmaker[S] | scoped_session[S],
+        metadata: MetaData | None = None,
+        *,
+        name: str = "main",
+    ) -> Tables[S]: ...
+    @overload
+    def sqlalchemy(
+        self,
+        sessions: async_sessionmaker[A] | async_scoped_session[A],
+        metadata: MetaData | None = None,
+        *,
+        name: str = "main",
+    ) -> AsyncTables[A]: ...
+    @overload
+    def sqlalchemy(
+        self, sessions: Engine, metadata: MetaData | None = None, *, name: str = "main"
     ) -> Tables[Session]: ...
     @overload
     def sqlalchemy(
-        self, engine: AsyncEngine, metadata: MetaData | None = None, *, name: str = "main"
+        self, sessions: AsyncEngine, metadata: MetaData | None = None, *, name: str = "main"
     ) -> AsyncTables[AsyncSession]: ...
     def sqlalchemy(
-        self, engine: Engine | AsyncEngine, metadata: MetaData | None = None, *, name: str = "main"
-    ) -> Tables[Session] | AsyncTables[AsyncSession]:
-        """Declare the database behind a SQLAlchemy engine: PostgreSQL, MySQL, MariaDB or SQLite.
+        self, sessions: object, metadata: MetaData | None = None, *, name: str = "main"
+    ) -> Tables[Any] | AsyncTables[Any]:
+        """Declare the application's database: PostgreSQL, MySQL, MariaDB or SQLite.
 
-            db = app.sqlalchemy(engine, Base.metadata)
-
-        Coterie needs three small tables in that database. They are added to `metadata`, so that `create_all`
-        and Alembic know about them. A node never creates these tables, and does not start without them.
+            db = app.sqlalchemy(SessionLocal, Base.metadata)
 
         Unless the database is SQLite, the app has no default engine: name one, as in `COTERIE_ENGINE`.
+
+        Args:
+            sessions: The application's session factory: a `sessionmaker`, an `async_sessionmaker`, a scoped
+                session, or Flask-SQLAlchemy's `db.session`. Transactions use its class, options and
+                listeners. It may be bound to an engine later. An engine alone gives plain sessions.
+            metadata: Gets Coterie's three small tables, so that `create_all` and Alembic know about them. A
+                node never creates these tables, and does not start without them.
+            name: Distinguishes the databases of an app that has several.
         """
         from .sqlalchemy import Alchemy, add_tables  # Needs the optional `sqlalchemy` extra.
         from .tables import AsyncTables, Tables
 
         if metadata is not None:
             add_tables(metadata)
-        connector = Alchemy(engine)
+        connector = Alchemy(sessions)
         if connector.is_async:
             return AsyncTables(self, name, connector)
         return Tables(self, name, connector)

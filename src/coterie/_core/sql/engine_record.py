@@ -72,7 +72,7 @@ class EngineRecord:
     """The row of one `source` in the table `coterie_engine`. Methods that take `sql` block."""
 
     def __init__(self, connector: Connector, source: str) -> None:
-        self._dialect = connector.dialect
+        self._connector = connector
         self._source = source
 
     def read(self, sql: Sql) -> EngineIdentity | None:
@@ -104,7 +104,7 @@ class EngineRecord:
         """Record `engine` if none is recorded, and then `check` it. The primary key decides a race."""
         if self.read(sql) is None:
             insert = "INSERT INTO coterie_engine (source, engine_id, url) VALUES (:source, :id, :url)"
-            if self._dialect is Dialect.MYSQL:
+            if self._connector.dialect is Dialect.MYSQL:
                 insert += " ON DUPLICATE KEY UPDATE source = source"
             else:
                 insert += " ON CONFLICT DO NOTHING"

@@ -27,6 +27,7 @@ from ..runs.payloads import check_size
 from ..runs.starting import Start, draft_start
 from ..system import SystemClock, SystemEntropy
 from ..tasks.handle import Handle, defer_as_caller
+from ..tasks.hooks import with_context
 from ..tasks.workflow import Starter, Workflow
 from ..telemetry.tracing import forwarded_metadata, resumed
 
@@ -113,7 +114,7 @@ def checked_start(
     check_size(arguments)
     options.begins_at(SystemClock().time())  # Raises if that is too late.
     id_ = options.id or _entropy().identifier()
-    return Start(
+    start = Start(
         workflow,
         id_,
         arguments,
@@ -122,6 +123,7 @@ def checked_start(
         starter.message,
         is_unique=not options.id,
     )
+    return with_context(workflow.presence, start)
 
 
 def of_start(hook: PayloadHook, start: Start) -> OutboxRow:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextlib import contextmanager
-from functools import lru_cache
-from importlib import import_module
-from typing import Any, NoReturn, TypeVar
-from weakref import WeakSet
+from contextlib import contextmanager, suppress
+from functools import lru_cache, partial
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary, WeakSet
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
@@ -16,9 +15,11 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from ..concurrency.patches import run_in_forked_children
+from ..concurrency.synchronous.forwarding import on_callers_loop
 from ..errors import InvalidArgument, InvalidConfiguration
-from .connector import Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
+from .connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
 from .schema import TABLES
+from .sessions import Sessions, StepSession, asyncio_extension, is_same_database, note_error, step_of
 
 __all__ = ["Alchemy", "add_tables"]
 
@@ -42,6 +43,15 @@ _AUTOCOMMITTED = ("DELETE", "UPDATE")
 _AFTER_COMMIT = "coterie_after_commit"
 _text = lru_cache(maxsize=64)(sa.text)
 _ENGINES: WeakSet[sa.Engine] = WeakSet()
+
+
+def _adopt(engine: sa.Engine) -> None:
+    """Prepare an engine for forks and for errors, when it is first seen."""
+    if engine not in _ENGINES:
+        _ENGINES.add(engine)
+        sa.event.listen(engine, "handle_error", note_error)
+        if engine.driver == "aiomysql":
+            sa.event.listen(engine, "handle_error", _detect_closed_socket)
 
 
 def _drop_inherited_connections() -> None:
@@ -74,28 +84,11 @@ def add_tables(metadata: sa.MetaData) -> list[sa.Table]:
     ]
 
 
-class _StepSession(Session):
-    """The session passed to a step's function. Its transaction ends when the function returns or raises."""
-
-    def commit(self) -> NoReturn:
-        raise InvalidArgument(
-            "a transaction of Coterie commits when its function returns",
-            hint="leave out commit(); to get a generated id, call flush()",
-        )
-
-    def rollback(self) -> NoReturn:
-        raise InvalidArgument(
-            "a transaction of Coterie rolls back when its function raises",
-            hint="to undo only a part, use `with session.begin_nested():`",
-        )
-
-
 class _Connection:
-    """Adapts a SQLAlchemy connection to the `OwnSql` protocol."""
+    """Adapts a SQLAlchemy connection to the `Sql` protocol."""
 
-    def __init__(self, connection: sa.Connection, *, is_async: bool = False) -> None:
+    def __init__(self, connection: sa.Connection) -> None:
         self._connection = connection
-        self._is_async = is_async
 
     def execute(self, statement: str, **parameters: object) -> SqlResult:
         connection = self._connection
@@ -115,7 +108,17 @@ class _Connection:
             return SqlResult(columns=[*result.keys()], rows=result.all(), changed=0)
         return SqlResult((), result.rowcount, ())
 
-    def atomic(self, isolation: Isolation | None = None) -> sa.RootTransaction:
+
+class _OwnConnection(_Connection):
+    """Implements `OwnSql`."""
+
+    def __init__(self, connection: sa.Connection, sessions: Sessions) -> None:
+        super().__init__(connection)
+        self._sessions = sessions
+        self._step: StepSession | None = None
+
+    @contextmanager
+    def atomic(self, isolation: Isolation | None = None) -> Generator[None, None, None]:
         connection = self._connection
         if isolation is not None and Dialect.called(connection.dialect.name) is not Dialect.SQLITE:
             connection.execution_options(isolation_level=isolation)
@@ -125,20 +128,29 @@ class _Connection:
                 "the engine commits each statement at once, so a step would not be atomic",
                 hint="give app.sqlalchemy an engine without AUTOCOMMIT",
             )
-        return connection.begin()
+        with connection.begin():
+            try:
+                yield
+                if self._step is not None:  # The listeners of the session must see the commit.
+                    self._step.commit()
+            finally:
+                if self._step is not None:
+                    self._step.end()
+                    self._step = None
 
     def call(self, function: Callable[..., Any], args: Sequence[object], kwargs: dict[str, object]) -> Any:
-        if self._is_async:
-            outer = _asyncio().AsyncSession(sync_session_class=lambda **_: _StepSession(self._connection))
-            session: Session = outer.sync_session
-        else:
-            outer = session = _StepSession(self._connection)
-        with session:
-            result = function(outer, *args, **kwargs)
-            if self._is_async:
-                driver: Any = self._connection.connection.dbapi_connection
-                result = driver.run_async(lambda _: result)
-            session.flush()
+        name = function.__name__
+        if isinstance(self._sessions.bind(), sa.Connection):
+            raise InvalidConfiguration(
+                f"{name} must commit, but the session factory is bound to a connection",
+                hint=f"in a test that rolls back, call {name}.function(session, ...)",
+            )
+        step = self._step = StepSession(self._sessions, self._connection, name)
+        result = function(step.given, *args, **kwargs)
+        if self._sessions.is_async:
+            driver: Any = self._connection.connection.dbapi_connection
+            result = driver.run_async(lambda _: result)
+        step.check_open()
         return result
 
     def discard(self) -> None:
@@ -163,30 +175,36 @@ def _detect_closed_socket(context: sa.engine.ExceptionContext) -> None:
         raise sa.exc.OperationalError(None, None, error, connection_invalidated=True)
 
 
-def _asyncio() -> Any:
-    # Imported lazily because it needs greenlet, which a synchronous application may not have installed.
-    return import_module("sqlalchemy.ext.asyncio")
-
-
 class Alchemy(Connector):
-    """The `Connector` for a database that is reached through a SQLAlchemy engine."""
+    """The `Connector` for a database that is reached through a session factory or an engine."""
 
-    def __init__(self, engine: Any) -> None:
-        self.is_async: bool = hasattr(engine, "sync_engine")
-        found = engine.sync_engine if self.is_async else engine
-        if not isinstance(found, sa.Engine):
+    def __init__(self, sessions: object) -> None:
+        if not hasattr(sa.Dialect, "detect_autocommit_setting"):
             raise InvalidConfiguration(
-                f"app.sqlalchemy takes an engine, not a {type(engine).__name__}",
-                hint="pass what create_engine or create_async_engine has returned",
+                f"app.sqlalchemy needs SQLAlchemy 2.0.43 or later, got {sa.__version__}",
+                hint="pip install 'coterie[sqlalchemy]'",
             )
-        self._engine = found
-        _ENGINES.add(found)
-        self.dialect: Dialect = Dialect.called(found.dialect.name)
-        if found.driver == "aiomysql":
-            sa.event.listen(found, "handle_error", _detect_closed_socket)
+        self._sessions = Sessions(sessions)
+        self.is_async: bool = self._sessions.is_async
+        self._before_commit = WeakKeyDictionary[sa.Connection, set[AfterCommit]]()
+        with suppress(InvalidConfiguration):  # The factory may be bound later.
+            _adopt(self._sessions.bind().engine)
 
     def __repr__(self) -> str:
-        return f"the database {self._engine.url!r}"
+        try:
+            return f"the database {self._engine.url!r}"
+        except InvalidConfiguration:
+            return "the database of an unbound session factory"
+
+    @property
+    def _engine(self) -> sa.Engine:
+        engine = self._sessions.bind().engine
+        _adopt(engine)
+        return engine
+
+    @property
+    def dialect(self) -> Dialect:
+        return Dialect.called(self._engine.dialect.name)
 
     @property
     def remedy(self) -> str:
@@ -204,34 +222,62 @@ class Alchemy(Connector):
     @contextmanager
     def connect(self) -> Generator[OwnSql, None, None]:
         with self._engine.connect() as connection:
-            callbacks: set[Callable[[], None]] = set()
+            callbacks: set[AfterCommit] = set()
             connection.info[_AFTER_COMMIT] = callbacks
-            yield _Connection(connection, is_async=self.is_async)
+            yield _OwnConnection(connection, self._sessions)
         for callback in callbacks:  # Those of a step's session. They may need a connection themselves.
-            callback()
+            callback(None)
 
-    def joined(self, session: Any, after_commit: Callable[[], None]) -> Sql:
+    def joined(self, session: Any, after_commit: AfterCommit) -> Sql:
         session = session() if hasattr(session, "session_factory") else session  # Unwrap a scoped session.
-        if hasattr(session, "sync_session") and not self.is_async:
+        proxied = getattr(session, "sync_session", None) or getattr(session, "sync_connection", None)
+        if proxied is not None and not self.is_async:
             raise InvalidArgument(
-                "an AsyncSession needs the tables of an AsyncEngine: app.sqlalchemy(engine)"
+                f"an {type(session).__name__} needs tables that were declared with an async session factory"
             )
-        session = getattr(session, "sync_session", session)
+        session = proxied or session
+        if isinstance(session, sa.Connection):
+            return self._joined_connection(session, after_commit)
         if not isinstance(session, Session):
-            raise InvalidArgument(f"the first argument must be a session, not {session!r:.60}")
-        bind = session.get_bind().engine
-        if bind.pool is not self._engine.pool and _location(bind.url) != _location(self._engine.url):
             raise InvalidArgument(
-                f"the session belongs to {bind.url!r}, and not to {self!r}",
-                hint="no commit spans two databases: declare each with app.sqlalchemy(engine, name=...)",
+                f"the first argument must be a session or a connection, got {session!r:.60}"
             )
-        if isinstance(session, _StepSession):
-            session.connection().info[_AFTER_COMMIT].add(after_commit)
-            return _Connection(session.connection())
+        step = step_of(session)
+        if step is not None and not step.has_committed:
+            self._check_same_database(step.connection.engine)
+            step.connection.info[_AFTER_COMMIT].add(after_commit)
+            return _Connection(step.connection)
+        self._check_same_database(session.get_bind().engine)
         if _AFTER_COMMIT not in session.info:
             sa.event.listen(session, "after_transaction_end", _after_end)
         session.info.setdefault(_AFTER_COMMIT, set()).add(after_commit)
         return _Connection(session.connection())
+
+    def _joined_connection(self, connection: sa.Connection, after_commit: AfterCommit) -> Sql:
+        """Join a connection of SQLAlchemy Core, which has an event only before its commit."""
+        self._check_same_database(connection.engine)
+        if not connection.in_transaction():
+            connection.begin()  # As any statement would. The application commits.
+        if connection not in self._before_commit:
+            sa.event.listen(connection, "commit", self._call_before_commit)
+        self._before_commit.setdefault(connection, set()).add(after_commit)
+        return _Connection(connection)
+
+    def _call_before_commit(self, connection: sa.Connection) -> None:
+        callbacks = self._before_commit[connection]
+        while callbacks:
+            callbacks.pop()(_Connection(connection))
+
+    def _check_same_database(self, engine: sa.Engine) -> None:
+        if not is_same_database(engine, self._engine):
+            raise InvalidArgument(
+                f"the session belongs to {engine.url!r}, and not to {self!r}",
+                hint="in a test, bind the application's session factory to the test database, with "
+                "configure(bind=...). Declare a second database with app.sqlalchemy(..., name=...)",
+            )
+
+    def is_in_test_case(self) -> bool:
+        return isinstance(self._sessions.bind(), sa.Connection)
 
     def listener(self) -> tuple[Sql, Any, Callable[[], None]]:
         connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
@@ -240,13 +286,7 @@ class Alchemy(Connector):
         return _Connection(connection), driver, connection.close
 
     def bridged(self, work: Callable[[], T]) -> Awaitable[T]:
-        running: Awaitable[T] = _asyncio().AsyncSession().run_sync(lambda _: work())
-        return running
-
-
-def _location(url: sa.URL) -> tuple[object, ...]:
-    """Return the parts of a URL that identify the database, ignoring the driver and the user."""
-    return url.get_backend_name(), url.host, url.port, url.database
+        return on_callers_loop(partial(asyncio_extension().AsyncSession().run_sync, lambda _: work()))
 
 
 def _after_end(session: Session, transaction: SessionTransaction) -> None:
@@ -256,4 +296,4 @@ def _after_end(session: Session, transaction: SessionTransaction) -> None:
     """
     callbacks = session.info[_AFTER_COMMIT]
     while transaction.parent is None and callbacks:
-        callbacks.pop()()
+        callbacks.pop()(None)

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import math
 import threading
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -25,6 +26,8 @@ from ..codec import UNENCODABLE, Codec, PayloadHook, codec_for, text_digest
 from ..codec.annotations import signature_of, type_of
 from ..concurrency.background import backoff_s
 from ..concurrency.synchronous import Synchronous, counts_as_async, has_loop, in_thread, is_plain, sync_types
+from ..concurrency.synchronous.forwarding import forward
+from ..concurrency.synchronous.plain import inside_hooks
 from ..concurrency.synchronous.transactions import open_transaction
 from ..effects import (
     Execution,
@@ -59,6 +62,8 @@ __all__ = ["Once", "SqlStep"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+_log = logging.getLogger("coterie.tables")
 
 _ROW = (
     "coterie_step (step_key, source, owner, failure, check_at) VALUES (:key, :source, :owner, :failure, :at)"
@@ -134,6 +139,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
     """A transaction on the application's SQL tables. See `Tables.transaction`."""
 
     commits_elsewhere = True
+    enters_hooks = True
 
     def __init__(
         self,
@@ -187,6 +193,11 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
     def __repr__(self) -> str:
         return f"<transaction {self.__name__}>"
 
+    @property
+    def function(self) -> Callable[..., Any]:
+        """The undecorated function, which takes the session. Calling it neither commits nor needs a node."""
+        return self._function
+
     def __get__(self, instance: object, _owner: type | None = None) -> Any:
         """Bind to an instance like a function does, which a Celery task with `bind=True` needs."""
         return self if instance is None else MethodType(self, instance)
@@ -207,7 +218,8 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         Outside an event loop, for example under Celery, a plain function blocks and returns its result.
         """
         if has_loop():
-            return self._call(Arguments(args, kwargs))
+            call = partial(self._call, Arguments(args, kwargs))
+            return call() if self.presence.is_at_hand() else forward(self.presence, call)
         if not self.is_plain:
             raise InvalidArgument(
                 f"{self.__name__}(...) is for async code, and would do nothing here",
@@ -346,8 +358,7 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         binding = self._binding
         time = asyncio.get_running_loop().time
         hook = binding.runtime.app.payload_hook
-        run: Callable[[Callable[[], bytes | Cause]], Awaitable[bytes | Cause]]
-        run = in_thread if self.is_plain else self._connector.bridged
+        transaction = partial(self._transaction, record, given, time, hook, self._encoded)
         only_sql = NoEffects(
             f"{self.__name__} can only change its own database: nothing else would be rolled back with it",
             "start runs, publish events and send signals through the outbox, with db.start and its siblings",
@@ -357,12 +368,30 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         while outcome is None:
             try:
                 with within_scope(only_sql):
-                    outcome = await run(partial(self._transaction, record, given, time, hook, self._encoded))
+                    outcome = await self._inside_hooks(transaction)
             except Unavailable as error:
                 await pause_before_retry(retries.backoff_s(error))
         if isinstance(outcome, Cause):
             raise binding.errors.from_failure(outcome.failure)
         return outcome
+
+    async def _inside_hooks(self, transaction: Callable[[], bytes | Cause]) -> bytes | Cause:
+        """Run `transaction` inside `App.around_attempt`. Once it has committed, a hook cannot fail it."""
+        outcomes: list[bytes | Cause] = []
+
+        def run() -> None:
+            outcomes.append(transaction())
+
+        try:
+            if self.is_plain:
+                await in_thread(run)
+            else:
+                await inside_hooks(self._app.presence, partial(self._connector.bridged, run))
+        except Exception:
+            if not outcomes:
+                raise
+            _log.exception("an around_attempt hook failed after %s had committed", self.__name__)
+        return outcomes[0]
 
     def _transaction(
         self,

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import (
+    TYPE_CHECKING,
     Any,
     Concatenate,
     Generic,
@@ -36,12 +37,20 @@ from ..tasks.signals import Signal
 from ..tasks.updates import message_of
 from ..tasks.workflow import Starter, Workflow
 from .binding import TablesBinding
-from .connector import Connector, Connectors, Dialect, Isolation
+from .connector import Connector, Connectors, Dialect, Isolation, Sql
 from .direct_starts import DirectStarts, Insertion, can_insert
 from .outbox import OutboxRow, checked_start, of_message, of_signal, of_start
 from .relay import CHANNEL
 from .relay_duty import RelayDuty
 from .steps import SqlStep
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+    from sqlalchemy.ext.asyncio import AsyncConnection, async_scoped_session
+    from sqlalchemy.orm import scoped_session
+
+    _Joinable: TypeAlias = Connection | scoped_session[Any]
+    _JoinableAsync: TypeAlias = AsyncConnection | async_scoped_session[Any]
 
 __all__ = ["AnyHandle", "AnyWorkflow", "AsyncTables", "BaseTables", "Tables"]
 
@@ -167,9 +176,9 @@ class BaseTables:
         """Insert runs into the engine's own table. Return False if this database is not the engine."""
         insertion = Insertion.REFUSED
 
-        def after_commit() -> None:
+        def after_commit(sql: Sql | None) -> None:
             if insertion is Insertion.UNANNOUNCED and self._direct.schema:
-                self._notify(self._direct.schema, "inserting")
+                self._notify(self._direct.schema, "inserting", sql)
 
         if self._direct.may_be_possible():
             with self.connector.needing_tables():
@@ -197,20 +206,23 @@ class BaseTables:
             sql = self.connector.joined(session, self._notify_relay)
             sql.execute(_INSERT + values, source=self.source, **parameters)
 
-    def _notify_relay(self) -> None:
+    def _notify_relay(self, sql: Sql | None) -> None:
         """Wake the relay after a commit. A `NOTIFY` inside the transaction would serialize all commits."""
         wakers = tuple(self._wakers)
         for wake in wakers:
             with suppress(RuntimeError):  # The relay's event loop has closed.
                 wake()
         if self.connector.dialect is Dialect.POSTGRESQL and not wakers:
-            self._notify(CHANNEL, "")
+            self._notify(CHANNEL, "", sql)
 
-    def _notify(self, channel: str, text: str) -> None:
+    def _notify(self, channel: str, text: str, committing: Sql | None) -> None:
         now = self._clock.monotonic()
         if now <= self._notified_at.get(channel, -math.inf) + _QUIET_S:
             return
         self._notified_at[channel] = now
+        if committing is not None:  # The pool may have no second connection.
+            committing.execute("SELECT pg_notify(:channel, :text)", channel=channel, text=text)
+            return
         try:
             with self.connector.connect() as sql:
                 sql.execute(_NOTIFY, channel=channel, text=text)
@@ -247,13 +259,21 @@ class Tables(BaseTables, Generic[S]):
         raises. After a deadlock or a serialization failure, the function runs again. A step that has failed
         has certainly not committed, and never will.
 
+        The session comes from the application's factory. In it, `commit()` only flushes, `close()` does
+        nothing, and `rollback()` fails the attempt. The `before_commit` and `after_commit` listeners run at
+        the real commit. An error in `after_commit` is logged.
+
         The server aborts the transaction after `idle_s` seconds without a statement, so that a frozen node
         releases its locks. Effects outside the transaction may happen more than once.
         """
         return self._transaction(function, isolation, idle_s)
 
-    def start(self, session: S, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    def start(
+        self, session: S | _Joinable, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Handle[R]:
         """Start a task or a workflow if, and only if, the session's transaction commits.
+
+        `session` may also be a scoped session, or a connection of SQLAlchemy Core.
 
         This inserts one row, and needs no other connection. Pass options with `run.options(...)`. The
         returned handle works once the transaction has committed. Raises `InvalidArgument` for an invalid
@@ -263,7 +283,7 @@ class Tables(BaseTables, Generic[S]):
         return self._start(session, run, args, kwargs)
 
     def start_many(
-        self, session: S, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
+        self, session: S | _Joinable, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
     ) -> list[Handle[R]]:
         """Like `start`, but start a run for each tuple of arguments, with one statement for 100 runs.
 
@@ -271,7 +291,7 @@ class Tables(BaseTables, Generic[S]):
         """
         return self._start_many(session, run, many)
 
-    def add(self, session: S, message: Staged) -> None:
+    def add(self, session: S | _Joinable, message: Staged) -> None:
         """Send `message` once if, and only if, the session's transaction commits.
 
         Messages are created by extensions. Messages with the same key keep their order, both within a
@@ -279,7 +299,15 @@ class Tables(BaseTables, Generic[S]):
         """
         self._add(session, message)
 
-    def signal(self, session: S, run: AnyHandle, signal: Signal[A], value: A, *, id: str = "") -> None:  # noqa: A002
+    def signal(
+        self,
+        session: S | _Joinable,
+        run: AnyHandle,
+        signal: Signal[A],
+        value: A,
+        *,
+        id: str = "",  # noqa: A002
+    ) -> None:
         """Send a signal to a run once if, and only if, the session's transaction commits.
 
         If the run has finished by then, the row stays in the outbox and `coterie doctor` reports it.
@@ -307,24 +335,24 @@ class AsyncTables(BaseTables, Generic[S]):
         return self._transaction(function, isolation, idle_s)
 
     async def start(
-        self, session: S, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs
+        self, session: S | _JoinableAsync, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
         """Start a task or a workflow if, and only if, the session's transaction commits."""
         return await self.connector.bridged(partial(self._start, session, run, args, kwargs))
 
     async def start_many(
-        self, session: S, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
+        self, session: S | _JoinableAsync, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
     ) -> list[Handle[R]]:
         """Like `start`, but start a run for each tuple of arguments."""
         return await self.connector.bridged(partial(self._start_many, session, run, many))
 
-    async def add(self, session: S, message: Staged) -> None:
+    async def add(self, session: S | _JoinableAsync, message: Staged) -> None:
         """Send `message` once if, and only if, the session's transaction commits."""
         await self.connector.bridged(partial(self._add, session, message))
 
     async def signal(
         self,
-        session: S,
+        session: S | _JoinableAsync,
         run: AnyHandle,
         signal: Signal[A],
         value: A,

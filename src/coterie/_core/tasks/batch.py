@@ -37,6 +37,7 @@ from ..runs.watching import in_time, wait_until_settled
 from ..storage.contention import Attempts
 from .chunks import Chunks, Outcomes
 from .handle import in_several_commits
+from .hooks import with_context
 from .workflow import Workflow
 
 __all__ = ["MAX_CHUNK", "Batch", "BatchRecord", "Progress", "progress_of", "read_batch"]
@@ -249,6 +250,7 @@ class Batch(Synchronous, Generic[R]):
             chunk = Chunk(self._path, mine.inputs, len(given))
             before = mine
             start = Start(chunks, id_, arguments, chunk_digest, options, awaited=True, chunk=chunk)
+            start = with_context(task.presence, start)
             mine = _with_link(mine, chunk_digest, chunks=mine.chunks + 1, inputs=mine.inputs + len(given))
             if stored is None or stored.links <= mine.links:
                 stored = await self._extend(runs, before, mine, start)

@@ -38,6 +38,8 @@ class StepKind(ABC):
     """
     is_plain: bool = False
     """Whether the step is a plain `def`, which needs a thread."""
+    enters_hooks: bool = False
+    """Whether `attempt` applies `App.around_attempt` itself, also if the step is not plain."""
 
     @abstractmethod
     def attempt(self, step: RunningStep, given: Arguments) -> Coro[object]:

@@ -160,6 +160,7 @@ class Task(Workflow[P, R]):
             repeatable=self.repeatable,
             interruptible=True,
             is_of_a_task=True,
+            is_on_the_loop=self.pool == ASYNC,
         )
 
     async def notify_cancelled(self, run: RunRecord, arguments: bytes) -> None:

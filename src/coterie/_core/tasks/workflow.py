@@ -32,6 +32,7 @@ from ..runs.queues import Queue
 from ..runs.starting import Start, draft_start, start_run
 from ..runs.state import RunRecord, Status, checked_id
 from .handle import Handle, HandleCodec, defer_as_caller
+from .hooks import with_context
 from .other_runs import RunTemplate, StartsRuns
 from .run_sets import find_statuses
 from .signals import Signal
@@ -113,6 +114,7 @@ class Starter(StartsRuns, Synchronous, Generic[P, R]):
 
     async def _start(self, start: Start) -> Handle[R]:
         workflow = self.workflow
+        start = with_context(self.presence, start)
         # A generator, because the identity is needed only inside an execution.
         identities = (self._ids() or self._identity(each) for each in (start,))
         async with begin_messages(f"start {workflow.base}", identities) as step:
@@ -152,6 +154,7 @@ class Starter(StartsRuns, Synchronous, Generic[P, R]):
         start = workflow.to_start(
             args, kwargs, options, self.message, options.id or draft.new_id(workflow.runs().entropy)
         )
+        start = with_context(self.presence, start)
         draft.ask("start", workflow.name, self._identity(start))
         if options.debounce_s:
             raise InvalidArgument(

@@ -11,6 +11,7 @@ from typing import Any
 from ..cluster.claims import Lost
 from ..codec import UNENCODABLE
 from ..concurrency.stepping import within
+from ..concurrency.synchronous.plain import inside_hooks
 from ..effects import Execution, Step, StepRecord, ownership_lost
 from ..effects.pages import Send
 from ..errors import Conflict, DeadlineExceeded, InvalidArgument, Parked
@@ -64,6 +65,12 @@ class OpenStep:
         self.needs_thread = self.kind.is_plain and not self.kind.records_itself and not call.is_of_a_task
         """Whether each attempt needs a slot in the pool of threads. A task has taken one with its claim."""
         self.key = owned.writer.journal.prefix + self.position
+
+    @property
+    def needs_hooks(self) -> bool:
+        """Whether the application's function runs on the event loop, and nothing else wraps it in hooks."""
+        kind = self.kind
+        return self.call.is_on_the_loop and not (kind.is_plain or kind.is_a_run or kind.enters_hooks)
 
     def is_final(self, error: BaseException) -> bool:
         """Return whether a retry would fail in the same way."""
@@ -133,8 +140,16 @@ class Attempt:
         return record
 
     def _call_function(self, running: RunningStep) -> Awaitable[object]:
+        step = self.step
+        kind = step.kind
+        given = step.arguments.isolated()
+        presence = step.owned.runs.runtime.app.presence
+        if presence.around and step.needs_hooks:
+            attempt = inside_hooks(presence, partial(kind.attempt, running, given))
+        else:
+            attempt = kind.attempt(running, given)
         # Use a separate context, so that no retry or later step sees context variables that the step sets.
-        working = Isolated(self.step.kind.attempt(running, self.step.arguments.isolated()))
+        working = Isolated(attempt)
         if self.deadline is None:
             return working
         return within(_awaited(working), self.deadline, self._timeout_error)

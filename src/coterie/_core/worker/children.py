@@ -31,6 +31,7 @@ from ..runs.starting import Start, start_run
 from ..runs.state import Parent, RunRecord, Status
 from ..runs.watching import wait_until_settled
 from ..runs.writer import RunWriter
+from ..tasks.hooks import with_inherited_context
 from ..tasks.running_step import RunningStep, StepKind
 from ..tasks.workflow import Starter
 
@@ -58,6 +59,7 @@ class ChildStep(StepKind):
             given.positional, given.keywords, options, message, options.id, awaited=True
         )
         start = replace(start, is_unique=not chosen.id, parent=Parent(parent.path, step.key + CHILD))
+        start = with_inherited_context(workflow.presence, start)
         path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
         child = await _wait_for_child(step, path)
         child = await parent.retry_outages(partial(with_result_loaded, parent.runs, child))

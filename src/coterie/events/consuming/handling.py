@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.codec.values import UNREADABLE
+from coterie._core.concurrency.synchronous.plain import inside_hooks, runs_on_a_thread
 from coterie._core.effects.supervisor import Again
 from coterie._core.kernel.operations import Operation
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.context import CURRENT, Call, Metadata
+from coterie._core.ports.context import CURRENT, Call, Isolated, Metadata
 from coterie._core.ports.log import Stored
 from coterie._core.ports.store import Put
 from coterie._core.telemetry.logs import unexpected
@@ -81,7 +83,21 @@ class EventHandler:
         self.meter: Meter = runtime.bindings[Meter, subscription]
         self._runtime = runtime
         self._counter = counter
-        self._function: Callable[[object], Awaitable[None]] = subscription.transaction or subscription.handler
+        self._function = self._with_hooks(subscription.transaction or subscription.handler)
+        self.in_shared_commit = self._with_hooks(subscription.handler)
+        """The handler as a function of the event and a transaction."""
+
+    def _with_hooks(self, function: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
+        """Apply `App.around_attempt`, unless a thread does that. The handler of a view is Coterie's own."""
+        presence = self._runtime.app.presence
+        subscription = self.subscription
+        if not presence.around or subscription.gives == "range" or runs_on_a_thread(subscription.handler):
+            return function
+
+        async def with_hooks(*arguments: object) -> None:
+            await Isolated(inside_hooks(presence, partial(function, *arguments)))
+
+        return with_hooks
 
     def count(self, what: str, events: int = 1) -> None:
         """Count events as `handled`, `failed`, `dead` or `lost`."""

@@ -128,7 +128,7 @@ class SharedCommits:
         try:
             try:
                 with handler.start_span(partition, events, 1, NeedsOwnCommit) as span:
-                    await txn.run(handler.subscription.handler, handler.enter(partition, execution, 1, span))
+                    await txn.run(handler.in_shared_commit, handler.enter(partition, execution, 1, span))
             except Exception as error:
                 if await self._is_failure(error, txn):
                     raise

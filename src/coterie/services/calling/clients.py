@@ -12,7 +12,8 @@ import msgspec
 from coterie._core.codec.annotations import signature_of
 from coterie._core.codec.values import Codec
 from coterie._core.concurrency.synchronous.blocking import Blocking, Synchronous, blocking
-from coterie._core.concurrency.synchronous.misuse import require_event_loop
+from coterie._core.concurrency.synchronous.forwarding import forward
+from coterie._core.concurrency.synchronous.misuse import joining_node, require_event_loop
 from coterie._core.concurrency.synchronous.plain import is_plain
 from coterie._core.concurrency.synchronous.portal import has_loop
 from coterie._core.concurrency.synchronous.presence import Presence
@@ -138,7 +139,9 @@ def make_client(
     for name, method in spec.methods.items():
         make_method = _streaming if method.streaming else _unary
         call = make_method(spec, method, client or spec)
-        if is_plain(method_of(spec.cls, name)):
+        if method.streaming:
+            methods[name] = joining_node(call, presence)
+        elif is_plain(method_of(spec.cls, name)):
             methods[name] = _blocking_if_sync(call, presence)
         else:
             methods[name] = require_event_loop(call, presence)
@@ -146,7 +149,8 @@ def make_client(
     @functools.lru_cache(maxsize=32)
     def of_quorum(wanted: Quorum) -> Any:
         voting = {
-            name: _quorum_call(spec, method, client or spec, wanted) for name, method in spec.methods.items()
+            name: require_event_loop(_quorum_call(spec, method, client or spec, wanted), presence)
+            for name, method in spec.methods.items()
         }
         return _new_proxy(spec, presence, voting)
 
@@ -169,8 +173,9 @@ def _blocking_if_sync(call: Callable[..., Any], presence: Presence) -> Callable[
     def plain(*args: Any, **kwargs: Any) -> Any:
         if not has_loop():
             return blocking(presence, call, *args, **kwargs)
-        presence.join()
-        return call(*args, **kwargs)
+        if presence.is_at_hand():
+            return call(*args, **kwargs)
+        return forward(presence, functools.partial(call, *args, **kwargs))
 
     return plain
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from coterie._core.concurrency.synchronous.presence import join_only_app
-from coterie._core.ports.context import current, enter, leave
+from coterie._core.ports.context import enter, leave
 from coterie.errors import InvalidArgument
 
 __all__ = ["MAX_KEY", "check_key", "idempotency_key"]
@@ -33,7 +33,6 @@ def idempotency_key(key: str) -> Iterator[None]:
     pass the key on to their own calls.
     """
     join_only_app()
-    current()  # Raises an error outside of a node.
     entered = enter(key=check_key(key))
     try:
         yield

@@ -183,7 +183,7 @@ async def test_a_run_belongs_to_who_started_it(cluster: Cluster) -> None:
 
 async def test_no_caller_is_mistaken_for_the_app() -> None:
     with pytest.raises(NotRunning), acting_as(EVE):
-        pass
+        await Cluster(app, nodes=1).__aenter__()
     async with Cluster(app, nodes=1, lease_s=30):
         with acting_as(EVE), pytest.raises(CoterieError, match="step"):
             await misplaced()

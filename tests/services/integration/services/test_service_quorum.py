@@ -15,7 +15,6 @@ from coterie.errors import (
     Conflict,
     DeadlineExceeded,
     InvalidArgument,
-    NotRunning,
     Outcome,
     Unavailable,
 )
@@ -179,9 +178,9 @@ async def test_the_caller_is_cancelled_with_its_attempts(place: Place) -> None:
     await eventually(lambda: all(each.cancelled for each in shelves))
 
 
-def test_a_quorum_outside_of_a_node_raises_not_running() -> None:
+def test_a_quorum_in_plain_code_is_refused() -> None:
     from coterie import App
 
     client = services.client(App("x"), Shelf)
-    with pytest.raises(NotRunning):
+    with pytest.raises(InvalidArgument, match="for async code"):
         quorum(client, 1, of=1).read("a")  # type: ignore[unused-coroutine]

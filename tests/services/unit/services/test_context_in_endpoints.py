@@ -64,4 +64,4 @@ async def test_the_context_reaches_the_call() -> None:
 
 async def test_a_principal_is_still_refused_where_it_would_have_no_effect() -> None:
     with pytest.raises(NotRunning), acting_as(Principal("user", "ann")):
-        pass
+        await app.connect("memory:").__aenter__()

@@ -15,7 +15,7 @@ from coterie._core.cluster.members import members_of
 from coterie._core.cluster.membership import MembershipBlock, MemberState
 from coterie._core.node import Node, NodeConfig, connect
 from coterie._core.ports import Durability
-from coterie.errors import AlreadyExists, InvalidConfiguration, NotFound, NotRunning, Unavailable, Unsupported
+from coterie.errors import AlreadyExists, InvalidConfiguration, NotFound, Unavailable, Unsupported
 from coterie.services import service
 from coterie.testing import Cluster
 
@@ -79,8 +79,7 @@ async def test_handles_work_inside_the_cluster(world: World) -> None:
         assert await world.where.count("a") == 1
         assert await world.counts.get("a") == 1
     assert world.entered == ["in", "out"]
-    with pytest.raises(NotRunning):
-        await world.counts.get("a")
+    assert not world.app.presence.is_at_hand()
 
 
 async def test_a_caller_reaches_all_nodes(world: World, cluster: Cluster) -> None:
@@ -142,12 +141,10 @@ async def test_a_cluster_that_does_not_start_leaves_nothing_behind() -> None:
 
         async def work(self) -> None: ...
 
-    client = services.client(app, Fragile)
     with pytest.raises(RuntimeError, match="the third one"):
         await Cluster(app, nodes=3).__aenter__()
     assert len(left) == 2
-    with pytest.raises(NotRunning):
-        await client.work()
+    assert not app.presence.is_at_hand()
     with pytest.raises(InvalidConfiguration, match="at least one node"):
         Cluster(app, nodes=0)
 

@@ -18,7 +18,7 @@ from process_harness import PATIENCE_S, SAMPLE, clean_environment
 
 from coterie import App, services
 from coterie._core.node import NodeConfig, connect
-from coterie.errors import NotRunning, Unavailable
+from coterie.errors import Unavailable
 from coterie.services import service
 from coterie.services.directory import OFFER
 
@@ -108,11 +108,9 @@ async def test_without_the_middleware_an_endpoint_finds_the_node_while_it_runs()
     async def own() -> int:
         return int(await program.counts.get("k", 0))
 
-    async with client(api) as http:
-        async with program.app.asgi().lifespan():
-            assert (await in_a_fresh_context(lambda: http.get("/own"))).json() == 0
-        with pytest.raises(NotRunning, match="outside of a running node"):
-            await in_a_fresh_context(lambda: http.get("/own"))
+    async with client(api) as http, program.app.asgi().lifespan():
+        assert (await in_a_fresh_context(lambda: http.get("/own"))).json() == 0
+        assert len(program.app.presence.running) == 1, "the endpoint has opened no connection"
 
 
 @pytest.mark.slow
@@ -262,8 +260,7 @@ async def test_without_a_node_a_call_from_a_script_raises_unavailable(tmp_path: 
         with pytest.raises(Unavailable, match="no live node offers the service Work"):
             await program.work.count("k")
         assert await program.counts.get("k") is None  # State needs no node.
-    with pytest.raises(NotRunning):
-        await program.counts.get("k")
+    assert not program.app.presence.is_at_hand()
 
 
 async def test_connect_accepts_an_engine_url(tmp_path: Path) -> None:

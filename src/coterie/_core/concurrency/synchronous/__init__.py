@@ -5,7 +5,8 @@ Handles are implemented only once, as async code. A thread that uses `.sync` sen
 exactly the same journal, locks, deadlines and errors as a coroutine would.
 
 Read `portal` first. `blocking` implements `.sync`, `plain` runs plain functions on threads, `presence` lets a
-thread find or connect to a running app, and `misuse` guards against a forgotten `.sync`.
+thread find or connect to a running app, `forwarding` lets async code on other event loops do the same, and
+`misuse` guards against a forgotten `.sync`.
 """
 
 from .blocking import Blocking, BlockingApp, Synchronous, blocking, blocking_type, on_own_loop, unwrapped

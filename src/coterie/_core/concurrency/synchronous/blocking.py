@@ -25,7 +25,7 @@ from ..threads import ProgramThreads
 from .misuse import joining_node, require_event_loop
 from .plain import counts_as_async, is_async
 from .portal import CallingThread, Portal, check_may_block
-from .presence import Presence, own_loop
+from .presence import Presence, attached, own_loop
 from .transactions import is_in_transaction
 
 __all__ = ["Blocking", "BlockingApp", "Synchronous", "blocking", "blocking_type", "on_own_loop", "unwrapped"]
@@ -104,9 +104,9 @@ class Blocking:
         items: Any = aiter(self.__wrapped__)
         closing = aclosing(items) if hasattr(items, "aclose") else nullcontext()
         with _portal_to(self._presence) as (portal, root):
-            portal.enter(closing, CURRENT.get(root))
+            portal.enter(closing, attached(root))
             try:
-                while (item := portal.ask(partial(anext, items, _END), CURRENT.get(root))) is not _END:
+                while (item := portal.ask(partial(anext, items, _END), attached(root))) is not _END:
                     yield item
             finally:
                 portal.exit(closing, None)
@@ -164,7 +164,7 @@ def blocking(presence: Presence, function: Callable[..., object], /, *args: obje
     """Call `function` on the app's event loop, await its result, and adapt that for synchronous code."""
     with _portal_to(presence) as (portal, here):
         operation = _operation(function, args, kwargs)
-        thread = _this_thread(presence, getattr(function, "__self__", None))
+        thread = _this_thread(presence, getattr(function, "__self__", function))
         try:
             return _adapted(portal.ask(operation, here, thread), presence)
         except Cancelled:
@@ -194,7 +194,9 @@ def _is_cleanup(function: Callable[..., object]) -> bool:
 
 def _this_thread(presence: Presence, handle: object) -> CallingThread:
     is_open = is_in_transaction() or presence.is_in_transaction()
-    return CallingThread(handle, is_open, is_failing=sys.exception() is not None)
+    # The application's own async function may change the context, so its starts call the hooks themselves.
+    attributes = presence.attributes() if isinstance(handle, Synchronous) else None
+    return CallingThread(handle, is_open, sys.exception() is not None, attributes)
 
 
 @contextmanager
@@ -203,7 +205,8 @@ def _portal_to(presence: Presence) -> Generator[tuple[Portal, Call], None, None]
     check_may_block()
     here = CURRENT.get(None)
     is_on_a_node = here is not None and here.bindings.get(Presence) is presence
-    with nullcontext(here) if here is not None and is_on_a_node else presence.use() as call:
+    with nullcontext(here) if here is not None and is_on_a_node else presence.use() as root:
+        call = attached(root)
         threads = call.bindings[ProgramThreads]
         if threads.pid != os.getpid():
             raise NotRunning(

@@ -5,18 +5,20 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from types import CodeType
 from typing import Any, Protocol, TypeVar, cast
 
 from ...errors import InvalidArgument
+from .forwarding import enter_block, forward, forward_items
 from .portal import has_loop
 from .presence import Presence
 
-__all__ = ["joining_node", "require_event_loop"]
+__all__ = ["joining_node", "needs_no_node", "require_event_loop"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+_NEEDS_NO_NODE = "_coterie_needs_no_node"
 _BRIDGES = frozenset({"run_coroutine_threadsafe", "call_soon_threadsafe", "run_until_complete"})
 """The functions that pass a coroutine to an event loop. asgiref's `async_to_sync` uses them too."""
 
@@ -25,15 +27,23 @@ class _Handle(Protocol):
     presence: Presence
 
 
-def joining_node(method: F) -> F:
-    """Wrap a method that is used with `async for` or `async with`. See `Presence.join`."""
+def needs_no_node(method: F) -> F:
+    """Mark a method that only calls the application's own function, so that it does not connect."""
+    vars(method)[_NEEDS_NO_NODE] = True
+    return method
+
+
+def joining_node(method: F, presence: Presence | None = None) -> F:
+    """Wrap a method that is used with `async for`, so that it finds its node or connection."""
     if method.__globals__ is globals():  # The method is inherited, and already wrapped.
         return method
 
     @wraps(method)
     def joining(self: _Handle, /, *args: object, **kwargs: object) -> object:
-        self.presence.join()
-        return method(self, *args, **kwargs)
+        app = presence or self.presence
+        if app.is_at_hand():
+            return method(self, *args, **kwargs)
+        return forward_items(app, partial(method, self, *args, **kwargs))
 
     return cast("F", joining)
 
@@ -41,6 +51,7 @@ def joining_node(method: F) -> F:
 def require_event_loop(method: F, presence: Presence | None = None) -> F:
     """Wrap a method that returns an awaitable, so that it raises if its caller cannot await the result.
 
+    If no node or connection of the app runs on the caller's loop, the call is forwarded to one.
     `presence` is needed for a method of an object that is not a `Synchronous`.
     """
     if method.__globals__ is globals():  # The method is inherited, and already wrapped.
@@ -56,8 +67,12 @@ def require_event_loop(method: F, presence: Presence | None = None) -> F:
                 f"{name}{call}(...) is for async code, and would do nothing here",
                 hint=f"go through .sync: write {name}.sync{call}(...)",
             )
-        (presence or self.presence).join()
-        return method(self, *args, **kwargs)
+        app = presence or self.presence
+        if app.is_at_hand() or hasattr(method, _NEEDS_NO_NODE):
+            return method(self, *args, **kwargs)
+        if method.__name__ == "__aenter__":
+            return enter_block(app, cast("Any", self))
+        return forward(app, partial(method, self, *args, **kwargs))
 
     return cast("F", checked)
 
@@ -65,6 +80,9 @@ def require_event_loop(method: F, presence: Presence | None = None) -> F:
 def _awaits_or_hands_over(code: CodeType) -> bool:
     """Return whether `code` can use a coroutine without a running loop.
 
-    That is true of a workflow body that is being replayed, and of code that calls one of the `_BRIDGES`.
+    That is true of a workflow body that is being replayed, and of code that calls `asyncio.run` or one of
+    the `_BRIDGES`.
     """
-    return bool(code.co_flags & inspect.CO_COROUTINE) or not _BRIDGES.isdisjoint(code.co_names)
+    if code.co_flags & inspect.CO_COROUTINE:
+        return True
+    return not _BRIDGES.isdisjoint(code.co_names) or {"asyncio", "run"}.issubset(code.co_names)

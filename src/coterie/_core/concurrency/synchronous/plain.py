@@ -18,12 +18,21 @@ from ..threads import ProgramThreads
 from .portal import Portal
 from .presence import Presence
 
-__all__ = ["as_async", "counts_as_async", "in_thread", "is_async", "is_plain"]
+__all__ = [
+    "as_async",
+    "counts_as_async",
+    "in_thread",
+    "inside_hooks",
+    "is_async",
+    "is_plain",
+    "runs_on_a_thread",
+]
 
 F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")
 T = TypeVar("T")
 
+_ON_A_THREAD = "_coterie_on_a_thread"
 _AWAITABLE = re.compile(r"(\w+\.)*(Awaitable|Coroutine|Coro|Future)\b")
 
 
@@ -110,4 +119,18 @@ def as_async(function: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
     async def on_a_thread(*args: Any, **kwargs: Any) -> Any:
         return await in_thread(function, *args, **kwargs)
 
+    vars(on_a_thread)[_ON_A_THREAD] = True
     return on_a_thread
+
+
+def runs_on_a_thread(function: object) -> bool:
+    """Return whether `function` is a plain function, or the result of `as_async` for one."""
+    return getattr(function, _ON_A_THREAD, False) or is_plain(function)
+
+
+async def inside_hooks(presence: Presence, work: Callable[[], Awaitable[T]]) -> T:
+    """Await `work()` inside the context managers that `in_thread` enters for a plain function."""
+    with ExitStack() as stack:
+        for manager in presence.around:
+            stack.enter_context(manager())
+        return await work()

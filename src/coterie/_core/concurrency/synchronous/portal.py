@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future, wait
 from contextlib import (
     AbstractAsyncContextManager,
@@ -26,7 +26,7 @@ from ...errors import Cancelled, InvalidArgument, NotRunning, Outcome
 from ...ports.context import CURRENT, Call
 from ..threads import ProgramThreads
 
-__all__ = ["CallingThread", "Portal", "calling_thread", "check_may_block", "has_loop"]
+__all__ = ["CallingThread", "Portal", "calling_thread", "check_may_block", "has_loop", "waiting_thread"]
 
 T = TypeVar("T")
 
@@ -63,11 +63,13 @@ class CallingThread(NamedTuple):
     """What code on the event loop cannot find out by itself about the thread that is waiting for it."""
 
     handle: object
-    """The handle that the thread has called or entered. None if it has called a plain `async def`."""
+    """The handle that the thread has called or entered, or else the `async def` that it has called."""
     is_in_transaction: bool
     """Whether Coterie or the app's web framework has a SQL transaction open on the thread."""
     is_failing: bool
     """Whether the thread is handling an exception."""
+    attributes: Mapping[str, str] | Exception | None
+    """What `Presence.attributes` has returned on the thread, if it was called."""
 
 
 class _Request(NamedTuple):
@@ -80,6 +82,11 @@ class _Request(NamedTuple):
 
 
 _CALLING_THREAD: ContextVar[CallingThread | None] = ContextVar("coterie_calling_thread", default=None)
+
+
+def waiting_thread() -> CallingThread | None:
+    """Return the thread on whose behalf the running code executes, if there is one."""
+    return _CALLING_THREAD.get() if has_loop() else None
 
 
 def calling_thread(handle: object) -> CallingThread | None:

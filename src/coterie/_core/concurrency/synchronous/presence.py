@@ -7,7 +7,8 @@ import re
 import shlex
 import sys
 import threading
-from collections.abc import Callable, Generator
+import time
+from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
 from contextvars import Context, ContextVar
 from typing import ClassVar, TypeVar
@@ -16,12 +17,20 @@ from weakref import WeakSet
 from msgspec.structs import replace
 
 from ...errors import NotRunning
-from ...ports.context import CURRENT, Call
+from ...ports.context import CURRENT, Call, is_detached
 from ..native import new_loop, start_thread
 from ..threads import ProgramThreads, end_idle_threads
 from .portal import Portal, has_loop
 
-__all__ = ["Presence", "disconnect_all", "forget_all", "join_only_app", "own_loop"]
+__all__ = [
+    "Presence",
+    "attached",
+    "detached_time",
+    "disconnect_all",
+    "forget_all",
+    "join_only_app",
+    "own_loop",
+]
 
 T = TypeVar("T")
 
@@ -70,7 +79,11 @@ class Presence:
         self.tested: list[Call] = []
         """The root calls of test clusters, which take precedence over `running`."""
         self.around: list[Callable[[], AbstractContextManager[object]]] = []
-        """Context managers that wrap each plain function, on its thread or in its worker process."""
+        """Context managers that wrap each plain function where it runs, and each attempt on the loop."""
+        self.attribute_hooks: list[Callable[[], Mapping[str, str]]] = []
+        """The functions that supply attributes for the runs that the calling code starts."""
+        self.attribute_names: tuple[str, ...] = ()
+        """The names of those attributes."""
         self.imports: dict[str, str] = {}
         """The modules that a worker process imports before those of its tasks: file paths by module name."""
         self.loaders: list[Callable[[], None]] = []
@@ -130,6 +143,30 @@ class Presence:
             CURRENT.set(joined)
             _JOINED.set(joined)
 
+    def is_at_hand(self) -> bool:
+        """Call `join`, and return whether async code can use handles directly, without `forwarding`.
+
+        That includes the context of another app's node or of a stopped node, where handles raise an error.
+        """
+        self.join()
+        here = CURRENT.get(None)
+        if here is None or is_detached(here):
+            return self._connect is None
+        if here.execution is not None or here.bindings.is_of_this_thread():
+            return True
+        # The context was copied from a thread, as by Starlette's `TestClient` or by `async_to_sync`.
+        return not any(each.bindings is here.bindings for each in (*self.tested, *self.running))
+
+    def attributes(self) -> Mapping[str, str] | Exception:
+        """Return what the `attribute_hooks` supply, or the error that one of them has raised."""
+        supplied: dict[str, str] = {}
+        try:
+            for hook in self.attribute_hooks:
+                supplied.update(hook())
+        except Exception as error:  # noqa: BLE001 - only a start raises it
+            return error
+        return supplied
+
     def on_this_loop(self) -> Call | None:
         """Return the root call of the app's newest node or connection on the running event loop, if any."""
         loop = asyncio.get_running_loop()
@@ -178,6 +215,25 @@ class Presence:
         self.tested = []
 
 
+def attached(root: Call) -> Call:
+    """Return the call under which the current code uses the node or connection whose root call is `root`."""
+    here = CURRENT.get(None)
+    if here is not None and here.bindings is root.bindings:
+        return here
+    call = replace(root, acted=False, changing=0)
+    if here is None or not is_detached(here):
+        return call
+    deadline = root.deadline
+    if here.deadline is not None:
+        deadline = root.bindings[ProgramThreads].loop.time() + here.deadline - detached_time()
+    return replace(call, deadline=deadline, metadata=here.metadata, key=here.key)
+
+
+def detached_time() -> float:
+    """Return the time on the clock of a detached call's deadline."""
+    return asyncio.get_running_loop().time() if has_loop() else time.monotonic()
+
+
 _ALL: WeakSet[Presence] = WeakSet()
 _INHERITED: list[object] = []
 """Objects inherited through a fork.
@@ -195,7 +251,7 @@ def join_only_app() -> None:
 
 
 def disconnect_all() -> None:
-    """Close the connections that `.sync` has opened implicitly, for all apps."""
+    """Close the connections that were opened implicitly, for all apps."""
     for presence in tuple(_ALL):
         presence.disconnect()
 

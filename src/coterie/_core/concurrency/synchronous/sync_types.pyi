@@ -215,6 +215,9 @@ class BlockingStarter(_Form, Generic[_P, _R]):
         """Start a run, or find the existing run with this id, and wait for its result."""
 
 class BlockingSqlStep(_Form, Generic[_P, _R]):
+    @property
+    def function(self) -> Callable[..., Any]:
+        """The undecorated function, which takes the session. Calling it neither commits nor needs a node."""
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Run the transaction. In a step, a handler or other code that is retried, it commits only once."""
 

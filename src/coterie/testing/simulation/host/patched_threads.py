@@ -13,10 +13,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import ModuleType
+from typing import NoReturn
 
 from coterie._core.concurrency import threads as pools
 from coterie._core.concurrency.patches import patch_thread_pool_submit
-from coterie._core.concurrency.synchronous import presence
+from coterie._core.concurrency.synchronous import forwarding, presence
+from coterie.errors import NotRunning
 
 from ..errors import refuse
 from ..loop.threads import SimulatedThread, running_thread, wait_until
@@ -46,6 +48,13 @@ _LIBRARIES: dict[str, Callable[[Patches, ModuleType], None]] = {
 """The modules that would look names up outside of the simulation, share threads, or use real thread ids."""
 
 
+def _refuse_to_connect(*_: object) -> NoReturn:
+    raise NotRunning(
+        "this handle was used outside of a running node, and nothing connects implicitly in a simulation",
+        hint="use handles in what a node runs, or in a workload",
+    )
+
+
 def patch(patches: Patches) -> None:
     """Make new threads run one at a time, and adapt the libraries whose threads would break determinism."""
     patch_thread_pool_submit()  # Now, or closing the patches would undo it.
@@ -54,6 +63,7 @@ def patch(patches: Patches) -> None:
     patches.simulate(ThreadPoolExecutor, {"submit": _submit})
     patches.simulate(pools, {"_own_threads": _own_threads})
     patches.simulate(presence, {"own_loop": _CONNECTION})
+    patches.simulate(forwarding, {"connect": _refuse_to_connect})
     patches.simulate(time, {"sleep": _sleep})
     patches.on_close(setattr, _thread, "get_ident", _thread.get_ident)
     _thread.get_ident = _ident
