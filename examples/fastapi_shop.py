@@ -22,8 +22,8 @@ from collections.abc import Iterator
 from typing import Annotated
 
 from fastapi import Body, Depends, FastAPI, HTTPException
-from sqlalchemy import ForeignKey, String, create_engine, func, select, update
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy import ForeignKey, String, create_engine, event, func, inspect, select, update
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from coterie import App, CoterieError, receive, step
 from coterie.testing import Simulation
@@ -60,17 +60,36 @@ class Parcel(Base):
     order_id: Mapped[int] = mapped_column(ForeignKey(Order.id))
 
 
+class Change(Base):
+    """The audit trail: each status that an order has had."""
+
+    __tablename__ = "changes"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    order_id: Mapped[int]
+    status: Mapped[str] = mapped_column(String(20))
+
+
 engine = create_engine(os.environ.get("DATABASE_URL", "sqlite:///shop.db"))
+sessions = sessionmaker(engine)
 app = App("fastapi-shop")
 simulation = Simulation(app)
-db = app.sqlalchemy(engine, Base.metadata)
+db = app.sqlalchemy(sessions, Base.metadata)
 payment = app.signal("payment", bool)
+
+
+@event.listens_for(sessions, "before_flush")
+def audit(session: Session, *_: object) -> None:
+    """Record the new statuses of orders. The shop's listeners also apply to its steps."""
+    for order in session.dirty:
+        if isinstance(order, Order):
+            statuses = inspect(order).attrs.status.history.added
+            session.add_all(Change(order_id=order.id, status=status) for status in statuses)
 
 
 def fill_shelves() -> None:
     """Create what is missing. A real shop would use Alembic."""
     Base.metadata.create_all(engine)
-    with Session(engine) as session, session.begin():
+    with sessions.begin() as session:
         if session.get(Product, "tea") is None:
             session.add(Product(sku="tea", stock=100))
 
@@ -140,7 +159,7 @@ async def checkout(order_id: int) -> None:
 
 def open_session() -> Iterator[Session]:
     """Give a request its session."""
-    with Session(engine) as session:
+    with sessions() as session:
         yield session
 
 
@@ -191,10 +210,10 @@ def schema(_url: str) -> None:
 @simulation.workload(clients=3)
 def customer() -> None:
     """Order some tea, and pay for it or not."""
-    with Session(engine) as session:
+    with sessions() as session:
         order = place(session, "tea", random.randint(1, 5))
     time.sleep(1)
-    with Session(engine) as session:
+    with sessions() as session:
         if status(session, order) == "reserved":
             paid(session, order, is_paid=random.random() < 0.7)
 
@@ -205,13 +224,13 @@ def no_tea_is_lost() -> bool:
     taken = select(func.coalesce(func.sum(Order.quantity), 0)).where(
         Order.status.in_(("reserved", "shipped"))
     )
-    with Session(engine) as session:
+    with sessions() as session:
         return session.scalar(select(Product.stock + taken.scalar_subquery())) == 100
 
 
 @simulation.eventually(within_s=60)
 def each_paid_order_has_one_parcel() -> bool:
     """No payment is forgotten, and nothing is sent twice."""
-    with Session(engine) as session:
+    with sessions() as session:
         orders = session.scalars(select(Order.id).filter_by(is_paid=True))
         return sorted(orders) == sorted(session.scalars(select(Parcel.order_id)))

@@ -33,7 +33,7 @@ from pydantic_ai import (
 from pydantic_ai.capabilities import HandleDeferredToolCalls
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, DeltaToolCalls, FunctionModel
 from sqlalchemy import Column, Integer, MetaData, Table, create_engine, select
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
 from coterie import App, receive, step
 from coterie.agents.pydantic_ai import CoterieDurability
@@ -46,9 +46,10 @@ PAUSE_S = float(os.environ.get("PAUSE_S", "0.1"))
 metadata = MetaData()
 refunds = Table("refunds", metadata, Column("id", Integer, primary_key=True), Column("order_id", Integer))
 engine = create_engine(os.environ.get("DATABASE_URL", "sqlite:///support.db"))
+sessions = sessionmaker(engine)
 
 app = App("support")
-db = app.sqlalchemy(engine, metadata)
+db = app.sqlalchemy(sessions, metadata)
 tokens = app.output("tokens", str)
 approved = app.signal("approved", bool)
 
@@ -192,6 +193,6 @@ async def customer() -> None:
 @simulation.always
 def no_order_is_refunded_twice() -> bool:
     """Each order has at most one refund."""
-    with Session(engine) as session:
+    with sessions() as session:
         orders = session.scalars(select(refunds.c.order_id)).all()
     return len(set(orders)) == len(orders)

@@ -18,7 +18,7 @@ import grpc
 from fastapi import Body, FastAPI
 from sqlalchemy import String, create_engine
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from coterie import App, CoterieError, step, step_key
 from coterie.access import Role, grant
@@ -50,8 +50,9 @@ class Notification(Base):
 
 
 engine = create_engine(os.environ.get("CHECKOUT_DATABASE_URL", "sqlite:///checkout.db"))
+sessions = sessionmaker(engine)
 app = App("checkout")
-db = app.sqlalchemy(engine, Base.metadata)
+db = app.sqlalchemy(sessions, Base.metadata)
 
 
 # The other teams' APIs. These are copies, so the apps share no code.
@@ -209,7 +210,7 @@ api.mount("/coterie", node)
 @api.put("/orders/{order_id}", status_code=204)
 def place(order_id: str, item: Item, address: Annotated[str, Body()]) -> None:
     """Store an order and start its saga: both, or neither. Repeating the request changes nothing."""
-    with suppress(IntegrityError), Session(engine) as session, session.begin():
+    with suppress(IntegrityError), sessions.begin() as session:
         session.add(Order(id=order_id, quantity=item.quantity))
         session.flush()
         db.start(session, fulfil.options(id=order_id), order_id, item, address)

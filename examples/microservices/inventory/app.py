@@ -12,7 +12,7 @@ import os
 from dataclasses import dataclass
 
 from sqlalchemy import String, create_engine, select
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from coterie import App, CoterieError
 from coterie.access import Role, grant
@@ -50,8 +50,9 @@ class Release(Base):
 
 
 engine = create_engine(os.environ.get("INVENTORY_DATABASE_URL", "sqlite:///inventory.db"))
+sessions = sessionmaker(engine)
 app = App("inventory")
-db = app.sqlalchemy(engine, Base.metadata)
+db = app.sqlalchemy(sessions, Base.metadata)
 SELLER = grant(app, Role("seller"), to=["app:checkout"])
 
 
@@ -112,7 +113,7 @@ class Stock:
 def create_tables() -> None:
     """Create the tables, and fill the shelf. A real app would use Alembic."""
     Base.metadata.create_all(engine)
-    with Session(engine) as session, session.begin():
+    with sessions.begin() as session:
         if session.get(Product, "tea") is None:
             session.add(Product(sku="tea", cents=150, delivered=10_000, stock=10_000))
 

@@ -10,7 +10,7 @@ import os
 from dataclasses import dataclass
 
 from sqlalchemy import String, create_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from coterie import App, CoterieError, sleep, step
 from coterie.access import Role, grant
@@ -33,8 +33,9 @@ class Shipment(Base):
 
 
 engine = create_engine(os.environ.get("SHIPPING_DATABASE_URL", "sqlite:///shipping.db"))
+sessions = sessionmaker(engine)
 app = App("shipping")
-db = app.sqlalchemy(engine, Base.metadata)
+db = app.sqlalchemy(sessions, Base.metadata)
 SENDER = grant(app, Role("sender"), to=["app:checkout"])
 
 
