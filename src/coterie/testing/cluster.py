@@ -25,7 +25,7 @@ from coterie._core.node.moved import serve_moved
 from coterie._core.node.moved_log import serve_moved_log
 from coterie._core.ports import Clock, Durability, Engine, Log, Store
 from coterie._core.ports.bindings import Bindings
-from coterie._core.ports.context import CURRENT, Call
+from coterie._core.ports.context import CURRENT, Call, refuse_lost_context
 from coterie._core.replay.definition import Definitions
 from coterie._core.runs.encoding import decode_run
 from coterie._core.sql.block import TablesBlock
@@ -147,6 +147,7 @@ class Cluster:
             other._by_app = self._by_app  # noqa: SLF001 - another object of this class
 
     async def __aenter__(self) -> Self:
+        refuse_lost_context()
         await self._open()
         self._token = CURRENT.set(self._call)
         return self

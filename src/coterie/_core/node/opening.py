@@ -12,12 +12,12 @@ from functools import partial
 import msgspec
 
 from ..concurrency.synchronous import Presence
-from ..errors import CoterieError, NotRunning
+from ..errors import CoterieError
 from ..kernel.operations import Observer
 from ..kernel.runtime import Block, Ports, Runtime
 from ..kernel.settings.config import NodeConfig
 from ..ports import Clock, Entropy
-from ..ports.context import CURRENT, is_detached
+from ..ports.context import refuse_lost_context
 from ..ports.wire import NoWire
 from ..system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
@@ -50,7 +50,7 @@ async def open_runtime(
     """
     if Presence.barred is not None:
         raise Presence.barred()
-    _refuse_lost_context()
+    refuse_lost_context()
     if ports is None:
         app.presence.check_engine()
     config = configured(app, config)
@@ -101,16 +101,6 @@ async def _open_ports(
         opening = extension.opening(app, config, entropy, opening)
     engines = await opening(stack)
     return build(**engines._asdict())
-
-
-def _refuse_lost_context() -> None:
-    """Refuse `acting_as` and `idempotency_key` around a connection, because its calls would ignore them."""
-    here = CURRENT.get(None)
-    if here is not None and is_detached(here) and (here.principal or here.key):
-        raise NotRunning(
-            "acting_as and idempotency_key do not apply to a node or a connection that is opened inside them",
-            hint="put them inside `async with app.connect():`",
-        )
 
 
 def _open_network(app: Extensible, config: NodeConfig, clock: Clock, entropy: Entropy) -> Network:

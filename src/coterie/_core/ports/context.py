@@ -39,6 +39,7 @@ __all__ = [
     "leave",
     "own_context",
     "principal_in",
+    "refuse_lost_context",
     "request_id_in",
     "trace_in",
 ]
@@ -240,6 +241,16 @@ _NOWHERE = Call("", Bindings())
 def is_detached(call: Call) -> bool:
     """Return whether `call` belongs to no node, and only holds a deadline, a principal or a key."""
     return call.bindings is _NOWHERE.bindings
+
+
+def refuse_lost_context() -> None:
+    """Refuse `acting_as` and `idempotency_key` around a connection, because its calls would ignore them."""
+    here = CURRENT.get(None)
+    if here is not None and is_detached(here) and (here.principal or here.key):
+        raise NotRunning(
+            "acting_as and idempotency_key do not apply to a node or a connection that is opened inside them",
+            hint="put them inside the `async with` block of the node, the connection or the test's cluster",
+        )
 
 
 def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, Token[Call]]:
