@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
 from coterie import App, Principal, acting_as, deadline, principal
-from coterie.errors import DeadlineExceeded, LeaseLost, NotFound, NotRunning
+from coterie.errors import DeadlineExceeded, InvalidArgument, LeaseLost, NotFound, NotRunning
 from coterie.testing import Cluster
 
 app = App("web")
@@ -48,7 +48,9 @@ def test_several_loops_and_threads_share_one_connection_that_runs_no_work(
 
     caplog.set_level(logging.INFO, "coterie")
     assert asyncio.run(endpoint("ann")) == asyncio.run(endpoint("bob")) == ["queued"] * 3
-    assert len(asyncio.run(welcome.find("queued"))) == len(welcome.sync.find("queued")) == 6
+    assert len(welcome.sync.find("queued")) == 6
+    with pytest.raises(InvalidArgument, match="is for async code"):  # Without a running loop, use `.sync`.
+        asyncio.run(welcome.find("queued"))
     assert caplog.text.count("has connected to the engine") == 1
 
 

@@ -12,13 +12,13 @@ from ..maps.declarations import StateDeclarations
 from ..schedules.declarations import ScheduleDeclarations
 from ..sql.declarations import TablesDeclarations
 from ..tasks.declarations import WorkflowDeclarations
+from ..tasks.hooks import ContextDeclarations
 from .connection import Connection, connect, connect_implicitly
 from .extensions import Extensible
 from .lifespans import LifespanDeclarations
 
 if TYPE_CHECKING:
     from coterie._ops.mount import MountedNode
-from ..tasks.hooks import ContextDeclarations
 
 __all__ = ["App"]
 

@@ -80,9 +80,6 @@ def require_event_loop(method: F, presence: Presence | None = None) -> F:
 def _awaits_or_hands_over(code: CodeType) -> bool:
     """Return whether `code` can use a coroutine without a running loop.
 
-    That is true of a workflow body that is being replayed, and of code that calls `asyncio.run` or one of
-    the `_BRIDGES`.
+    That is true of a workflow body that is being replayed, and of code that calls one of the `_BRIDGES`.
     """
-    if code.co_flags & inspect.CO_COROUTINE:
-        return True
-    return not _BRIDGES.isdisjoint(code.co_names) or {"asyncio", "run"}.issubset(code.co_names)
+    return bool(code.co_flags & inspect.CO_COROUTINE) or not _BRIDGES.isdisjoint(code.co_names)
