@@ -21,12 +21,15 @@ pytestmark = pytest.mark.slow
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "microservices"
 APPS = ("checkout", "inventory", "shipping")
+MODULES = ("simulation", "audit", *APPS, *(f"{name}.app" for name in APPS))
 
 
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """Import the three apps and the fake payment provider, with empty databases."""
     monkeypatch.syspath_prepend(EXAMPLE)
+    for name in MODULES:  # Other tests use such names too: `simulation` is a package of tests/testing.
+        monkeypatch.delitem(sys.modules, name, raising=False)
     for name in APPS:
         monkeypatch.setenv(f"{name.upper()}_DATABASE_URL", f"sqlite:///{tmp_path}/{name}.db")
     simulation = importlib.import_module("simulation")
@@ -35,7 +38,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     yield simulation
     for name in APPS:
         getattr(simulation, name).engine.dispose()
-    for name in ("simulation", "audit", *APPS, *(f"{name}.app" for name in APPS)):
+    for name in MODULES:
         del sys.modules[name]
 
 
