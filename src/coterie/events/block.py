@@ -29,7 +29,6 @@ from coterie.errors import Unsupported
 
 from .consuming.checkpoints import store_start_offsets
 from .consuming.consumer import Consumer
-from .consuming.delegation import serve_as_remote_worker
 from .consuming.handling import EventHandler
 from .external.log import ExternalLog
 from .external.native_groups import NativeConsumer, NativeGroup
@@ -151,9 +150,6 @@ class TopicBlock(Extension):
             self._lag = LagMetrics(self._groups, self._background)
             runtime.versions |= {f"the topic {each.name}": fingerprint(each.codec.info) for each in topics}
             runtime.units += tuple(unit.name for unit in units)
-            for subscription in subscriptions:
-                if subscription.delegates:
-                    serve_as_remote_worker(runtime, EventHandler(runtime, subscription, self._events))
 
     def _open_external(
         self, topics: Iterable[BaseTopic[Any]]
@@ -197,14 +193,14 @@ class TopicBlock(Extension):
         return Unit(
             subscription.name,
             topic.partitions,
-            partial(self._consume, subscription),
+            partial(self._consume, EventHandler(self.runtime, subscription, self._events)),
             handover_s=subscription.handover_s,
             growing=lambda: topic.partitions,
             planned=not subscription.native,
         )
 
-    def _consume(self, subscription: Subscription[Any], owner: Ownership) -> Worker:
-        handler = EventHandler(self.runtime, subscription, self._events)
+    def _consume(self, handler: EventHandler, owner: Ownership) -> Worker:
+        subscription = handler.subscription
         consumer = Consumer(self.runtime, owner, handler, self._publishers[subscription.topic])
         if subscription.native:
             return NativeConsumer(self.runtime, self._native[subscription], owner, consumer)

@@ -34,7 +34,7 @@ from coterie._core.codec.records import record_decoder
 from coterie._core.codec.values import UNENCODABLE
 from coterie._core.concurrency.synchronous.blocking import Synchronous
 from coterie._core.concurrency.synchronous.misuse import needs_no_node
-from coterie._core.concurrency.synchronous.plain import as_async, is_plain
+from coterie._core.concurrency.synchronous.plain import as_async, is_plain, runs_on_a_thread
 from coterie._core.effects.steps import recording
 from coterie._core.effects.supervisor import RetryPolicy
 from coterie._core.kernel.authorization import Authorize
@@ -292,8 +292,8 @@ class BaseTopic(TopicDefinition[E], Destination):
         """Return a decorator that makes a function, `async` or plain, the handler of consumer group `group`.
 
         Every group receives every event. The nodes share the partitions, and run up to `concurrency` handlers
-        per partition. Events with the same key are handled in order. `ordered=False` drops that guarantee,
-        and lets nodes that own no partition run handlers too.
+        per partition. Events with the same key are handled in order. `ordered=False` drops that guarantee.
+        A plain handler uses at most half of a node's threads.
 
         A handler may run again for the same event, but its writes to maps and its publishes happen once. If
         the handler takes a transaction as its second argument, these effects are also atomic.
@@ -494,6 +494,8 @@ class Subscription(Synchronous, Generic[E]):
             raise InvalidConfiguration(f"a handler that takes a transaction must be `async def`: {handler!r}")
         handler = as_async(handler)
         checked_function(f"the handler of {topic!r}", handler, "event")
+        self.needs_thread: bool = runs_on_a_thread(handler) or getattr(handler, "is_plain", False)
+        """Whether the handler is a plain `def`, with or without `@db.transaction`."""
         self.topic: BaseTopic[E] = topic
         self.group: str = checked_name("a group", group)
         self.name: str = f"{group}/{topic.name}"
@@ -509,8 +511,6 @@ class Subscription(Synchronous, Generic[E]):
         self.order: Order = "key" if ordered else "none"
         if gives == "range":
             self.order = "partition"
-        self.delegates: bool = not ordered
-        """Whether partition owners may delegate handler calls to nodes that own no partition."""
         self.concurrency: int = 1 if self.batches else concurrency
         self.repeatable: bool = repeatable
         self.dead_letter: BaseTopic[E] | None = _dead_letter_topic(topic, dead_letter)

@@ -35,11 +35,11 @@ async def test_typed_responses_come_from_the_nodes_that_handle_the_request() -> 
     twice = NodeRequest[tuple[int, str], set[str]]("twice")
     async with Cluster(App("asking")) as cluster:
         first, second, third = (node.runtime for node in cluster.nodes)
-        twice.about("a").answer(first, lambda body: {body[0] * body[1]})
-        twice.about("a").answer(second, lambda body: asyncio.sleep(1, {body[1]}))
-        twice.about("b").answer(third, lambda _: set())
+        twice.answer(first, lambda body: {body[0] * body[1]})
+        twice.answer(second, lambda body: asyncio.sleep(1, {body[1]}))
+        NodeRequest[None, set[str]]("other").answer(third, lambda _: set())
         await asyncio.sleep(1)
-        answers = await twice.about("a").ask_all(third, (2, "x"))
+        answers = await twice.ask_all(third, (2, "x"))
         assert (list(answers.answered.values()), answers.silent) == ([{"xx"}, {"x"}], [third.name])
 
 

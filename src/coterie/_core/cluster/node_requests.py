@@ -76,12 +76,6 @@ class NodeRequest(Generic[Q, A]):
         self.target: str = f"_node.{name}"
         """The name of the request on the wire and in permission checks."""
 
-    def about(self, subject: str) -> NodeRequest[Q, A]:
-        """Return a request with the same types for one declaration, so that each has its own handler."""
-        question = NodeRequest[Q, A](f"{self.name} {subject}", has_payloads=self._has_payloads)
-        question.__orig_class__ = self.__orig_class__
-        return question
-
     def answer(self, runtime: Runtime, function: Callable[[Q], A | Awaitable[A]]) -> None:
         """Register `function` as this node's handler for the request. It is called with the body."""
         decode = msgspec.msgpack.Decoder(get_args(self.__orig_class__)[0]).decode

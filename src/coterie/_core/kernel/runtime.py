@@ -15,6 +15,7 @@ import msgspec
 from ..concurrency.background import Background
 from ..concurrency.patches import patch_run_in_executor, patch_thread_pool_submit
 from ..concurrency.synchronous import Presence
+from ..concurrency.thread_slots import ThreadSlots
 from ..concurrency.threads import SPARE_THREADS, ProgramThreads
 from ..effects import Supervisor, install_task_factory
 from ..errors import AlreadyExists, CoterieError, InvalidConfiguration
@@ -133,6 +134,7 @@ class Runtime:
         self.fail = fail
         self.threads: ProgramThreads = ProgramThreads(config.threads + SPARE_THREADS)
         """The thread pool that runs the application's plain (non-async) functions."""
+        self.thread_slots: ThreadSlots = ThreadSlots(self.threads)
         self.bindings: Bindings = Bindings(
             {Entropy: ports.entropy, Presence: app.presence, ProgramThreads: self.threads}
         )

@@ -10,7 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ..cluster.node_requests import NodeRequest
-from ..concurrency.threads import SPARE_THREADS, ProgramThreads
+from ..concurrency.thread_slots import SlotQueue
 from ..errors import InvalidConfiguration
 from ..ports.usage import Usage
 from ..replay.definition import Definitions
@@ -21,7 +21,6 @@ from ..runs.queues import DEFAULT, Queue, served_as
 from ..runs.ready_queues import ASYNC, EXTERNAL, THREADS, WORKERS, Need, ReadyQueue, pool_for
 from ..runs.state import RunRecord
 from ..telemetry.recent import RecentCount
-from .step_threads import StepThreads
 
 __all__ = ["PACE", "Capacity", "Pace"]
 
@@ -75,9 +74,10 @@ class Capacity:
         self._created_at = self._time()
         self._last_activity: dict[str, float] = {}
         self._begun: defaultdict[str, RecentCount] = defaultdict(partial(RecentCount, _RATE_S))
-        self._threads = runtime.bindings[ProgramThreads]
-        self.step_threads: StepThreads = StepThreads(self)
-        self._threads.on_slot_free = partial(self._announce_room, THREADS)
+        self._thread_slots = runtime.thread_slots
+        self._thread_slots.share_with(self)
+        self.step_threads: SlotQueue = SlotQueue(self._thread_slots)
+        runtime.threads.on_slot_free = partial(self._announce_room, THREADS)
         self.external: ExternalPool = runtime.bindings.get(ExternalPool) or ExternalPool()
         for name in sorted(self._config.queue_names):
             if name != DEFAULT and name not in self._queues:
@@ -163,7 +163,7 @@ class Capacity:
         if name == ASYNC:
             return _MAX_ASYNC_TASKS
         if name == THREADS or (name == WORKERS and self._config.workers == 0):
-            return self._threads.size - SPARE_THREADS
+            return self._thread_slots.limit
         if name == WORKERS:
             return self._config.worker_count
         if name == EXTERNAL:
@@ -225,9 +225,21 @@ class Capacity:
         if len(self._active) == MAX_RUNS - 1:
             self.on_room()
 
+    def has_free_thread(self) -> bool:
+        """Return whether the pool of threads has room."""
+        return self.free(THREADS) > 0
+
+    def acquire_thread(self) -> None:
+        """Take room in the pool of threads for a function that is not a task."""
+        self.acquire([THREADS])
+
+    def release_thread(self) -> None:
+        """Free the room that `acquire_thread` has taken."""
+        self.release([THREADS])
+
     def _announce_room(self, name: str) -> None:
         if name == THREADS:
-            self.step_threads.on_room()
+            self._thread_slots.on_room()
         if self.free(name) == 1:  # It was full until now.
             self.on_room()
 

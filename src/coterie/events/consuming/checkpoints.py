@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie._core.effects.execution import Execution
-from coterie._core.effects.journal import Journal, Owner, StepRecord
+from coterie._core.effects.journal import Journal, StepRecord
 from coterie._core.effects.outages import OUTAGES, outage_backoff_s, retry_during_outage
 from coterie._core.effects.steps import FinalStep, Step
 from coterie._core.effects.supervisor import SUSPECT
@@ -43,7 +43,6 @@ __all__ = [
     "ProgressCheckpoint",
     "done_step",
     "keys_pending_in_parent",
-    "open_journal",
     "store_start_offsets",
 ]
 
@@ -51,20 +50,6 @@ _log = logging.getLogger("coterie.topics")
 
 PARENT_POLL_S = 1.0
 _PAGE = 200
-
-
-def open_journal(
-    runtime: Runtime,
-    subscription: Subscription[Any],
-    partition: int,
-    owner: Owner,
-    on_doubt: Callable[[], None],
-) -> Journal:
-    """Return the journal of a partition. Its records need no lease, since their consumer deletes them."""
-    prefix = TopicKeys(runtime.app.name).done(subscription.name, partition)
-    return Journal(
-        runtime.ports.store, prefix, owner=owner, payload_hook=runtime.app.payload_hook, on_doubt=on_doubt
-    )
 
 
 def _key(journal: Journal, events: Sequence[Stored]) -> str:
@@ -165,8 +150,15 @@ class ProgressCheckpoint:
     def __init__(self, runtime: Runtime, owner: Ownership, subscription: Subscription[object]) -> None:
         keys = TopicKeys(runtime.app.name)
         self._store = runtime.ports.store
-        self.journal: Journal = open_journal(runtime, subscription, owner.partition, owner, owner.doubt)
-        self._owner = owner
+        # The records need no lease, since their consumer deletes them.
+        self.journal: Journal = Journal(
+            self._store,
+            keys.done(subscription.name, owner.partition),
+            owner=owner,
+            payload_hook=runtime.app.payload_hook,
+            on_doubt=owner.doubt,
+        )
+        self.owner: Ownership = owner
         self._subscription = subscription
         self._key = keys.cursor(subscription.name, owner.partition)
         self._saved: Cursor | None = None
@@ -175,8 +167,8 @@ class ProgressCheckpoint:
         self._deaths = (0, 0)
         self._replayed_by: dict[int, int] = {}
         """Maps the journal offset of a dead letter to the offset of the event that replays it."""
-        self.suspects_below: int = 0
-        """Events below this offset are suspected of having crashed the partition's previous owners."""
+        self.suspects: range = range(0)
+        """The offsets of the events that are suspected of having crashed the partition's previous owners."""
 
     async def load(self, publisher: Publisher, *, first: bool) -> tuple[GroupProgress, list[int]]:
         """Return the group's saved progress, and the offsets of the unfinished events to read again.
@@ -184,7 +176,7 @@ class ProgressCheckpoint:
         `first` is true for this owner's first load.
         """
         subscription = self._subscription
-        where = (publisher.name, self._owner.partition)
+        where = (publisher.name, self.owner.partition)
         entry = await self._store.get(self._key)
         cursor = None if entry is None else read_cursor(entry.value)
         self._saved = cursor
@@ -194,7 +186,7 @@ class ProgressCheckpoint:
         if cursor is None:
             cursor = Cursor(await start_of(publisher.log, *where, "earliest"))
         if cursor.rewound is not None:
-            cursor = await _truncate_journal(self.journal, self._owner, cursor, cursor.rewound)
+            cursor = await _truncate_journal(self.journal, self.owner, cursor, cursor.rewound)
         handled = await self._handled()
         end = (await publisher.log.bounds(*where)).next
         new = await replaced_from(publisher.log, *where, cursor.marks)
@@ -205,7 +197,7 @@ class ProgressCheckpoint:
                 "or an older copy was restored. The group continues with the first new event, at offset %d",
                 subscription.name, where[1], new,
             )  # fmt: skip
-            cursor = await _truncate_journal(self.journal, self._owner, cursor, new)
+            cursor = await _truncate_journal(self.journal, self.owner, cursor, new)
             handled = await self._handled()
         if entry is not None and (cursor.has_run or cursor.open) and cursor.committed < end:
             deaths, at = cursor.deaths
@@ -214,7 +206,8 @@ class ProgressCheckpoint:
             if first:
                 deaths += 1
             self._deaths = (deaths, cursor.committed)
-            self.suspects_below = min(end, cursor.position + MAX_EVENTS) if deaths >= SUSPECT else 0
+            if deaths >= SUSPECT:
+                self.suspects = range(min(end, cursor.position + MAX_EVENTS))
         marks = cursor.marks or await mark_before(publisher.log, *where, cursor.position)
         cursor = replace(cursor, has_run=not held, marks=marks)
         await self._write(cursor)
@@ -230,7 +223,7 @@ class ProgressCheckpoint:
         """
         subscription = self._subscription
         while subscription.order != "none":
-            pending = await keys_pending_in_parent(publisher, subscription.name, self._owner.partition)
+            pending = await keys_pending_in_parent(publisher, subscription.name, self.owner.partition)
             if not pending or subscription.order == "key":
                 return pending
             await asyncio.sleep(PARENT_POLL_S)
@@ -266,7 +259,7 @@ class ProgressCheckpoint:
 
     def parked(self, offset: int) -> ParkedJournal:
         """Return the journal that is kept for the dead-lettered event at `offset`."""
-        return ParkedJournal(self.journal, self._owner, offset)
+        return ParkedJournal(self.journal, self.owner, offset)
 
     async def resume(self, event: Stored) -> Sequence[Stored]:
         """If `event` replays a dead letter, take over the letter's journal and return its batch, if any."""
@@ -292,8 +285,8 @@ class ProgressCheckpoint:
             cursor = progress.cursor()
             covered = self._covered(cursor, progress.begun_below)
             await self._write(cursor)
-            parts = in_parts(self._store, Commit((), tuple(covered)), reserve=len(self._owner.checks))
-            await asyncio.gather(*map(self._owner.commit, parts))
+            parts = in_parts(self._store, Commit((), tuple(covered)), reserve=len(self.owner.checks))
+            await asyncio.gather(*map(self.owner.commit, parts))
             self.journal.keys.difference_update(covered)
             if self._replayed_by:
                 for offset in {self._offset(key) for key in covered if f"/{REPLAY}" in key}:
@@ -316,7 +309,7 @@ class ProgressCheckpoint:
         cursor = replace(cursor, deaths=self._deaths)
         if cursor != self._saved:
             self._saved = None  # The commit may take effect although it fails.
-            await self._owner.commit(Commit((Put(self._key, encode(cursor)),)))
+            await self.owner.commit(Commit((Put(self._key, encode(cursor)),)))
             self._saved = cursor
 
     async def commit_done(self, event: Stored, journal: int | None, put: Put) -> None:
@@ -331,17 +324,13 @@ class ProgressCheckpoint:
         outages = 0
         while True:
             try:
-                await self._owner.commit(await done_step(self.journal, (event,)).add_to(Commit(puts)))
+                await self.owner.commit(await done_step(self.journal, (event,)).add_to(Commit(puts)))
                 return
             except OUTAGES as error:
                 if await self.resolve((event,), error):
                     return
             outages += 1
             await asyncio.sleep(outage_backoff_s(outages))
-
-    def expect(self, events: Sequence[Stored]) -> None:
-        """Record that a remote worker may have marked `events` as done, so that `resolve` checks for it."""
-        self.journal.keys.add(_key(self.journal, events))
 
     async def resolve(self, events: Sequence[Stored], error: BaseException) -> bool:
         """Return whether an attempt at `events` has committed in spite of its `error`.
@@ -352,11 +341,11 @@ class ProgressCheckpoint:
 
         async def has_committed() -> bool:
             if outcome_of(error) is Outcome.NOT_APPLIED:  # Perhaps this node has lost the partition.
-                await self._owner.verify()
+                await self.owner.verify()
             elif await self._store.get(key) is None:
-                await self._owner.renew()
+                await self.owner.renew()
             else:  # Otherwise the next transaction would have to settle the claim, and then run again.
-                await self._owner.settle()
+                await self.owner.settle()
             return await self._store.get(key) is not None
 
         if key in self.journal.keys and not await retry_during_outage(has_committed, self._random):

@@ -15,6 +15,7 @@ import msgspec
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.codec.values import UNREADABLE
 from coterie._core.concurrency.synchronous.plain import inside_hooks, runs_on_a_thread
+from coterie._core.concurrency.thread_slots import SlotQueue
 from coterie._core.effects.supervisor import Again
 from coterie._core.kernel.operations import Operation
 from coterie._core.kernel.runtime import Runtime
@@ -36,6 +37,9 @@ from .checkpoints import EventExecution
 __all__ = ["Delivery", "EventHandler", "EventRange", "SplitBatch", "Undecodable"]
 
 _log = logging.getLogger("coterie.topics")
+
+_SHARE_OF_THREADS = 0.5
+"""How much of a node's pool of threads one plain handler may use, in all partitions together."""
 
 
 class Undecodable(Exception):
@@ -81,6 +85,10 @@ class EventHandler:
         self.subscription: Subscription[Any] = subscription
         self.observed: bool = runtime.operations.observed("handle")
         self.meter: Meter = runtime.bindings[Meter, subscription]
+        self.threads: SlotQueue | None = None
+        """Where the calls of a plain handler wait for a thread. None for an `async` handler."""
+        if subscription.needs_thread:
+            self.threads = SlotQueue(runtime.thread_slots, _SHARE_OF_THREADS)
         self._runtime = runtime
         self._counter = counter
         self._function = self._with_hooks(subscription.transaction or subscription.handler)

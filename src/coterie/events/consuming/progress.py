@@ -111,8 +111,6 @@ class KeyQueue(msgspec.Struct, eq=False):
     """How many attempts at the first event have failed."""
     after: Again | None = None
     """The retry decision after the last failed attempt at the queue's first event."""
-    died: bool = False
-    """Whether the remote node that ran the last attempt at the queue's first event died during it."""
     waiting: bool = False
     """Whether the first event's handler has had an effect, and has long been blocked by an outage."""
     batch: EventBatch | None = None
@@ -334,7 +332,6 @@ class GroupProgress:
             queue.alone -= 1
             queue.failures = 0
             queue.after = None
-            queue.died = False
             queue.waiting = False
             if queue.batch is not None and not queue.alone:
                 queue.batch = None

@@ -115,7 +115,6 @@ class Groups:
         self._to_take = asyncio.Event()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._assigned: dict[str, frozenset[int]] = {}
-        self._remote_workers: dict[str, Sequence[str]] = {}
 
     async def start(self) -> None:
         """Start taking partitions."""
@@ -166,25 +165,6 @@ class Groups:
         mine = self._assigned.get(unit.name, ())
         return [self.runtime.id if each in mine else "" for each in range(self._size(unit))]
 
-    def remote_workers(self, ownership: Ownership) -> Sequence[str]:
-        """Return the addresses of the idle members that may run handlers for this partition's owner.
-
-        These are chosen from the members that own no partition of the unit. This requires peer connections.
-        """
-        if not self.runtime.has_peers:
-            return ()
-        if ownership.key not in self._remote_workers:
-            plan, _ = self._plans.get(ownership.unit, ((), ABSENT))
-            owners = {*plan, self.runtime.id}
-            peers = [each for each in self._members(ownership.unit) if each.address]
-            idle = [each.address for each in peers if each.id not in owners]
-            self._remote_workers[ownership.key] = idle[ownership.partition :: len(plan)] if plan else ()
-        return self._remote_workers[ownership.key]
-
-    def is_member(self, address: str) -> bool:
-        """Return whether the node at `address` is in the cluster."""
-        return any(each.address == address for each in self._membership.members)
-
     def _members(self, unit: str) -> list[Member]:
         """Return the members that can work on a unit, sorted by id."""
         return sorted(self._eligible(unit), key=lambda each: each.id)
@@ -196,7 +176,6 @@ class Groups:
     # Tracking the state in the Store.
 
     def _changed(self) -> None:
-        self._remote_workers.clear()
         self._to_plan.set()
         self._to_take.set()
 

@@ -20,7 +20,6 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import Page, Store
 from coterie.errors import Fenced, InvalidArgument, InvalidConfiguration, Overloaded, Unavailable
 from coterie.events import Event, Topic
-from coterie.peers import PeersBlock
 
 TWICE = Retry(attempts=2)
 
@@ -230,24 +229,6 @@ async def test_a_rebalance_of_sixteen_stops_only_the_partitions_that_move() -> N
         assert all(after[0] - before[0] < 0.101 for before, after in pairwise(each) if before[1] == after[1])
 
 
-@virtual
-async def test_more_nodes_than_partitions_share_work_that_needs_no_order() -> None:
-    app, numbers, _ = declare()
-    app.use(PeersBlock)
-    counts = app.map("counts", int)
-
-    @numbers.subscribe(group="g", ordered=False, concurrency=2)
-    async def handle(number: int) -> None:
-        await asyncio.sleep(1)
-        await counts.update(current().node, lambda count: count + 1, default=0)
-
-    async with FaultyCluster(app, nodes=4):
-        await asyncio.sleep(2)
-        await numbers.publish_many(range(40))
-        await asyncio.sleep(6)
-        assert [item.value async for item in counts.scan()] == [10] * 4
-
-
 @pytest.mark.slow
 @pytest.mark.in_ci
 @pytest.mark.parametrize(("keys", "partitions", "commits"), [(1, 1, 10), (1000, 1, 70), (1, 4, 60)])
@@ -377,30 +358,6 @@ async def test_parked_events_that_were_handled_stay_so_when_two_owners_die() -> 
         await cluster.replace()
         await asyncio.sleep(5)
         assert (await counts.get("all"), await handle.lag()) == (2100, 0)
-
-
-@pytest.mark.parametrize("fault", ["killed", "lost"])
-@virtual
-async def test_an_assistant_whose_response_is_lost_has_handled_its_event(fault: str) -> None:
-    app, numbers, seen = declare()
-    app.use(PeersBlock)
-    copies = Topic(app, "copies", int, partitions=1)
-    events = collect(copies)
-
-    @numbers.subscribe(group="g", ordered=False, concurrency=1)
-    async def handle(number: int, txn: Transaction) -> None:
-        await asyncio.sleep(1 if current().node == "post-2" else 2)
-        txn.add(copies.event(number))
-        seen.append(current().node)
-
-    async with FaultyCluster(app) as cluster:
-        await asyncio.sleep(2)
-        await cluster.add()
-        await asyncio.sleep(1)
-        cluster.once("/out/copies", (fault, 0))
-        await numbers.publish_many(range(2))
-        await asyncio.sleep(20)
-    assert (seen, sorted(values(events))) == (["post-2", "post-1"], [0, 1])
 
 
 async def publish_between_two_pages() -> None:

@@ -22,7 +22,6 @@ from coterie._ops.doctor.doctor import doctor
 from coterie.actors import Actor, actor
 from coterie.errors import Unavailable
 from coterie.events.ops.admin import dead_letters, drop_dead_letters, replay_dead_letters
-from coterie.peers import PeersBlock
 from coterie.services import client, service
 
 
@@ -177,7 +176,7 @@ async def test_a_batch_that_has_only_read_or_is_repeatable_loses_only_its_bad_ev
         assert (sorted(c.finished), values(c.letters), await c.journals()) == ([0, 2], [1], [])
 
 
-@pytest.mark.parametrize("kind", ["plain", "transaction", "batch", "assistant"])
+@pytest.mark.parametrize("kind", ["plain", "transaction", "batch", "unordered"])
 @virtual
 async def test_an_event_that_kills_its_node_is_parked_and_its_neighbours_are_not(kind: str) -> None:
     app, numbers, _ = declare()
@@ -204,11 +203,11 @@ async def test_an_event_that_kills_its_node_is_parked_and_its_neighbours_are_not
 
     if kind == "batch":
         numbers.subscribe_many(group="g")(batch)
-    elif kind == "assistant":
+    elif kind == "unordered":
         numbers.subscribe(group="g", ordered=False, concurrency=2)(plain)
     else:
         numbers.subscribe(group="g")(plain if kind == "plain" else transaction)
-    async with FaultyCluster(app, nodes=2 if kind == "assistant" else 1) as cluster:
+    async with FaultyCluster(app) as cluster:
         await asyncio.sleep(2)
         await numbers.publish_many(range(5))
         deaths = 0
@@ -220,29 +219,6 @@ async def test_an_event_that_kills_its_node_is_parked_and_its_neighbours_are_not
         await asyncio.sleep(5)
         assert (deaths, values(letters)) == (5, [2])
         assert {each.key: each.value async for each in counts.scan()} == dict.fromkeys("0134", 1)
-
-
-@virtual
-async def test_an_event_that_kills_only_assistants_is_parked() -> None:
-    app, numbers, _ = declare()
-    app.use(PeersBlock)
-    letters, dying = collect(numbers.dead_letters), asyncio.Queue[str]()
-
-    @numbers.subscribe(group="g", ordered=False, concurrency=1)
-    async def handle(number: int) -> None:
-        if number:  # The other event keeps the owner busy.
-            dying.put_nowait(current().node)
-        await asyncio.Event().wait()
-
-    async with FaultyCluster(app) as cluster:
-        await asyncio.sleep(2)
-        await cluster.add()
-        await asyncio.sleep(1)
-        await numbers.publish_many(range(2))
-        for _ in range(5):
-            await cluster.replace(await dying.get())
-        await until(lambda: letters)
-    assert (values(letters), dying.empty()) == ([1], True)
 
 
 @virtual

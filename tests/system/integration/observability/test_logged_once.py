@@ -18,7 +18,6 @@ from coterie._core.telemetry.tracing import trace_ids
 from coterie._ops.admin.logs import errors, log_levels, set_log_level
 from coterie.errors import InvalidArgument, NotFound, RemoteError
 from coterie.events import Topic
-from coterie.peers import PeersBlock
 from coterie.services import idempotent, service
 from coterie.testing import Cluster
 
@@ -136,24 +135,6 @@ async def test_an_error_of_background_work_is_logged_once(
     assert tracebacks(caplog) == raised
     logged = [vars(each)["coterie_trace_id"] for each in caplog.records if each.exc_info]
     assert all(trace in {"", line} for trace, line in zip(traces, logged, strict=True))
-
-
-async def test_an_error_of_a_handler_on_an_assistant_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    own = App("assisted")
-    own.use(PeersBlock)
-    events, sent = Topic(own, "events", int, partitions=1), 0
-
-    @events.subscribe(group="group", retry=Retry(attempts=1), concurrency=1, ordered=False)
-    async def handle(_: int) -> None:
-        await asyncio.sleep(0.05)
-        await bug()
-
-    async with Cluster(own, nodes=2, lease_s=60):
-        while len(set(raised)) < 2:
-            sent += len(await asyncio.gather(*map(events.publish, range(10))))
-            while caplog.text.count(" went to ") < sent:
-                await asyncio.sleep(0.01)
-    assert sorted(tracebacks(caplog)) == sorted(raised)
 
 
 async def test_errors_are_grouped_across_nodes() -> None:

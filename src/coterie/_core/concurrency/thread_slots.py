@@ -1,0 +1,104 @@
+"""Shares a node's pool of threads between tasks and other plain `def` functions, such as steps and handlers.
+
+A function takes a slot before its attempt begins, so its timeout does not count the wait for a thread. A
+waiting function gets a free slot sooner than a task, which has yet to be claimed. So some slots are left to
+the tasks. Each kind of work waits in its own `SlotQueue`, and the queues take turns, so that one backlog does
+not delay the other kinds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Protocol
+
+from .threads import SPARE_THREADS, ProgramThreads
+
+__all__ = ["SlotQueue", "ThreadSlots"]
+
+_SHARE_FOR_TASKS = 0.25
+
+
+class _TaskCapacity(Protocol):
+    """The worker's count of the threads in use, by which it decides whether to claim a task."""
+
+    def has_free_thread(self) -> bool: ...
+    def acquire_thread(self) -> None: ...
+    def release_thread(self) -> None: ...
+
+
+class ThreadSlots:
+    """The slots in one node's pool of threads."""
+
+    def __init__(self, threads: ProgramThreads) -> None:
+        self._threads = threads
+        self._tasks: _TaskCapacity | None = None
+        self._left_to_tasks = int(self.limit * _SHARE_FOR_TASKS)
+        self._used = 0
+        self._first_in_line = asyncio.Lock()
+        self._room_freed = asyncio.Event()
+        threads.on_slot_free = self.on_room
+
+    @property
+    def limit(self) -> int:
+        """The number of slots. It grows while threads are blocked on other work."""
+        return self._threads.size - SPARE_THREADS
+
+    def share_with(self, tasks: _TaskCapacity) -> None:
+        """Count slots together with a worker, which must call `on_room` whenever a thread becomes free."""
+        self._tasks = tasks
+
+    def on_room(self) -> None:
+        """Wake the first function in each queue, because the pool may have room."""
+        self._room_freed.set()
+
+    async def wait_until(self, has_room: Callable[[], bool]) -> None:
+        """Return once `has_room()` is true."""
+        while not has_room():
+            self._room_freed.clear()
+            await self._room_freed.wait()
+
+    def _has_room(self) -> bool:
+        if self._tasks is not None and not self._tasks.has_free_thread():
+            return False
+        return self._used < self.limit - self._left_to_tasks
+
+    async def acquire(self) -> None:
+        """Wait for a slot, and take it."""
+        async with self._first_in_line:
+            await self.wait_until(self._has_room)
+        self._used += 1
+        if self._tasks is not None:
+            self._tasks.acquire_thread()
+
+    def release(self) -> None:
+        """Free a slot."""
+        self._used -= 1
+        if self._tasks is not None:
+            self._tasks.release_thread()
+        self.on_room()
+
+
+class SlotQueue:
+    """Grants up to a `share` of the slots to one kind of work, in the order of the requests."""
+
+    def __init__(self, slots: ThreadSlots, share: float = 1.0) -> None:
+        self._slots = slots
+        self._left_to_others = int(slots.limit * (1 - share))
+        self._used = 0
+        self._first_in_line = asyncio.Lock()
+
+    def _is_below_share(self) -> bool:
+        return self._used < self._slots.limit - self._left_to_others
+
+    async def acquire(self) -> None:
+        """Wait for a slot, and take it."""
+        async with self._first_in_line:
+            await self._slots.wait_until(self._is_below_share)
+            await self._slots.acquire()
+        self._used += 1
+
+    def release(self) -> None:
+        """Free a slot."""
+        self._used -= 1
+        self._slots.release()
