@@ -48,7 +48,7 @@ INTERNAL = {
     # Extensions
     "ActorSpec": "__init__ method method_at",
     "BaseLedger": "tile signer policy",
-    "BaseTopic": "address restore make_internal is_like with_dead_letters staged outgoing key_for binding",
+    "BaseTopic": "address restore is_like with_dead_letters staged outgoing key_for binding",
     "BaseView": "load save write_result call retried",
     "Broker": "send_patiently is_transactional check_engine send call_on_sender_thread "
     "close_connections publish call "
@@ -62,7 +62,7 @@ INTERNAL = {
     "MemoryNetwork": "wire",
     "MergedMap": "description",
     "Permissions": "grant",
-    "Subscription": "__init__ make_internal transaction",
+    "Subscription": "__init__ transaction",
     "Switchboard": "*",
     "TopicDefinition": "*",
     "Window": "seen watermark",

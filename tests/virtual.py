@@ -143,8 +143,8 @@ class FaultyCluster(Cluster):
     """What the keys of a commit must contain to meet faults. By default, a running node's commits all do."""
     news_delay_s = 0.05
 
-    def __init__(self, app: App, nodes: int = 1, lease_s: float = 1.0) -> None:
-        super().__init__(app, nodes=nodes, lease_s=lease_s)
+    def __init__(self, app: App, nodes: int = 1, lease_s: float = 1.0, *, brokers: bool = False) -> None:
+        super().__init__(app, nodes=nodes, lease_s=lease_s, brokers=brokers)
         self.fault: Callable[[str], Fault | None] = lambda _: None
         self.writes: list[str] = []
         self.calls: Counter[str] = Counter()

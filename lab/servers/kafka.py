@@ -39,6 +39,7 @@ class Kafka(Driver):
         machine = "-XX:+UseSerialGC -XX:TieredStopAtLevel=1"
         # The proxies look up who calls among the IPv4 sockets.
         options = "-Djava.net.preferIPv4Stack=true -Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
+        options += " -Dorg.slf4j.simpleLogger.log.kafka.authorizer.logger=info"  # Logs denied requests.
         variables = {
             "KAFKA_HEAP_OPTS": "-Xms64m -Xmx256m",
             "KAFKA_JVM_PERFORMANCE_OPTS": machine,

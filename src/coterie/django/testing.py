@@ -40,7 +40,9 @@ _BUSY_S = 30.0
 
 
 @contextmanager
-def running_cluster(*, nodes: int = 1, lease_s: float = 30.0) -> Generator[Any, None, None]:
+def running_cluster(
+    *, nodes: int = 1, lease_s: float = 30.0, brokers: bool = False
+) -> Generator[Any, None, None]:
     """Run a new, empty `Cluster` of the project's app on the test's database. Its methods block.
 
         def setUp(self):
@@ -48,7 +50,8 @@ def running_cluster(*, nodes: int = 1, lease_s: float = 30.0) -> Generator[Any, 
 
     Plain functions run one at a time, and only while the test waits for Coterie. Tasks with `process=True`
     run on threads, so that mocks apply to them. The default lease is long, so that a slow machine does not
-    cause a task to run twice. A test that kills nodes should pass a shorter `lease_s`.
+    cause a task to run twice. A test that kills nodes should pass a shorter `lease_s`. External topics reach
+    their real brokers only with `brokers=True`.
     """
     if SharedTestConnections.turn is not None:
         raise InvalidConfiguration("this test has a cluster already")
@@ -61,7 +64,7 @@ def running_cluster(*, nodes: int = 1, lease_s: float = 30.0) -> Generator[Any, 
         stack.enter_context(patch.object(Portal, "waiting", turns.waiting))
         # Use a separate context, so that the test and its views are not part of a node, as in production.
         context = Context()
-        cluster = Cluster(app, nodes=nodes, lease_s=lease_s, workers=0).sync
+        cluster = Cluster(app, nodes=nodes, lease_s=lease_s, workers=0, brokers=brokers).sync
         running = context.run(cluster.__enter__)
         stack.callback(context.run, cluster.__exit__, None, None, None)
         yield running

@@ -26,8 +26,9 @@ See docs/decisions 15 (progress in the Store), 54 (order), 24 and 55 (views), 18
 from .block import TopicBlock
 from .declarations import Join, Topic, View
 from .events import Event
+from .formats.avro import Avro
 from .formats.base import CloudEvents, Format, Json, Raw
-from .formats.schemas import Avro, Protobuf
+from .formats.protobuf import Protobuf
 from .topic import Subscription, SubscriptionOptions
 from .views import Hopping, Latest, SessionWindow, Sliding, Tumbling, ViewStatus
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
@@ -12,26 +12,24 @@ from typing import Any, ClassVar
 from coterie import NodeConfig
 from coterie._core.codec.descriptions import fingerprint
 from coterie._core.concurrency.background import Background
-from coterie._core.engines import find_engine, load_reference
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.requirement import Requirement
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.node.extensions import Extension
-from coterie._core.ports.store import Entry
+from coterie._core.ports.store import ChangeBatch, Entry
 from coterie._core.ports.usage import Usage, queues_of
+from coterie._core.storage.reading import follow
 from coterie._core.telemetry.metrics import Counter, Family, gauge
 from coterie._core.telemetry.red import Key, Meter, Reading, WorkKind
 from coterie._ops.doctor.checks import DoctorCheck, Finding
 from coterie._ops.doctor.diagnosis import Facts
 from coterie.engines.api.external import ExternalTopic
-from coterie.engines.api.queue import ExternalQueue
 from coterie.errors import Unsupported
 
 from .consuming.checkpoints import store_start_offsets
 from .consuming.consumer import Consumer
 from .consuming.handling import EventHandler
-from .external.log import ExternalLog
-from .external.native_groups import NativeConsumer, NativeGroup
+from .external.brokers import Brokers
 from .external.queues import Inbox, sending_topic
 from .ops.doctor import CHECKS, examine
 from .ops.facts import LagMetrics, progress_of
@@ -41,6 +39,7 @@ from .publishing.relay import TopicRelay
 from .publishing.sweeping import Sweeper
 from .storage.keys import INBOX, RELAY, TopicKeys
 from .storage.retention import LogClock
+from .testing import unrelayed
 from .topic import BaseTopic, Subscription, Topics
 from .views import Views, check_version, coordinator_unit
 
@@ -60,18 +59,6 @@ _SAVE_S = 1.0
 """The part of the shutdown timeout that is reserved for saving the consumers' cursors."""
 
 
-def _open_external(runtime: Runtime, topic: BaseTopic[Any]) -> ExternalTopic | ExternalQueue:
-    """Return the broker client for an external topic. The client connects on first use."""
-    engine = find_engine(topic.at)
-    if not engine.open_topic:
-        raise Unsupported(f"{topic!r}: external topics on {engine.name} cannot be read")
-    topic.format.adapt(engine)
-    opened: ExternalTopic | ExternalQueue = load_reference(engine, engine.open_topic)(
-        topic.at, entropy=runtime.ports.entropy
-    )
-    return opened
-
-
 class TopicBlock(Extension):
     """The extension that publishes events and runs this node's share of the consumer groups."""
 
@@ -86,15 +73,13 @@ class TopicBlock(Extension):
         super().__init__(runtime)
         self._keys = TopicKeys(runtime.app.name)
         self._publishers: dict[BaseTopic[Any], Publisher] = {}
-        self._native: dict[Subscription[Any], NativeGroup] = {}
-        self._external: dict[BaseTopic[Any], ExternalTopic | ExternalQueue] = {}
-        self._connections = AsyncExitStack()
+        self._brokers = Brokers(runtime)
         self._groups: Groups | None = None
         self._lag: LagMetrics | None = None
         self._background = Background(runtime.ports.entropy.random)
         self._events = Counter(
             "coterie_events_total",
-            "Events by group and topic: handled, failed, dead, lost.",
+            "Events by group and topic: handled, failed, dead, skipped, lost.",
             ("group", "event"),
         )
 
@@ -109,22 +94,15 @@ class TopicBlock(Extension):
 
     async def open(self) -> None:
         runtime = self.runtime
-        topics: list[BaseTopic[Any]] = []
-        for topic in runtime.app.state(Topics).values():
-            topics += topic.with_dead_letters
         if runtime.ports.log is None:
             raise Unsupported(
                 f"the app {runtime.app.name!r} declares topics, and the engine keeps no events",
                 hint="add one that does: etcd+postgres, for instance",
             )
-        logs, sending = self._open_external(topics)
-        topics = [*sending.values(), *topics]
-        for topic in topics:
-            sender = self._publishers[sending[topic]] if topic in sending else None
-            publisher = Publisher(runtime, self._keys, topic, logs.get(topic), sender)
-            self._publishers[topic] = runtime.bindings[Publisher, topic] = publisher
-            if isinstance(publisher.log, ExternalLog):
-                await publisher.log.open()
+        self._brokers.create_clients()
+        self._create_publishers()
+        await self._brokers.connect()
+        topics = list(self._publishers)
         views = runtime.app.state(Views).values()
         for view in views:
             view.tables.bind(runtime)
@@ -134,11 +112,6 @@ class TopicBlock(Extension):
                 runtime.bindings[Meter, subscription] = Meter(_DELIVERIES)
                 for event in ("dead", "lost"):  # Start at 0, so that an alert detects the first increase.
                     self._events.add((subscription.name, event), 0)
-            self._native = {
-                each: NativeGroup(each, self._external.get(each.topic))
-                for each in subscriptions
-                if each.native
-            }
             log_clock = LogClock(runtime, runtime.ports.log)
             units = [
                 *(self._relays(each, log_clock) for each in topics),
@@ -151,32 +124,26 @@ class TopicBlock(Extension):
             runtime.versions |= {f"the topic {each.name}": fingerprint(each.codec.info) for each in topics}
             runtime.units += tuple(unit.name for unit in units)
 
-    def _open_external(
-        self, topics: Iterable[BaseTopic[Any]]
-    ) -> tuple[dict[BaseTopic[Any], ExternalTopic], dict[BaseTopic[Any], BaseTopic[Any]]]:
-        """Open the external topics.
+    def _create_publishers(self) -> None:
+        runtime = self.runtime
 
-        Returns the log of each external topic and, for each topic backed by a queue, the internal topic that
-        sends to that queue.
-        """
-        logs = {}
-        sending = {}
-        for topic in (each for each in topics if each.at):
-            opened = self._external[topic] = _open_external(self.runtime, topic)
-            self._connections.push_async_callback(opened.close)
-            if isinstance(opened, ExternalQueue):
-                sending[topic], sender = sending_topic(self.runtime, topic, opened)
-                logs[sending[topic]] = sender
-            else:
-                logs[topic] = opened
-        return logs, sending
+        def add(topic: BaseTopic[Any], external: ExternalTopic | None, sender: Publisher | None) -> Publisher:
+            publisher = Publisher(runtime, self._keys, topic, external, sender)
+            self._publishers[topic] = runtime.bindings[Publisher, topic] = publisher
+            return publisher
+
+        for topic in runtime.app.state(Topics).values():
+            queue = self._brokers.queues.get(topic)
+            sender = None if queue is None else add(*sending_topic(runtime, topic, queue), None)
+            add(topic, self._brokers.topics.get(topic), sender)
+            add(topic.dead_letters, None, None)
 
     def _inboxes(self) -> Iterable[Unit]:
         """Yield an inbox for each queue-backed topic that has a subscriber. Other such topics only send."""
         subscriptions = self.runtime.app.declared(Subscription).values()
-        for topic, queue in self._external.items():
+        for topic, queue in self._brokers.queues.items():
             groups = [each for each in subscriptions if each.topic is topic]
-            if groups and isinstance(queue, ExternalQueue):
+            if groups:
                 publisher = self._publishers[topic]
                 inbox = partial(Inbox, self.runtime, queue=queue, publisher=publisher, groups=groups)
                 yield Unit(f"{INBOX}/{topic.name}", 1, inbox)
@@ -196,15 +163,13 @@ class TopicBlock(Extension):
             partial(self._consume, EventHandler(self.runtime, subscription, self._events)),
             handover_s=subscription.handover_s,
             growing=lambda: topic.partitions,
-            planned=not subscription.native,
+            planned=subscription not in self._brokers.members,
         )
 
     def _consume(self, handler: EventHandler, owner: Ownership) -> Worker:
         subscription = handler.subscription
-        consumer = Consumer(self.runtime, owner, handler, self._publishers[subscription.topic])
-        if subscription.native:
-            return NativeConsumer(self.runtime, self._native[subscription], owner, consumer)
-        return consumer
+        member = self._brokers.members.get(subscription)
+        return Consumer(self.runtime, owner, handler, self._publishers[subscription.topic], member)
 
     async def prepare(self) -> None:
         # Do this before the node joins, so that a node that cannot start is never assigned partitions.
@@ -213,24 +178,38 @@ class TopicBlock(Extension):
     async def _prepare(self) -> None:
         runtime = self.runtime
         for publisher in self._publishers.values():
-            await publisher.create()
+            if publisher.external is None:
+                await publisher.create()
         for view in runtime.app.state(Views).values():
             await check_version(runtime, view)
         for topic, publisher in self._publishers.items():
             if publisher.routing.layout.partitions < topic.declared_partitions:
                 await publisher.create(grow=True)
         for each in runtime.app.declared(Subscription).values():
-            await store_start_offsets(runtime, each, self._publishers[each.topic])
+            if each not in self._brokers.members:
+                await store_start_offsets(runtime, each, self._publishers[each.topic])
 
     async def run(self) -> None:
         if self._groups is not None:
             await self.runtime.with_engine(self._groups.start)
-            for each, group in self._native.items():
-                self._background.run(f"the broker's group {each.name}", partial(group.run, self._groups))
+            self._brokers.join(self._groups)
+            if self._brokers.topics:
+                self._background.run("watching for replays", partial(self._follow_replays, self._groups))
             outboxes = {topic.name: publisher.outbox for topic, publisher in self._publishers.items()}
             sweeper = Sweeper(self.runtime, self._keys, outboxes)
             self._background.run("sweeping the outboxes", sweeper.sweep)
             self._background.run("the layouts of topics", sweeper.follow_layouts)
+
+    async def _follow_replays(self, groups: Groups) -> None:
+        def wake_consumers(batch: ChangeBatch) -> None:
+            for change in batch.changes:
+                owner = groups.owned.get(
+                    self._keys.owners + change.key.removeprefix(self._keys.replay_signals)
+                )
+                if owner is not None and isinstance(owner.worker, Consumer):
+                    owner.worker.on_replay()
+
+        await follow(self.runtime.ports.store, self._keys.replay_signals, wake_consumers)
 
     async def retire(self) -> None:
         # Running handlers now get the drain timeout instead of the handover timeout.
@@ -240,6 +219,7 @@ class TopicBlock(Extension):
     async def drain(self, timeout_s: float) -> None:
         if self._groups is not None:
             await self._groups.retire(max(timeout_s / 2, timeout_s - _SAVE_S))
+            await self._brokers.leave()
 
     async def leave(self) -> None:
         with suppress(TimeoutError):
@@ -249,8 +229,10 @@ class TopicBlock(Extension):
         await self._stop()
 
     async def close(self) -> None:
-        async with self._connections:
+        try:
             await self._stop()
+        finally:
+            await self._brokers.close()
 
     async def _stop(self) -> None:
         if self._groups is not None:
@@ -259,8 +241,6 @@ class TopicBlock(Extension):
         for publisher in self._publishers.values():
             await publisher.tail.close()
             await publisher.close()
-            if isinstance(publisher.log, ExternalLog):
-                await publisher.log.close()
 
     def readings(self) -> Iterable[tuple[Key, Reading]]:
         for topic, publisher in self._publishers.items():
@@ -290,10 +270,9 @@ class TopicBlock(Extension):
         return {} if self._groups is None else {"partitions": len(self._groups.owned)}
 
     async def unfinished(self) -> Iterable[str]:
-        waiting = await self.runtime.ports.store.scan(self._keys.outboxes, limit=1)
-        found = ["events on their way to the log"] if waiting.entries else []
+        found = await unrelayed(self.runtime)
         subscriptions = self.runtime.app.declared(Subscription).values()
         return found + [f"the events of {each.name}" for each in subscriptions if await each.lag()]
 
     async def findings(self, facts: Facts) -> Iterable[Finding]:
-        return await examine(self.runtime, facts)
+        return await examine(self.runtime, facts, self._brokers)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from types import UnionType
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from coterie import App, StrongMap, Transaction
 from coterie._core.concurrency.synchronous.blocking import Synchronous
@@ -46,7 +47,8 @@ class Topic(BaseTopic[E], Synchronous):
 
     With `at`, the topic is external: it belongs to programs that do not use Coterie. Examples are
     `kafka://host:9092/clicks` and `amqp://host:5672/clicks`. The topic's owner then controls its partitions
-    and retention, and events are JSON unless `format` says otherwise.
+    and retention, and events are JSON unless `format` says otherwise. `settings` are passed to librdkafka,
+    for example `{"compression.type": "zstd"}`. Those that would break a guarantee are refused.
 
     `publish` says who may publish to the topic. `subscribe` says who may `read` it or follow it over HTTP.
     """
@@ -55,13 +57,14 @@ class Topic(BaseTopic[E], Synchronous):
         self,
         app: App,
         name: str,
-        tp: type[E],
+        tp: type[E] | UnionType,
         *,
         key: Callable[[E], str] | None = None,
         partitions: int = 0,
         retention_s: float = 7 * 86400.0,
         at: str = "",
         format: Format | None = None,  # noqa: A002
+        settings: Mapping[str, object] | None = None,
         publish: Who | None = None,
         subscribe: Who | None = None,
         wait_for_groups: bool = False,
@@ -71,12 +74,13 @@ class Topic(BaseTopic[E], Synchronous):
             partitions = 1 if at else 16
         super().__init__(
             name,
-            tp,
+            cast("type[E]", tp),
             key=key,
             partitions=partitions,
             retention_s=retention_s,
             at=at,
             format=format,
+            settings=settings,
             payload_hook=app.payload_hook,
             wait_for_groups=wait_for_groups,
         )

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
-from typing import Generic, TypeVar
+from collections.abc import Callable, Mapping
+from typing import Generic, TypeVar, cast
 from urllib.parse import urlsplit
 
 from coterie._core.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
 from coterie._core.codec.values import Codec, codec_for, type_name
+from coterie._core.concurrency.synchronous.misuse import needs_no_node
 from coterie._core.kernel.declarations import checked_name
 from coterie._core.ports.log import Record
 from coterie._core.ranges import Range
 from coterie.engines.api.external import TOMBSTONE
 from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
-from .formats.base import Format, Json, MessagePack, when_ready
+from .events import WITHOUT_REGISTRY
+from .formats.base import Format, Json, MessagePack, TypedFormat, when_ready
 
 __all__ = ["TopicDefinition", "check_plain_functions"]
 
@@ -41,6 +43,7 @@ class TopicDefinition(Generic[E]):
         retention_s: float,
         at: str = "",
         format: Format | None = None,  # noqa: A002
+        settings: Mapping[str, object] | None = None,
         payload_hook: PayloadHook = PLAIN_PAYLOADS,
         wait_for_groups: bool = False,
         holds_dead_letters: bool = False,
@@ -53,6 +56,8 @@ class TopicDefinition(Generic[E]):
             raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")
         if at and wait_for_groups:
             raise InvalidConfiguration(f"the retention of the external topic {name!r} cannot wait for groups")
+        if settings and not at:
+            raise InvalidConfiguration(f"settings= of the topic {name!r} requires at=, the URL of its broker")
         self.payload_hook: PayloadHook = PLAIN_PAYLOADS if at else payload_hook
         self.holds_foreign_events: bool = bool(at)
         """Whether this is an external topic or its dead-letter topic. Both bypass the payload codec."""
@@ -65,13 +70,16 @@ class TopicDefinition(Generic[E]):
         self.retention_s: float = retention_s
         self.at: str = at
         """The URL of the topic, if it belongs to other programs."""
-        self.is_external: bool = bool(at)
-        """Whether the topic was declared with `at=`. This stays true when the simulator clears `at`."""
+        self.settings: Mapping[str, object] = dict(settings or {})
         url = urlsplit(at)
         unbound = format
         if unbound is None:
             unbound = Json() if at else MessagePack()
         self.format: Format = unbound.bind(self.codec, url.path.strip("/") or name)
+        self.skips_types: bool = (
+            bool(at) and isinstance(self.format, TypedFormat) and self.format.types.is_union
+        )
+        """Whether readers skip the events whose type the format does not list."""
         self.has_keys: bool = key is not None or bool(at)
         self._native = type(self.format) is MessagePack and not at
         self.key: Callable[[E], str] | None = key
@@ -119,8 +127,22 @@ class TopicDefinition(Generic[E]):
             except InvalidArgument:
                 hint = f"declare the topic with the type {type_name(self.type)} | None"
                 raise InvalidArgument("it is a tombstone, which has no value", hint=hint) from None
+        if WITHOUT_REGISTRY in record.headers:
+            return self.codec.decode(record.value)
         return self.format.decode(self.codec, record.value, dict(record.headers))
 
+    def unlisted_type(self, record: Record) -> str:
+        """Return the name of a record's type if readers skip it, or else "". May raise `SchemaPending`."""
+        if not self.skips_types or WITHOUT_REGISTRY in record.headers:
+            return ""
+        typed = cast("TypedFormat", self.format)
+        try:
+            name = typed.type_of(record.value, dict(record.headers))
+        except (InvalidArgument, InvalidConfiguration):  # Decoding fails too, and makes it a dead letter.
+            return ""
+        return "" if name in typed.types.codecs else name
+
+    @needs_no_node
     async def decoded(self, record: Record, *, is_plain: bool = False) -> E:
         """Like `decode` or `decode_plain`, but wait for the schema if the format has to look it up."""
         try:

@@ -24,6 +24,7 @@ __all__ = [
     "given_id",
     "journal_of",
     "number_of",
+    "offset_of",
     "read_outgoing",
     "time_of",
 ]
@@ -50,7 +51,13 @@ RESERVED = frozenset({JOURNAL, NUMBER, ONLY})
 """The headers that control consumers. An application's own headers with these names are `escaped`."""
 PARTITION = "coterie-partition"
 """The header of a replayed dead letter that must return to the partition that has its journal."""
-_HIDDEN = RESERVED | {TOMBSTONE[0], PARTITION, TIME}
+OFFSET = "coterie-offset"
+"""The header with the original offset of an external topic's event that is replayed from the Store."""
+FED = "coterie-fed"
+"""The header of an event that a test has added in the role of another program."""
+WITHOUT_REGISTRY = ("coterie-format", "msgpack")
+"""The header of an event that a test has encoded as MessagePack, because its format needs a registry."""
+_HIDDEN = RESERVED | {TOMBSTONE[0], WITHOUT_REGISTRY[0], FED, OFFSET, PARTITION, TIME}
 _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """The upper bound for event times. Kafka producers can set timestamps that `datetime` cannot hold."""
 
@@ -88,7 +95,12 @@ def journal_of(event: Stored) -> int:
     For a replayed dead letter with effects, that is the offset of the original event.
     """
     _, at, offset = header(event.record, ONLY).partition("@")
-    return int(offset) if at and offset.isdigit() else event.offset
+    return int(offset) if at and offset.removeprefix("-").isdigit() else event.offset
+
+
+def offset_of(event: Stored) -> int:
+    """Return the offset of an event in its partition, also if it is replayed from the Store."""
+    return event.offset if event.offset >= 0 else int(header(event.record, OFFSET))
 
 
 def time_of(event: Stored) -> float:
@@ -170,7 +182,7 @@ def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int 
         id=id_ or default_id(topic, partition, stored.offset, stored),
         time=datetime.fromtimestamp(min(max(time_of(stored), 0), _LAST_TIME), UTC),
         partition=partition,
-        offset=journal_of(stored),
+        offset=journal_of(stored) if stored.offset >= 0 else offset_of(stored),
         attempt=attempt,
         headers=dict(headers),
         raw_headers=tuple([(name, as_bytes(text)) for name, text in headers]),

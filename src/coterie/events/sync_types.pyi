@@ -1,11 +1,11 @@
 """The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Generic, Self, TypeVar
+from typing import Generic, Self, TypeVar, Unpack
 
 from coterie.events.events import Event
 from coterie.events.storage.positions import Start
-from coterie.events.topic import GivenHeaders
+from coterie.events.topic import GivenHeaders, SubscribeDecorator, SubscriptionOptions
 
 _E = TypeVar("_E")
 
@@ -33,6 +33,15 @@ class BlockingTopic(_Form, Generic[_E]):
         """Publish `events` as fast as the engine accepts them."""
     def read(self, *, start: Start = "latest") -> Iterator[Event[_E]]:
         """Yield events as they are published, without a consumer group: every reader receives all events."""
+    def subscribe_many_events(
+        self,
+        *,
+        group: str,
+        most: int = 100,
+        within_s: float = 0.05,
+        **options: Unpack[SubscriptionOptions[_E]],
+    ) -> SubscribeDecorator[Sequence[Event[_E]]]:
+        """Like `subscribe_many`, for a handler that gets each whole `Event`, with its key and headers."""
 
 class BlockingSubscription(_Form, Generic[_E]):
     def __call__(self, event: _E | Sequence[_E]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import math
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -42,7 +43,7 @@ from coterie._core.kernel.declarations import checked_function, checked_name
 from coterie._core.maps.draft import Draft
 from coterie._core.maps.staged import Destination, Serialized, Staged
 from coterie._core.maps.transactions import Transactional
-from coterie._core.ports.context import bound
+from coterie._core.ports.context import CURRENT, bound
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Put, validate_key
 from coterie._core.ranges import Range
@@ -52,8 +53,8 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 from . import sync_types
 from .consuming.progress import Order
 from .definition import TopicDefinition
-from .events import APPLICATION_ID, ID, Event, checked_id, encode, escaped
-from .formats.base import Format, MessagePack, SchemaPending, when_ready
+from .events import APPLICATION_ID, ID, WITHOUT_REGISTRY, Event, checked_id, encode, escaped
+from .formats.base import SchemaPending, when_ready
 from .publishing.outbox import event_delay
 from .publishing.publisher import Publisher
 from .storage.positions import Start, checked_start
@@ -67,6 +68,7 @@ __all__ = [
     "Subscription",
     "SubscriptionOptions",
     "Topics",
+    "merged_headers",
 ]
 
 E = TypeVar("E")
@@ -74,12 +76,13 @@ E_co = TypeVar("E_co", covariant=True)
 
 GivenHeaders: TypeAlias = Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]]
 """Headers as a publisher passes them: a mapping, or a sequence of pairs in which names may repeat."""
-HandlerArgument: TypeAlias = Literal["value", "event", "batch", "range"]
-"""The argument that a handler receives: a value, an `Event`, a list of values, or an `EventRange`."""
+HandlerArgument: TypeAlias = Literal["value", "event", "batch", "event batch", "range"]
+"""The argument that a handler receives: a value, an `Event`, a list of either, or an `EventRange`."""
 
 _MAX_EVENTS = 1000
 _MAX_BYTES = 900_000
 _MAX_HEADER_BYTES = 32_000
+_EXTERNAL_GROUP = re.compile(r"[A-Za-z0-9_$][A-Za-z0-9_$.:-]{0,199}")
 
 
 class EventWrite(NamedTuple):
@@ -105,13 +108,6 @@ class BaseTopic(TopicDefinition[E], Destination):
     def address(self) -> str:
         """The name that identifies this topic in the outbox table of the application's SQL database."""
         return f"topic {self.name}"
-
-    def make_internal(self) -> None:
-        """Turn an external topic into an internal one. The simulator needs this, as it has no brokers."""
-        if self.at:
-            self.at = ""
-            self.format: Format = MessagePack()
-            self.dead_letters.format = self.format
 
     @functools.cached_property
     def dead_letters(self) -> Self:
@@ -161,6 +157,8 @@ class BaseTopic(TopicDefinition[E], Destination):
         """Validate and authorize an event for a transaction or an actor, and return its pending write."""
         record = self._authorized(self.outgoing(event, key, headers))
         publisher = self.binding().sender
+        if publisher.external is not None:
+            publisher.external.check_writable()
         with producing("create", self.name) as span:
             record = with_context(span, record)
 
@@ -198,6 +196,8 @@ class BaseTopic(TopicDefinition[E], Destination):
         publisher = self.binding()
         if publisher.operations.is_restricted:
             self._authorized(outgoing)
+        if self.at:
+            await publisher.sender.locate()
         known_as = event, key, headers and dict(headers)
         with producing("send", self.name) as span:
             await publisher.sender.publish(with_context(span, outgoing), id_, after_s, known_as)
@@ -207,11 +207,13 @@ class BaseTopic(TopicDefinition[E], Destination):
 
         If this fails, some may have been published.
         """
-        await self.format.prepare()
+        if not self._avoids_registry():
+            await self.format.prepare()
         known: Iterable[E] = ()
         if recording():
             events, known = tee(events)
         publisher = self.binding()
+        await publisher.sender.locate()
         records = map(self.outgoing, events)
         if publisher.operations.is_restricted:
             records = map(self._authorized, records)
@@ -235,6 +237,9 @@ class BaseTopic(TopicDefinition[E], Destination):
                 if checked is None and self.at:
                     value = b""
                     own = dict([TOMBSTONE])
+                elif self._avoids_registry():
+                    value = self.codec.encode(checked)
+                    own = dict([WITHOUT_REGISTRY])
                 else:
                     value, own = self.format.encode(self.codec, checked)
         # This is also a `ValueError`, but it does not mean that the event is invalid.
@@ -245,8 +250,14 @@ class BaseTopic(TopicDefinition[E], Destination):
         value = self.payload_hook.encode(value)
         key = self.key_for(event, key, len(value))
         if headers:
-            return Record(value, key, _merged(own, headers, is_external=self.is_external))
+            return Record(value, key, merged_headers(own, headers, is_external=bool(self.at)))
         return Record(value, key, (*own.items(),))
+
+    def _avoids_registry(self) -> bool:
+        """Return whether the format needs a registry, and the caller is in a test that may not use one."""
+        here = CURRENT.get(None) if self.format.uses_registry else None
+        publisher = None if here is None else here.bindings.get((Publisher, self))
+        return publisher is not None and not publisher.uses_brokers
 
     def key_for(self, event: E, key: str | bytes | None, size: int) -> str:
         """Return the key under which an event of `size` bytes is stored.
@@ -302,8 +313,10 @@ class BaseTopic(TopicDefinition[E], Destination):
         key wait. `Unavailable`, `Overloaded` and `DeadlineExceeded` count as outages, and are retried without
         limit.
 
-        The other options are `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s`, `handover_s` and
-        `native`: see `SubscriptionOptions`.
+        On an external Kafka topic, `group` is Kafka's consumer group, and continues at its offsets.
+
+        The other options are `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s` and `handover_s`:
+        see `SubscriptionOptions`.
         """
         return self._subscribing("value", group=group, ordered=ordered, concurrency=concurrency, **options)
 
@@ -334,6 +347,17 @@ class BaseTopic(TopicDefinition[E], Destination):
         whole.
         """
         return self._subscribing("batch", group=group, most=most, within_s=within_s, **options)
+
+    def subscribe_many_events(
+        self,
+        *,
+        group: str,
+        most: int = 100,
+        within_s: float = 0.05,
+        **options: Unpack[SubscriptionOptions[E]],
+    ) -> SubscribeDecorator[Sequence[Event[E]]]:
+        """Like `subscribe_many`, for a handler that gets each whole `Event`, with its key and headers."""
+        return self._subscribing("event batch", group=group, most=most, within_s=within_s, **options)
 
     def _subscribing(self, gives: HandlerArgument, **options: Any) -> SubscribeDecorator[Any]:
 
@@ -395,7 +419,7 @@ class _StagedEvent(msgspec.Struct, frozen=True):
         key = topic.key_for(self.value, self.key, len(topic.payload_hook.encode(value)))
         headers = _header_strings(self.headers)
         # Validate the headers now: an outbox row that a node rejects would block all later rows of its key.
-        _merged({}, headers, is_external=topic.is_external)
+        merged_headers({}, headers, is_external=bool(topic.at))
         authorize("publish", topic.permission_name, key)
         row = _Row(value, event_delay(self.after_s), None if self.key is None else key, headers)
         return Serialized(topic, encode(row), key)
@@ -411,7 +435,9 @@ def _header_strings(given: GivenHeaders) -> list[tuple[str, str]]:
     return pairs
 
 
-def _merged(own: Mapping[str, str], given: GivenHeaders, *, is_external: bool) -> tuple[tuple[str, str], ...]:
+def merged_headers(
+    own: Mapping[str, str], given: GivenHeaders, *, is_external: bool
+) -> tuple[tuple[str, str], ...]:
     """Merge the format's headers with the publisher's, which take precedence.
 
     In an external topic, other programs identify an event by its `id` header. In Coterie's own topics, only
@@ -431,7 +457,7 @@ def _merged(own: Mapping[str, str], given: GivenHeaders, *, is_external: bool) -
 
 
 class SubscriptionOptions(TypedDict, Generic[E], total=False):
-    """The options that `subscribe`, `subscribe_events` and `subscribe_many` have in common."""
+    """The options that `subscribe` and its variants have in common."""
 
     start: Start
     """Where a new group starts reading; `"earliest"` by default. An existing group resumes where it was."""
@@ -451,8 +477,6 @@ class SubscriptionOptions(TypedDict, Generic[E], total=False):
     """The handler's timeout. Exceeding it cancels and fails the attempt. 300 by default; may be `inf`."""
     handover_s: float
     """How long a running handler may continue when its partition moves to another node. 1 by default."""
-    native: bool
-    """Whether to join Kafka's own consumer group of this name, sharing the events with other programs."""
 
 
 class SubscribeDecorator(Protocol[E_co]):
@@ -483,7 +507,6 @@ class Subscription(Synchronous, Generic[E]):
         dead_letter: BaseTopic[E] | bool = True,
         timeout_s: float = 300.0,
         handover_s: float = 1.0,
-        native: bool = False,
         ordered: bool = True,
         concurrency: int = 1,
         most: int = 1,
@@ -497,7 +520,7 @@ class Subscription(Synchronous, Generic[E]):
         self.needs_thread: bool = runs_on_a_thread(handler) or getattr(handler, "is_plain", False)
         """Whether the handler is a plain `def`, with or without `@db.transaction`."""
         self.topic: BaseTopic[E] = topic
-        self.group: str = checked_name("a group", group)
+        self.group: str = _checked_group(group, topic)
         self.name: str = f"{group}/{topic.name}"
         """`group/topic`, which identifies the subscription in partition plans and cursors."""
         of = f"of the subscription {self.name}"
@@ -506,7 +529,7 @@ class Subscription(Synchronous, Generic[E]):
         self.gives: HandlerArgument = gives
         self.decodes: bool = decodes
         """Whether the `EventRange` that the handler receives includes decoded values."""
-        self.batches: bool = gives in {"batch", "range"}
+        self.batches: bool = gives in {"batch", "event batch", "range"}
         self.ordered: bool = ordered
         self.order: Order = "key" if ordered else "none"
         if gives == "range":
@@ -517,7 +540,6 @@ class Subscription(Synchronous, Generic[E]):
         self.retry: RetryPolicy = _retry_policy(retry, gives_up=self.dead_letter is not None)
         self.timeout_s: float = Range(above=0, most=math.inf).number(f"timeout_s {of}", timeout_s)
         self.handover_s: float = Range(0).number(f"handover_s {of}", handover_s)
-        self.native: bool = native
         self.most: int = Range(1, _MAX_EVENTS, unit="events").whole(f"most {of}", most)
         self.within_s: float = Range(0, 60).number(f"within_s {of}", within_s)
         self.handler: Callable[..., Awaitable[None]] = handler
@@ -536,10 +558,6 @@ class Subscription(Synchronous, Generic[E]):
         @property
         def sync(self) -> sync_types.BlockingSubscription[E]: ...
 
-    def make_internal(self) -> None:
-        """Stop using the broker's own consumer group. The simulator needs this, as it has no brokers."""
-        self.native = False
-
     def __repr__(self) -> str:
         return f"<subscription {self.name}>"
 
@@ -554,6 +572,17 @@ class Subscription(Synchronous, Generic[E]):
     async def lag(self) -> int:
         """Return the approximate number of events that the group has not handled yet."""
         return await self.topic.binding().lag(self.name, self.start)
+
+
+def _checked_group(group: str, topic: BaseTopic[Any]) -> str:
+    if not topic.at:
+        return checked_name("a group", group)
+    if type(group) is not str or not _EXTERNAL_GROUP.fullmatch(group):
+        raise InvalidConfiguration(
+            "the name of a group must be a letter or a digit, followed by up to 199 letters, digits, "
+            f"or any of _$.:-, got {group!r}"
+        )
+    return group
 
 
 def _retry_policy(retry: object, *, gives_up: bool) -> RetryPolicy:

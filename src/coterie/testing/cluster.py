@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from operator import attrgetter
 from tempfile import TemporaryDirectory
-from types import TracebackType
-from typing import Any, Self, cast
+from types import ModuleType, TracebackType
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from msgspec.structs import asdict
 
@@ -38,7 +39,12 @@ from . import sync_types
 from .extensions import check_distinct, gateways_for, settings_for
 from .memory.network import MemoryNetwork
 
+if TYPE_CHECKING:
+    from coterie.events import Topic
+
 __all__ = ["Cluster"]
+
+E = TypeVar("E")
 
 _POLL_S = 0.005
 
@@ -77,6 +83,11 @@ async def _arguments_of_runs(task: Workflow[..., Any]) -> list[dict[str, object]
     return found
 
 
+def _topic_helpers() -> ModuleType:
+    """Import the helpers for topics late, because an app may not use that extension."""
+    return import_module("coterie.events.testing")
+
+
 def _names_of(nodes: list[Node]) -> list[str]:
     return [node.name for node in nodes]
 
@@ -101,6 +112,9 @@ class Cluster:
 
     `edge_maps` names the maps that `add_edge` may use. The nodes then serve HTTP on loopback. With
     `workers=0`, tasks with `process=True` run on threads, where mocks and debuggers can reach them.
+
+    External topics stay in the cluster's engine: see `feed` and `published`. Only with `brokers=True` do the
+    nodes connect to the real Kafka, RabbitMQ and schema registries.
     """
 
     def __init__(
@@ -113,6 +127,7 @@ class Cluster:
         engine: str | None = None,
         edge_maps: str = "",
         workers: int | None = None,
+        brokers: bool = False,
     ) -> None:
         check_distinct((app, *others))
         self.app = app
@@ -127,6 +142,7 @@ class Cluster:
         self._count = nodes
         self._edge_maps = edge_maps
         self._workers = workers
+        self._brokers = brokers
         self._edges: list[Node] = []
         self._lease_s = lease_s
         self._started = 0
@@ -138,7 +154,8 @@ class Cluster:
         self._call: Call = Call("cluster", Bindings())
         """The call context inside the `async with` block. `_use_first_node` points it at a live node."""
         self._others = [
-            Cluster(each, nodes=nodes, lease_s=lease_s, engine=engine, workers=workers) for each in others
+            Cluster(each, nodes=nodes, lease_s=lease_s, engine=engine, workers=workers, brokers=brokers)
+            for each in others
         ]
         self._by_app: dict[str, Cluster] = {each.app.name: each for each in (self, *self._others)}
         """The clusters of all apps in the test, by the name of the app."""
@@ -218,13 +235,49 @@ class Cluster:
         inputs of `map`. It waits until the outboxes are delivered, and raises `DeadlineExceeded` if that
         takes more than `timeout_s`. It does not wait for the runs to finish.
         """
-        until = self._clock.monotonic() + timeout_s
         with self.on(self.nodes[0]):
-            while left := await self._unfinished(TablesBlock):
-                if self._clock.monotonic() > until:
-                    raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
-                await asyncio.sleep(_POLL_S)
+            await self._wait_for(partial(self._unfinished, TablesBlock), timeout_s)
             return await _arguments_of_runs(task)
+
+    async def feed(
+        self,
+        topic: Topic[E],
+        event: E | bytes,
+        *,
+        key: str | bytes | None = None,
+        headers: Mapping[str, str | bytes] | None = None,
+    ) -> None:
+        """Add an event to an external topic, as another program would. `published` leaves it out.
+
+        Args:
+            topic: A topic of the app that has `at=`.
+            event: A value of the topic's type, or the raw bytes of a message, which may be invalid.
+            key: Overrides the key that the topic would compute.
+            headers: The event's headers, by name.
+
+        Raises:
+            InvalidArgument: The topic is not external, or the cluster uses real brokers.
+        """
+        with self.on(self.nodes[0]):
+            await _topic_helpers().feed(topic, event, key, headers or ())
+
+    async def published(self, topic: Topic[E], *, timeout_s: float = 30.0) -> list[E]:
+        """Return the events that the app has published to a topic, oldest first.
+
+        Like `started`, this waits up to `timeout_s` for the outboxes, but not for tasks or handlers.
+        """
+        helpers = _topic_helpers()
+        with self.on(self.nodes[0]):
+            await self._wait_for(partial(self._unfinished, TablesBlock), timeout_s)
+            await self._wait_for(partial(helpers.unrelayed, self.nodes[0].runtime), timeout_s)
+            return cast("list[E]", await helpers.published(topic))
+
+    async def _wait_for(self, unfinished: Callable[[], Awaitable[list[str]]], timeout_s: float) -> None:
+        until = self._clock.monotonic() + timeout_s
+        while left := await unfinished():
+            if self._clock.monotonic() > until:
+                raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
+            await asyncio.sleep(_POLL_S)
 
     async def _unfinished(self, kind: type[Block]) -> list[str]:
         """Return the unfinished work of the blocks of type `kind`, as the first node sees it."""
@@ -338,6 +391,7 @@ class Cluster:
             wire=self.network.wire(name, self.app.name),
             engines=(self._engine,),
             is_for_tests=True,
+            uses_brokers=self._brokers,
         )
         config = replace(config, listen="memory:0", lease_s=self._lease_s)
         node = Node(self.app, config, ports=ports, blocks=self._gateway_blocks())

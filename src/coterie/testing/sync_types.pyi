@@ -1,9 +1,13 @@
 """The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
 
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from coterie import App, Node, Workflow
+from coterie.events import Topic
+
+_E = TypeVar("_E")
 
 class _Form:
     @property
@@ -18,6 +22,17 @@ class BlockingCluster(_Form):
         """Wait until no app has a run that is in progress or due, or an unprocessed event or outbox row."""
     def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
         """Return the arguments of each run of a task or workflow, as dicts by parameter name, oldest first."""
+    def feed(
+        self,
+        topic: Topic[_E],
+        event: _E | bytes,
+        *,
+        key: str | bytes | None = None,
+        headers: Mapping[str, str | bytes] | None = None,
+    ) -> None:
+        """Add an event to an external topic, as another program would. `published` leaves it out."""
+    def published(self, topic: Topic[_E], *, timeout_s: float = 30.0) -> list[_E]:
+        """Return the events that the app has published to a topic, oldest first."""
     def add(self, *, zone: str = "", queues: str = "") -> Node:
         """Start one more node and return it. The parameters are the node settings of the same names."""
     def restart(self, node: Node) -> Node:

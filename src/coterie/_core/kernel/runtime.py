@@ -67,6 +67,8 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     """A SQL engine that a test injects into the blocks, replacing the one that they would open by URL."""
     is_for_tests: bool = False
     """Whether the engine belongs to a test cluster or a simulation, so that no database may record it."""
+    uses_brokers: bool = True
+    """Whether the node may connect to other teams' brokers and schema registries. Tests do so on request."""
 
     @property
     def store_engine(self) -> object:

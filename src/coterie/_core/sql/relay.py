@@ -263,6 +263,9 @@ class Relay:
         draft.put(self._key, receipt)
         try:
             paths = [stage(self._runtime, draft, row.body or b"") for row in rows]
+        except Exception as error:  # noqa: BLE001 - staging does not use the engine, so a row is at fault
+            return error
+        try:
             await draft.read_all({keys.record(path) for path in paths if path})
             await draft.prepare()
             is_prepared = True
@@ -289,12 +292,14 @@ class Relay:
         failures = dict[_Row, Exception]()
         held = set[str]()
         for row in (row for row in rows if row.lane not in held):
+            is_staged = False
             try:
                 stage(self._runtime, draft, row.body or b"")
+                is_staged = True
                 await draft.prepare()
-            except _OUTAGES:
-                raise
-            except Exception as error:  # noqa: BLE001 - it is stored with the row
+            except Exception as error:
+                if is_staged and isinstance(error, _OUTAGES):
+                    raise
                 failures[row] = error
                 held.add(row.lane)
         return failures

@@ -297,12 +297,14 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         )
         async with Intent(execution, operation_id, is_effect=True) as intent:
             if intent.record is None:
+                record = self._record(intent.key, self._owner_of(execution), 0)
                 try:
-                    record = self._record(intent.key, self._owner_of(execution), 0)
                     encoded = await acting(self._run(record, given))
                 except Exception as error:
                     # The transaction has been rolled back.
                     if not is_outage(error) and not isinstance(error, Diverged):
+                        if not intent.resent and await self._has_left_no_record(record):
+                            intent.withdraw()  # So a retry may pass other arguments, such as a smaller batch.
                         await intent.record_read(serialize_error(error))
                     raise
                 await intent.replied(encoded)
@@ -310,6 +312,15 @@ class SqlStep(StepKind, Synchronous, Generic[P, R]):
         if intent.record.kind is RecordKind.READ:
             raise deserialize_error(intent.answer, execution)
         return self._decoded(intent.answer)
+
+    async def _has_left_no_record(self, record: _Record) -> bool:
+        """Return whether a failed function has certainly not committed by itself."""
+        with suppress(Unavailable):
+            found = await self._binding.execute(
+                "SELECT 1 FROM coterie_step WHERE step_key = :key", key=record.key
+            )
+            return not found.rows
+        return False
 
     async def attempt(self, step: RunningStep, given: Arguments) -> R:
         return self._decoded(await self._run(await self._record_of(step), given))

@@ -12,10 +12,9 @@ Other applications can write data that a `Record` cannot represent. Engines conv
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Protocol, runtime_checkable
+from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
+from typing import NamedTuple, Protocol, TypeVar, cast
 
-from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment
 
 from .queue import ExternalQueue
@@ -23,11 +22,15 @@ from .queue import ExternalQueue
 __all__ = [
     "ESCAPE",
     "TOMBSTONE",
+    "CommittedOffset",
+    "ConsumerGroup",
     "ExternalTopic",
-    "GroupMember",
-    "HasGroups",
+    "GroupDescription",
     "OpenTopic",
+    "PartitionId",
     "Rebalance",
+    "SharedClients",
+    "TopicDescription",
     "as_bytes",
     "as_text",
 ]
@@ -38,7 +41,9 @@ TOMBSTONE = ("coterie-tombstone", "true")
 """The header that marks a record without a value, which means that the record's key was deleted."""
 _BINARY = re.compile(f"{ESCAPE}(?:[0-9a-f]{{2}})+")
 
-Rebalance = Callable[[frozenset[int]], Coroutine[None, None, None]]
+PartitionId = tuple[str, int]
+"""Identifies a partition by the topic's name on its broker and the partition's number."""
+Rebalance = Callable[[frozenset[PartitionId]], Coroutine[None, None, None]]
 """A callback that receives a member's new set of partitions, and returns once work on all others stops."""
 
 
@@ -57,14 +62,46 @@ def as_bytes(text: str) -> bytes:
     return text.encode()
 
 
+class TopicDescription(NamedTuple):
+    """A topic's number of partitions, and the client's rights. A right that is unknown counts as granted."""
+
+    partitions: int
+    may_read: bool = True
+    may_write: bool = True
+
+
+class GroupDescription(NamedTuple):
+    """The state of a consumer group. It exists while it has members or offsets."""
+
+    exists: bool
+    has_members: bool
+
+
+class CommittedOffset(NamedTuple):
+    """The offset at which a group resumes a partition, and the text that its committer stored with it."""
+
+    offset: int
+    metadata: str = ""
+
+
 class ExternalTopic(Protocol):
     """A topic of other applications. Its methods have the same contracts and errors as those of `Log`."""
 
     @property
     def guarantees(self) -> LogGuarantees: ...
 
-    async def partitions(self) -> int:
-        """Return the current number of partitions. Raises `NotFound` if the topic does not exist."""
+    @property
+    def name(self) -> str:
+        """The topic's name on its broker."""
+        ...
+
+    @property
+    def id(self) -> str:
+        """Identifies the topic as of the last request. It changes if the topic is created again."""
+        ...
+
+    async def describe(self) -> TopicDescription:
+        """Ask the broker about the topic. Raises `NotFound` if it does not exist."""
         ...
 
     def partition_of(self, key: str, partitions: int) -> int:
@@ -75,41 +112,79 @@ class ExternalTopic(Protocol):
 
     async def read(self, partition: int, offset: int, *, limit: int) -> Segment: ...
 
-    async def wait(self, partition: int, offset: int) -> None: ...
+    async def wait(self, partition: int, offset: int) -> None:
+        """Return once there is a record at `offset` or later, or the topic was recreated or truncated."""
+        ...
 
     async def bounds(self, partition: int) -> Bounds: ...
 
+    async def offset_at(self, partition: int, time: float) -> int:
+        """Return the first offset whose timestamp is at least the Unix `time`, or the partition's end."""
+        ...
+
+    def group(self, name: str) -> ConsumerGroup:
+        """Return a consumer group, without joining it. Topics that share clients return the same object."""
+        ...
+
+
+class ConsumerGroup(Protocol):
+    """One of a broker's consumer groups. It assigns partitions and keeps offsets, but reads no records."""
+
+    async def describe(self) -> GroupDescription:
+        """Ask the brokers about the group. This may be expensive."""
+        ...
+
+    async def join(self, topics: Sequence[str], rebalance: Rebalance) -> None:
+        """Be a member for `topics` until cancelled. May be called again after an error."""
+        ...
+
+    async def committed(self, partition: PartitionId) -> CommittedOffset | None:
+        """Return the group's offset in a partition, if it has one. This needs no membership.
+
+        Raises `PermissionDenied` if the client has no rights on the group.
+        """
+        ...
+
+    async def commit(self, offsets: Mapping[PartitionId, CommittedOffset]) -> None:
+        """Commit offsets as a member. Raises `Unavailable` if the group refuses."""
+        ...
+
+    async def reset(self, partition: PartitionId, offset: CommittedOffset) -> None:
+        """Set an offset from outside the group. Raises `Unavailable` if the group has members."""
+        ...
+
+
+class _Closable(Protocol):
     async def close(self) -> None: ...
 
 
-class GroupMember(Protocol):
-    """A member of a broker's native consumer group. It is assigned partitions, but does not read records."""
-
-    async def run(self, rebalance: Rebalance) -> None:
-        """Join the group and stay in it until cancelled. May be called again after an error."""
-        ...
-
-    async def committed(self, partition: int) -> int | None:
-        """Return the offset at which the group resumes a partition, or None if it has committed none."""
-        ...
-
-    async def commit(self, partition: int, offset: int) -> None:
-        """Mark all records below `offset` as handled. Raises `Unavailable` if the group refuses."""
-        ...
+C = TypeVar("C", bound=_Closable)
 
 
-@runtime_checkable
-class HasGroups(Protocol):
-    """An `ExternalTopic` whose broker assigns partitions to the members of consumer groups."""
+class SharedClients:
+    """The clients of one node's external topics. Topics with the same brokers and login share them."""
 
-    def member(self, group: str) -> GroupMember:
-        """Return a new member of `group`, which has not joined yet."""
-        ...
+    def __init__(self) -> None:
+        self._clients: dict[Hashable, _Closable] = {}
+
+    def get(self, key: Hashable, create: Callable[[], C]) -> C:
+        """Return the client for `key`, calling `create` the first time."""
+        if key not in self._clients:
+            self._clients[key] = create()
+        return cast("C", self._clients[key])
+
+    async def close(self) -> None:
+        """Close all clients."""
+        while self._clients:
+            _, client = self._clients.popitem()
+            await client.close()
 
 
 class OpenTopic(Protocol):
     """The function that opens an external topic, which belongs to applications that do not use Coterie."""
 
-    def __call__(self, url: str, *, entropy: Entropy) -> ExternalTopic | ExternalQueue:
-        """Return the topic at `url`. The topic connects on first use."""
+    def __call__(
+        self, url: str, *, settings: Mapping[str, object], clients: SharedClients
+    ) -> ExternalTopic | ExternalQueue:
+        """Return the topic at `url`, which connects on first use. `settings` are for the client library."""
         ...

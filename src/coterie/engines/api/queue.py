@@ -16,8 +16,9 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 from coterie._core.ports.log import Record
+from coterie.errors import InvalidArgument
 
-__all__ = ["ExternalQueue", "QueueMessage"]
+__all__ = ["ExternalQueue", "QueueMessage", "Unroutable"]
 
 
 class QueueMessage(msgspec.Struct, frozen=True, gc=False):
@@ -25,6 +26,13 @@ class QueueMessage(msgspec.Struct, frozen=True, gc=False):
 
     record: Record
     id: str = ""
+
+
+class Unroutable(InvalidArgument):
+    """The broker has no queue for some of the messages of a `send`. It has accepted all others."""
+
+    positions: Sequence[int] = ()
+    """The indexes of the rejected messages."""
 
 
 @runtime_checkable
@@ -36,12 +44,12 @@ class ExternalQueue(Protocol):
     does not exist.
     """
 
-    async def check(self) -> None:
-        """Raise `InvalidConfiguration` unless the queue exists."""
+    async def check(self, *, receives: bool) -> None:
+        """Raise `InvalidConfiguration` if something is missing that sending needs or, if set, receiving."""
         ...
 
     async def send(self, messages: Sequence[QueueMessage]) -> None:
-        """Add `messages` to the queue. If this fails, some of them may have been added."""
+        """Add `messages` to the queue. If this fails, some may have been added: see also `Unroutable`."""
         ...
 
     async def receive(self, prefetch: int) -> Sequence[QueueMessage]:

@@ -10,13 +10,13 @@ from typing import ClassVar
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 from msgspec.structs import astuple
 
-from coterie.engines.api import TOMBSTONE, Bounds, Record, Segment, Stored, as_bytes, as_text
+from coterie.engines.api import TOMBSTONE, Bounds, PartitionId, Record, Segment, Stored, as_bytes, as_text
 from coterie.errors import Outcome, Unavailable
 
 from .config import KafkaConfig, Options
-from .errors import END_OF_PARTITION, translated
+from .errors import END_OF_PARTITION, new_client, translated
 
-__all__ = ["MAX_BATCH_BYTES", "KafkaAppender", "KafkaReader", "PartitionId", "new_consumer", "stored_of"]
+__all__ = ["MAX_BATCH_BYTES", "KafkaAppender", "KafkaReader", "new_consumer", "stored_of"]
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
 """The maximum size of a batch of appended records, including Kafka's overhead per record."""
@@ -24,9 +24,6 @@ _MAX_SEGMENT_BYTES = 4 * 1024 * 1024
 _POLL_S = 0.2
 """How long a thread waits before it checks whether it must stop."""
 _text = methodcaller("decode", "utf-8", "replace")
-
-PartitionId = tuple[str, int]
-"""Identifies a partition by the topic's name in Kafka and the partition's number."""
 
 
 class KafkaAppender:
@@ -36,6 +33,8 @@ class KafkaAppender:
     `linger.ms` or until a flush, and then sends those of a partition as one batch, within the limits below.
     A retry sends the same batch with the same sequence numbers. So an append needs no transaction.
     """
+
+    survives_errors = False  # It may still hold records of the failed append.
 
     SETTINGS: ClassVar[Options] = {
         "enable.idempotence": True,
@@ -53,7 +52,7 @@ class KafkaAppender:
     def __init__(self, config: KafkaConfig) -> None:
         self.stopped: bool = False
         self._server = config.server_name
-        self._producer = Producer({**config.options, **self.SETTINGS})
+        self._producer = new_client(Producer, config.options(self.SETTINGS))
         self._external = config.external
         self._known: set[PartitionId] = set()
 
@@ -113,11 +112,12 @@ class KafkaAppender:
 class KafkaReader:
     """A consumer that reads from any offset. It belongs to no group and commits nothing."""
 
-    def __init__(self, config: KafkaConfig) -> None:
+    def __init__(self, config: KafkaConfig, group: str) -> None:
         self.stopped: bool = False
         self._server = config.server_name
         self._external = config.external
-        self._consumer = new_consumer(config, wait_ms=0)
+        self._consumer = new_consumer(config, group, wait_ms=0)
+        self.survives_errors: bool = config.external  # Each new client would log in to the company's brokers.
 
     def read(self, partition_id: PartitionId, offset: int, limit: int, timeout_s: float) -> Segment:
         """Return up to `limit` records from `offset` on, which is within the bounds of the partition."""
@@ -156,27 +156,40 @@ class KafkaReader:
         except KafkaException as error:
             raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
 
+    def offset_at(self, partition_id: PartitionId, unix_time: float, timeout_s: float) -> int:
+        """Return the first offset whose timestamp is `unix_time` or later, or else the partition's end."""
+        end = self.bounds(partition_id, timeout_s).next  # First, so that no new record is skipped.
+        asked = TopicPartition(*partition_id, max(0, int(unix_time * 1000)))
+        try:
+            [found] = self._consumer.offsets_for_times([asked], timeout_s)
+        except KafkaException as error:
+            raise translated(error.args[0], self._server, Outcome.NOT_APPLIED) from error
+        if found.error is not None:
+            raise translated(found.error, self._server, Outcome.NOT_APPLIED)
+        return int(found.offset) if found.offset >= 0 else end
+
     def close(self) -> None:
         self._consumer.close()
 
 
-def new_consumer(config: KafkaConfig, *, wait_ms: int) -> Consumer:
-    """Return a consumer outside any group. Brokers hold its fetches for `wait_ms` if they have no records."""
-    return Consumer(
-        {
-            **config.options,
-            "group.id": "coterie",  # The library requires one.
-            "enable.auto.commit": False,
-            "auto.offset.reset": "error",
-            "isolation.level": "read_committed",
-            "enable.partition.eof": True,
-            "fetch.wait.max.ms": wait_ms,
-            "fetch.message.max.bytes": 256 * 1024,
-            "queued.max.messages.kbytes": 4096,
-            "queued.min.messages": 10_000,
-            "fetch.queue.backoff.ms": 5,
-        }
-    )
+def new_consumer(config: KafkaConfig, group: str, *, wait_ms: int) -> Consumer:
+    """Return a consumer that joins no group. Brokers hold its fetches for `wait_ms` if they have no records.
+
+    librdkafka still requires a `group`, and looks up its coordinator. Brokers log that unless it is allowed.
+    """
+    defaults: Options = {
+        "group.id": group,
+        "enable.auto.commit": False,
+        "auto.offset.reset": "error",
+        "isolation.level": "read_committed",
+        "enable.partition.eof": True,
+        "fetch.wait.max.ms": wait_ms,
+        "fetch.message.max.bytes": 256 * 1024,
+        "queued.max.messages.kbytes": 4096,
+        "queued.min.messages": 10_000,
+        "fetch.queue.backoff.ms": 5,
+    }
+    return new_client(Consumer, config.options(defaults))
 
 
 def stored_of(messages: Iterable[Message], *, external: bool) -> list[Stored]:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from confluent_kafka import KafkaError
+from collections.abc import Callable
+from typing import TypeVar
+
+from confluent_kafka import KafkaError, KafkaException
 
 from coterie.errors import (
     AlreadyExists,
@@ -15,7 +18,11 @@ from coterie.errors import (
     Unavailable,
 )
 
-__all__ = ["END_OF_PARTITION", "GONE", "translated"]
+from .config import Options
+
+__all__ = ["END_OF_PARTITION", "GONE", "new_client", "translated"]
+
+C = TypeVar("C")
 
 END_OF_PARTITION = KafkaError._PARTITION_EOF  # noqa: SLF001
 GONE = {
@@ -27,7 +34,6 @@ GONE = {
 }
 """The error codes for a topic or partition that does not exist, or that the broker does not know yet."""
 _DENIED = {
-    KafkaError.TOPIC_AUTHORIZATION_FAILED,
     KafkaError.GROUP_AUTHORIZATION_FAILED,
     KafkaError.CLUSTER_AUTHORIZATION_FAILED,
     KafkaError.SASL_AUTHENTICATION_FAILED,
@@ -45,6 +51,10 @@ def translated(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOW
     """Return the Coterie error for a Kafka error. `outcome` is used unless the error code implies one."""
     code = error.code()
     text = f"Kafka at {server}: {error.str()}"
+    if code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+        return PermissionDenied(
+            text, hint="consuming needs the right Read on the topic, and publishing Write"
+        )
     if code in _DENIED:
         return PermissionDenied(text, hint="are the login in the URL and the user's ACLs right?")
     if code in _TOO_LARGE:
@@ -55,9 +65,25 @@ def translated(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOW
             hint="?replicas= says how many brokers keep a topic, and ?sync=no leaves flush.messages alone",
         )
     if code == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
-        return InvalidConfiguration(text, hint="set ?assignor= to what the other members of the group use")
+        return InvalidConfiguration(
+            text, hint="set partition.assignment.strategy as the group's other members do"
+        )
     if code == KafkaError.TOPIC_ALREADY_EXISTS:
         return AlreadyExists(text)
     if code in {KafkaError.TOPIC_EXCEPTION, KafkaError.INVALID_RECORD}:
         return InvalidArgument(text)
     return Unavailable(text, outcome=Outcome.NOT_APPLIED if code in GONE else outcome)
+
+
+def new_client(kind: Callable[[Options], C], options: Options) -> C:
+    """Create a client of librdkafka. With OAuth, this blocks for up to 10 s until there is a token."""
+    server = f"Kafka at {options['bootstrap.servers']}"
+    try:
+        return kind(options)
+    except KafkaException as error:
+        text = f"{server}: {error.args[0].str()}"
+        if error.args[0].code() in _DENIED:  # No broker was asked yet, so the token's issuer has failed.
+            raise Unavailable(text, outcome=Outcome.NOT_APPLIED) from error
+        raise InvalidConfiguration(text) from error
+    except (ImportError, TypeError, ValueError) as error:
+        raise InvalidConfiguration(f"{server}: {error}") from error

@@ -14,6 +14,7 @@ from coterie._core.ports.usage import Usage, queues_of
 from coterie.engines.api import (
     Bounds,
     LogGuarantees,
+    PartitionId,
     Record,
     Segment,
     clamp_offset,
@@ -24,7 +25,7 @@ from coterie.engines.api import (
 )
 from coterie.errors import Outcome, TooLarge, Unavailable
 
-from .clients import MAX_BATCH_BYTES, KafkaAppender, KafkaReader, PartitionId
+from .clients import MAX_BATCH_BYTES, KafkaAppender, KafkaReader, new_consumer
 from .config import KafkaConfig
 from .pool import ClientPool
 from .prefetch import Prefetcher, PrefetchWindow
@@ -35,6 +36,11 @@ __all__ = ["KafkaLog"]
 T = TypeVar("T")
 
 _MAX_CLIENTS = 8
+_MAX_EXTERNAL_READERS = 2
+"""Each client has a thread and a connection for every broker. The prefetcher does nearly all reading."""
+_FETCH_WAIT_MS = 100
+_EXTERNAL_FETCH_WAIT_MS = 400
+"""How long a broker holds a fetch that finds no records. A newly assigned partition has to wait for that."""
 _MAX_BATCH_RECORDS = 10_000
 _RECORD_BYTES = 64
 """Kafka's approximate overhead per record."""
@@ -59,11 +65,10 @@ _PAUSE_S = 0.05
 
 
 class _CachedPartition(NamedTuple):
-    """A partition's cached first offset and topic id, valid until the event loop's time `until`."""
+    """A partition's cached first offset, valid until the event loop's time `until`."""
 
     until: float = -math.inf
     first: int = 0
-    topic_id: str = ""
 
 
 class KafkaLog(BaseLog):
@@ -76,11 +81,21 @@ class KafkaLog(BaseLog):
         self._loop = asyncio.get_running_loop()
         self._partition_counts: dict[str, int] = {}
         """The partition count of each topic that this client has seen. Some may have been deleted since."""
-        limits = {"max_clients": _MAX_CLIENTS, "max_waiting": config.max_waiting}
-        self.appenders: ClientPool[KafkaAppender] = ClientPool(lambda: KafkaAppender(config), **limits)
-        self.readers: ClientPool[KafkaReader] = ClientPool(lambda: KafkaReader(config), **limits)
+        self.topic_ids: dict[str, str] = {}
+        """Kafka's id of each topic, as last described."""
+        self.group: str = "coterie"
+        """The group that readers name, without joining it."""
+        self.appenders: ClientPool[KafkaAppender] = ClientPool(
+            lambda: KafkaAppender(config), max_clients=_MAX_CLIENTS, max_waiting=config.max_waiting
+        )
+        self.readers: ClientPool[KafkaReader] = ClientPool(
+            lambda: KafkaReader(config, self.group),
+            max_clients=_MAX_EXTERNAL_READERS if config.external else _MAX_CLIENTS,
+            max_waiting=config.max_waiting,
+        )
         self._appends: dict[PartitionId, Batcher[Sequence[Record], int]] = {}
-        self._prefetcher = Prefetcher(config)
+        wait_ms = _EXTERNAL_FETCH_WAIT_MS if config.external else _FETCH_WAIT_MS
+        self._prefetcher = Prefetcher(config, lambda: new_consumer(config, self.group, wait_ms=wait_ms))
         self._leases: dict[PartitionId, _CachedPartition] = {}
         self._batch_bytes = _EXTERNAL_BATCH_BYTES if config.external else MAX_BATCH_BYTES
 
@@ -129,7 +144,7 @@ class KafkaLog(BaseLog):
         validate_limit(limit)
         offset = clamp_offset(offset)
         partition_id = await self._resolve(topic, partition)
-        offset = max(offset, await self._first_offset(topic, partition_id))
+        offset = await self._skip_deleted(topic, partition_id, offset)
         window = await self._prefetched(partition_id, offset, _LINGER_S)
         if window:
             return window.read(offset, limit)
@@ -153,15 +168,17 @@ class KafkaLog(BaseLog):
     async def wait(self, topic: str, partition: int, offset: int) -> None:
         offset = clamp_offset(offset)
         began = self._loop.time()
+        topic_id = self.topic_ids.get(topic)
         while True:
             partition_id = await self._resolve(topic, partition)
-            offset = max(offset, await self._first_offset(topic, partition_id))
+            offset = await self._skip_deleted(topic, partition_id, offset)
             pause_s = min(max(_POLL_S, self._loop.time() - began), _MAX_POLL_S)
             if await self._prefetched(partition_id, offset, pause_s):
                 return
             bounds = await self.bounds(topic, partition)
             offset = max(offset, bounds.first)
-            if offset < bounds.next:
+            is_replaced = offset > bounds.next or self.topic_ids.get(topic) != topic_id
+            if offset < bounds.next or (is_replaced and self._config.external):
                 return
             self._check()
             if offset > bounds.next or not self._prefetcher.follow(partition_id, offset):
@@ -178,23 +195,28 @@ class KafkaLog(BaseLog):
             return window
         return None
 
-    async def _first_offset(self, topic: str, partition_id: PartitionId) -> int:
-        """Return a partition's first offset, cached for `_LEASE_S`.
-
-        If the topic was deleted and created again, its prefetched records are discarded.
-        """
+    async def _skip_deleted(self, topic: str, partition_id: PartitionId, offset: int) -> int:
+        """Return `offset`, or the partition's first offset if that is greater. Cached for `_LEASE_S`."""
+        # Nobody trims an external topic through Coterie, so its prefetched records need no lease.
+        if self._config.external and self._prefetcher.find(partition_id, offset):
+            return offset
         lease = self._leases.get(partition_id, _CachedPartition())
         now = self._loop.time()
-        if now < lease.until:
-            return lease.first
-        found = await self._with_retries(
-            topic, partition_id[1], lambda _, within_s: self._describe(topic, within_s)
-        )
-        if found.id != lease.topic_id:
-            self._prefetcher.forget(partition_id)
-        first = (await self.bounds(topic, partition_id[1])).first
-        self._leases[partition_id] = _CachedPartition(now + _LEASE_S, first, found.id)
-        return first
+        if now >= lease.until:
+            await self._with_retries(
+                topic, partition_id[1], lambda _, within_s: self.describe(topic, within_s)
+            )
+            first = (await self.bounds(topic, partition_id[1])).first
+            lease = self._leases[partition_id] = _CachedPartition(now + _LEASE_S, first)
+        return max(offset, lease.first)
+
+    async def offset_at(self, topic: str, partition: int, time: float) -> int:
+        """Return the first offset whose timestamp is at least the Unix `time`, or the partition's end."""
+
+        def ask(partition_id: PartitionId, timeout_s: float) -> Awaitable[int]:
+            return self.readers.run(lambda reader: reader.offset_at(partition_id, time, timeout_s))
+
+        return await self._with_retries(topic, partition, ask)
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
         return await self._with_retries(
@@ -235,8 +257,14 @@ class KafkaLog(BaseLog):
     def _name(self, topic: str) -> str:
         return topic if self._config.external else kafka_name(self._config.prefix, topic)
 
-    async def _describe(self, topic: str, timeout_s: float) -> TopicMetadata:
-        found = await self._topics.describe(self._name(topic), timeout_s)
+    async def describe(self, topic: str, timeout_s: float = 5 * _ANSWER_S) -> TopicMetadata:
+        """Return a topic's metadata. If it was created again, its prefetched records are discarded."""
+        name = self._name(topic)
+        found = await self._topics.describe(name, timeout_s)
+        if found.partitions and found.id != self.topic_ids.get(topic):
+            self.topic_ids[topic] = found.id
+            for partition in range(found.partitions):
+                self._prefetcher.forget((name, partition))
         self._partition_counts[topic] = found.partitions
         return found
 
@@ -258,7 +286,7 @@ class KafkaLog(BaseLog):
             self._check()
             try:
                 if timeout_s > _ANSWER_S or partition >= self._partition_counts.get(topic, 0):
-                    await self._describe(topic, timeout_s)
+                    await self.describe(topic, timeout_s)
                 if partition >= self._partition_counts[topic]:
                     raise no_partition(topic, partition, self._partition_counts.pop(topic))
                 return await attempt((self._name(topic), partition), timeout_s)

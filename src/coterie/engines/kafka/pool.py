@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Generic, Protocol, TypeVar
 
 from coterie._core.concurrency.threads import run_in_own_thread
@@ -18,6 +19,8 @@ __all__ = ["ClientPool"]
 class _Client(Protocol):
     stopped: bool
     """Set when the pool closes, to make the client's call in flight fail soon."""
+    survives_errors: bool
+    """Whether the client is used again after a call has failed."""
 
     def close(self) -> None: ...
 
@@ -27,7 +30,7 @@ R = TypeVar("R")
 
 
 class ClientPool(Generic[C]):
-    """A pool of clients, created on demand. One thread at a time uses a client, and an error discards it."""
+    """A pool of clients, created on demand. One thread at a time uses a client."""
 
     def __init__(self, make: Callable[[], C], *, max_clients: int, max_waiting: int) -> None:
         self._make = make
@@ -67,7 +70,10 @@ class ClientPool(Generic[C]):
         try:
             result = work(client)
         except BaseException:
-            self._discard(client)
+            if client.survives_errors:
+                self._idle.append(client)
+            else:
+                self._discard(client)
             raise
         self._idle.append(client)
         return result
@@ -82,8 +88,14 @@ class ClientPool(Generic[C]):
         return client
 
     def _discard(self, client: C) -> None:
-        self._clients.remove(client)
+        self._clients.discard(client)
         client.close()
+
+    async def close_idle(self) -> None:
+        """Close the clients that no call is using. Later calls create new ones."""
+        with suppress(IndexError):  # A thread may take the last one at any time.
+            while True:
+                await asyncio.shield(run_in_own_thread(self._discard, self._idle.pop()))
 
     async def close(self) -> None:
         """Close all clients. Calls in flight fail soon. Idempotent."""

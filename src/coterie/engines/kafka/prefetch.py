@@ -9,10 +9,12 @@ share a window. Readers that are far apart get windows of different consumers.
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 import time
 from bisect import bisect_left
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import closing
 from itertools import accumulate, filterfalse
 from operator import attrgetter
@@ -21,13 +23,16 @@ from confluent_kafka import Consumer, Message, TopicPartition
 
 from coterie._core.concurrency.background import wait_at_most
 from coterie._core.concurrency.threads import run_in_own_thread
-from coterie.engines.api import Segment, Stored
+from coterie.engines.api import PartitionId, Segment, Stored
+from coterie.errors import CoterieError
 
-from .clients import PartitionId, new_consumer, stored_of
+from .clients import stored_of
 from .config import KafkaConfig
 from .errors import END_OF_PARTITION
 
 __all__ = ["PrefetchWindow", "Prefetcher"]
+
+_log = logging.getLogger("coterie.kafka")
 
 _MAX_CONSUMERS = 4
 _CONSUMER_BYTES = 64 * 1024 * 1024
@@ -39,6 +44,7 @@ _BEHIND_BYTES = 256 * 1024
 _RECORD_BYTES = 250
 """Roughly what a record takes in memory besides its value."""
 _POLL_S = 0.05
+_RETRY_S = 1.0
 _POLL_RECORDS = 500
 _IDLE_S = 30.0
 """A window that nobody has used for this long is dropped."""
@@ -94,10 +100,11 @@ class PrefetchWindow:
 class _Fetcher:
     """A thread with one consumer, which fills `windows`. Only the event loop adds and removes them."""
 
-    def __init__(self, config: KafkaConfig) -> None:
+    def __init__(self, config: KafkaConfig, connect: Callable[[], Consumer]) -> None:
         self.windows: dict[PartitionId, PrefetchWindow] = {}
         self.stopped = False
         self._config = config
+        self._connect = connect
         self._post = asyncio.get_running_loop().call_soon_threadsafe
         self._assigned: dict[PartitionId, PrefetchWindow] = {}
         self.thread = threading.Thread(target=self._run, name="kafka-prefetch", daemon=True)
@@ -109,8 +116,15 @@ class _Fetcher:
             window.wake()
 
     def _run(self) -> None:
-        # A newly assigned partition has to wait for the fetch that is in flight.
-        with closing(new_consumer(self._config, wait_ms=100)) as consumer:
+        while not self.stopped:
+            try:
+                self._fetch()
+            except CoterieError as error:  # There may be no OAuth token for now.
+                _log.warning("creating a Kafka consumer failed, and is retried: %s", error)
+                time.sleep(_RETRY_S)
+
+    def _fetch(self) -> None:
+        with closing(self._connect()) as consumer:
             while not self.stopped:
                 self._assign(consumer)
                 first = consumer.poll(_POLL_S)
@@ -160,8 +174,9 @@ class _Fetcher:
 class Prefetcher:
     """Manages the buffers of prefetched records (windows), and the consumer threads that fill them."""
 
-    def __init__(self, config: KafkaConfig) -> None:
+    def __init__(self, config: KafkaConfig, connect: Callable[[], Consumer]) -> None:
         self._config = config
+        self._connect = connect
         self._fetchers: list[_Fetcher] = []
 
     def find(self, partition_id: PartitionId, offset: int) -> PrefetchWindow | None:
@@ -180,7 +195,7 @@ class Prefetcher:
             if free is None:
                 if len(self._fetchers) == _MAX_CONSUMERS:
                     return False
-                free = _Fetcher(self._config)
+                free = _Fetcher(self._config, self._connect)
                 self._fetchers.append(free)
             free.windows[partition_id] = PrefetchWindow(offset)
         return True

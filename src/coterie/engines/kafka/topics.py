@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, TopicCollection, TopicPartition
-from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, ResourceType
+from confluent_kafka.admin import AclOperation, AdminClient, ConfigResource, NewTopic, ResourceType
 
+from coterie._core.concurrency.background import ignore_error
 from coterie._core.concurrency.threads import run_in_own_thread
+from coterie.engines.api import PartitionId
 from coterie.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -24,9 +26,9 @@ from coterie.errors import (
     Unavailable,
 )
 
-from .clients import MAX_BATCH_BYTES, PartitionId
+from .clients import MAX_BATCH_BYTES
 from .config import KafkaConfig
-from .errors import GONE, translated
+from .errors import GONE, new_client, translated
 
 __all__ = ["TopicAdmin", "TopicMetadata", "kafka_name", "log_name"]
 
@@ -64,6 +66,11 @@ def _is_acceptable(setting: str, value: str, wanted: str) -> bool:
     return value == wanted
 
 
+def _is_allowed(operation: AclOperation, authorized: list[AclOperation] | None) -> bool:
+    """Return whether an operation is among the `authorized` ones, which some brokers do not report."""
+    return authorized is None or operation in authorized or AclOperation.ALL in authorized
+
+
 class TopicMetadata(NamedTuple):
     """A topic's metadata. `partitions` is 0 if the topic does not exist."""
 
@@ -71,6 +78,8 @@ class TopicMetadata(NamedTuple):
     replicas: int = 0
     id: str = ""
     """Kafka's topic id, which changes when a topic is deleted and created again."""
+    may_read: bool = True
+    may_write: bool = True
 
 
 class TopicAdmin:
@@ -81,17 +90,31 @@ class TopicAdmin:
         self._server = config.server_name
         self._errors: deque[KafkaError] = deque(maxlen=16)
         """Why the latest attempts to connect have failed."""
-        try:
-            self._admin = AdminClient(config.options, error_cb=self._errors.append)
-        except KafkaException as error:
-            raise InvalidConfiguration(f"Kafka at {self._server}: {error.args[0].str()}") from error
+        self._admin: AdminClient
+        self._creating: asyncio.Future[AdminClient] | None = None
         self._refreshing: asyncio.Future[None] | None = None
+        self._known_topic = config.prefix
+        """A topic that the client may ask about without an entry in the brokers' log of denials."""
         self._settings: dict[str, str] = {}
         self.replicas: int = config.replicas
 
+    async def _connect(self) -> None:
+        """Create the client on first use. That takes a thread, because it may wait for an OAuth token."""
+        if self._creating is None or (self._creating.done() and self._creating.exception()):
+            options = self._config.options({"error_cb": self._errors.append})
+            self._creating = run_in_own_thread(new_client, AdminClient, options)
+            self._creating.add_done_callback(ignore_error)
+        self._admin = await asyncio.shield(self._creating)
+
+    async def request(self, method: Callable[..., Any]) -> Any:
+        """Call a method of `AdminClient` that has a single result. Raises as `translated`, or `NotFound`."""
+        await self._connect()
+        answers = method(self._admin, request_timeout=_REQUEST_TIMEOUT_S)
+        return await self._result_of(answers)
+
     async def open(self) -> None:
         """Count the brokers, and choose the settings for new topics. Raises as `open_engine` does."""
-        cluster = await self._result_of(self._admin.describe_cluster(request_timeout=_REQUEST_TIMEOUT_S))
+        cluster = await self.request(AdminClient.describe_cluster)
         # Only live brokers are listed. An outage must not lead to topics with fewer replicas.
         single = len(cluster.nodes) == len(self._config.servers) == 1
         self.replicas = self._config.replicas or (1 if single else 3)
@@ -150,15 +173,27 @@ class TopicAdmin:
 
     async def describe(self, name: str, timeout_s: float = _REQUEST_TIMEOUT_S) -> TopicMetadata:
         """Return a topic's metadata. `timeout_s` limits the wait for one broker's response."""
+        await self._connect()
+        self._known_topic = name
         async with self._operation_timeout():
             while True:
                 topics = TopicCollection([name])
                 with suppress(NotFound):
                     found = await self._result_of(
-                        self._admin.describe_topics(topics, request_timeout=timeout_s)
+                        self._admin.describe_topics(
+                            topics,
+                            request_timeout=timeout_s,
+                            include_authorized_operations=self._config.external,
+                        )
                     )
                     replicas = min(len(each.replicas) for each in found.partitions)
-                    return TopicMetadata(len(found.partitions), replicas, str(found.topic_id))
+                    return TopicMetadata(
+                        len(found.partitions),
+                        replicas,
+                        str(found.topic_id),
+                        may_read=_is_allowed(AclOperation.READ, found.authorized_operations),
+                        may_write=_is_allowed(AclOperation.WRITE, found.authorized_operations),
+                    )
                 if self._config.external:
                     return TopicMetadata()
                 # A broker learns of a new topic a moment after the controller, which decides.
@@ -237,8 +272,8 @@ class TopicAdmin:
         await asyncio.shield(self._refreshing)
 
     def _fetch_metadata(self) -> None:
-        with suppress(KafkaException):  # Any name will do. Without one, the answer would list all topics.
-            self._admin.list_topics(self._config.prefix, timeout=1.0)
+        with suppress(KafkaException):  # Without a name, the answer would list all topics.
+            self._admin.list_topics(self._known_topic, timeout=1.0)
 
     def _cause(self, error: KafkaError) -> KafkaError:
         """Return the reason for a timeout, such as a refused login, if the library has reported one."""

@@ -39,19 +39,25 @@ class RabbitConfig(ClientConfig):
 
     @classmethod
     def from_url(cls, url: str) -> RabbitConfig:
-        """Parse `amqp://user:password@host:5672/virtual-host/queue?exchange=NAME&key_header=NAME`."""
+        """Parse `amqp://user:password@host:5672/virtual-host/queue?exchange=NAME&key_header=NAME`.
+
+        With an exchange, a URL whose path is empty or ends with a slash names no queue, and can only send.
+        """
         parts = split_url(url)
         if parts.scheme not in _PORTS:
             raise InvalidConfiguration(
                 f"a URL that starts with {parts.scheme}: cannot be used here", hint=_FORM
             )
         path = [unquote(name) for name in parts.path.split("/") if name]
-        if not path:
-            raise InvalidConfiguration("the URL names no queue", hint=_FORM)
-        queue = path.pop()
+        options = options_of(parts, ("exchange", "routing_key", "key_header", *CERTIFICATES))
+        if options.get("exchange") and (not path or parts.path.endswith("/")):
+            queue = ""
+        elif path:
+            queue = path.pop()
+        else:
+            raise InvalidConfiguration("the URL names no queue and no ?exchange=", hint=_FORM)
         if len(path) > 1 or parts.fragment:
             raise InvalidConfiguration("the URL has too many parts", hint=_FORM)
-        options = options_of(parts, ("exchange", "routing_key", "key_header", *CERTIFICATES))
         login = login_of(parts) if parts.username or parts.password else {}
         return cls(
             servers=servers_of(parts, _PORTS[parts.scheme]),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 from urllib.parse import quote
@@ -16,7 +16,7 @@ from aiormq.connection import TransportFactory
 
 from coterie._core.concurrency.background import wait_at_most
 from coterie._core.concurrency.forks import keep_transport_from_children
-from coterie.engines.api import Entropy, QueueMessage
+from coterie.engines.api import QueueMessage, SharedClients, Unroutable
 from coterie.errors import (
     CoterieError,
     InvalidConfiguration,
@@ -123,8 +123,10 @@ class _Connection(TransportFactory):
 
 def _translated(error: BaseException, config: RabbitConfig, outcome: Outcome) -> CoterieError:
     where = f"the queue {config.queue!r} of {config.server_name}"
+    if not config.queue:
+        where = f"the exchange {config.exchange!r} of {config.server_name}"
     if isinstance(error, exceptions.PublishError):
-        hint = "does it exist, and is it bound to the exchange with the routing key?"
+        hint = "does the queue exist?"
         return InvalidConfiguration(f"a message did not reach {where}", hint=hint, outcome=outcome)
     if isinstance(error, exceptions.DeliveryError):
         return Overloaded(f"{where} did not accept a message", hint="it may be full", outcome=outcome)
@@ -165,29 +167,54 @@ class AmqpQueue:
         self._has_left_messages = False
         """Whether `acknowledge` has left some messages unacknowledged on this channel."""
 
-    async def check(self) -> None:
+    async def check(self, *, receives: bool) -> None:
+        config = self._config
+        if receives and not config.queue:
+            raise InvalidConfiguration(
+                f"a subscription needs a queue, but the URL names only the exchange {config.exchange!r}",
+                hint="add the name of a queue that is bound to the exchange",
+            )
         channel = await self._sender.open()
         async with self._sender.guarded(Outcome.NOT_APPLIED):
-            await channel.queue_declare(self._config.queue, passive=True)
+            if receives or not config.exchange:
+                await channel.queue_declare(config.queue, passive=True)
+            else:
+                await channel.exchange_declare(config.exchange, passive=True)
 
     async def send(self, messages: Sequence[QueueMessage]) -> None:
         channel = await self._sender.open()
+        unroutable = []
         async with self._sender.guarded():
-            sending = [self._publish(channel, each) for each in messages if each.id not in self._confirmed]
-            for result in await asyncio.gather(*sending, return_exceptions=True):
-                if isinstance(result, BaseException):
+            sending = [self._publish(channel, each) for each in messages]
+            for position, result in enumerate(await asyncio.gather(*sending, return_exceptions=True)):
+                # Without an exchange, the queue itself is missing, which is not the fault of a message.
+                if isinstance(result, exceptions.PublishError) and self._config.exchange:
+                    unroutable.append(position)
+                elif isinstance(result, BaseException):
                     raise result
+        if unroutable:
+            keys = sorted({repr(self._routing_key(messages[position])) for position in unroutable})
+            error = Unroutable(
+                f"the exchange {self._config.exchange!r} of {self._config.server_name} has no binding "
+                f"for the routing key {' or '.join(keys)}"
+            )
+            error.positions = unroutable
+            raise error
         for message in messages:
             self._confirmed.pop(message.id, None)
 
-    async def _publish(self, channel: AbstractChannel, message: QueueMessage) -> None:
-        routing_key = self._config.routing_key
+    def _routing_key(self, message: QueueMessage) -> str:
         if self._config.exchange and not self._config.key_header and message.record.key:
-            routing_key = message.record.key
+            return message.record.key
+        return self._config.routing_key
+
+    async def _publish(self, channel: AbstractChannel, message: QueueMessage) -> None:
+        if message.id in self._confirmed:
+            return
         await channel.basic_publish(
             message.record.value,
             exchange=self._config.exchange,
-            routing_key=shortened(routing_key),
+            routing_key=shortened(self._routing_key(message)),
             properties=outgoing(message, self._config.key_header),
             mandatory=True,
         )
@@ -310,6 +337,8 @@ class AmqpQueue:
         await self._sender.disconnect()
 
 
-def open_topic(url: str, *, entropy: Entropy) -> AmqpQueue:
+def open_topic(url: str, *, settings: Mapping[str, object], clients: SharedClients) -> AmqpQueue:
     """Return the queue at `amqp://user:password@host:5672/virtual-host/queue`, without connecting yet."""
+    if settings:
+        raise InvalidConfiguration("settings= is only for Kafka", hint="RabbitMQ's options are in the URL")
     return AmqpQueue(RabbitConfig.from_url(url))

@@ -36,6 +36,7 @@ from ..storage.positions import mark_before, replaced_from, start_of
 from ..topic import Subscription
 from .parked import PARKED, REPLAY, ParkedJournal
 from .progress import MAX_EVENTS, Cursor, GroupProgress, read_cursor
+from .replays import Replays
 
 __all__ = [
     "PARENT_POLL_S",
@@ -101,7 +102,8 @@ async def store_start_offsets(
         return
 
     async def store_offset(partition: int) -> None:
-        cursor = Cursor(await start_of(publisher.log, publisher.name, partition, start))
+        offset = await start_of(publisher.log, publisher.name, partition, start)
+        cursor = Cursor(offset, topic_id=publisher.topic_id)
         put = Put(keys.cursor(subscription.name, partition), encode(cursor))
         with suppress(Conflict):  # Another node was first.
             await store.commit(Commit((put,), (), (Check(put.key, ABSENT),)))
@@ -159,6 +161,9 @@ class ProgressCheckpoint:
             on_doubt=owner.doubt,
         )
         self.owner: Ownership = owner
+        self.replays: Replays = Replays(self._store, keys, owner)
+        self.on_saved: Callable[[int], None] = lambda _offset: None
+        """Called with the offset below which the saved cursor has no unfinished event."""
         self._subscription = subscription
         self._key = keys.cursor(subscription.name, owner.partition)
         self._saved: Cursor | None = None
@@ -183,10 +188,11 @@ class ProgressCheckpoint:
         held: set[str] = set()
         if cursor is None or not cursor.has_run:
             held = await self._keys_pending_in_parent(publisher)
+        cursor = await self._follow_broker(publisher, cursor)
         if cursor is None:
             cursor = Cursor(await start_of(publisher.log, *where, "earliest"))
         if cursor.rewound is not None:
-            cursor = await _truncate_journal(self.journal, self.owner, cursor, cursor.rewound)
+            await _truncate_journal(self.journal, self.owner, cursor.rewound)
         handled = await self._handled()
         end = (await publisher.log.bounds(*where)).next
         new = await replaced_from(publisher.log, *where, cursor.marks)
@@ -197,7 +203,8 @@ class ProgressCheckpoint:
                 "or an older copy was restored. The group continues with the first new event, at offset %d",
                 subscription.name, where[1], new,
             )  # fmt: skip
-            cursor = await _truncate_journal(self.journal, self.owner, cursor, new)
+            await _truncate_journal(self.journal, self.owner, new)
+            cursor = cursor.below(new)
             handled = await self._handled()
         if entry is not None and (cursor.has_run or cursor.open) and cursor.committed < end:
             deaths, at = cursor.deaths
@@ -208,13 +215,47 @@ class ProgressCheckpoint:
             self._deaths = (deaths, cursor.committed)
             if deaths >= SUSPECT:
                 self.suspects = range(min(end, cursor.position + MAX_EVENTS))
-        marks = cursor.marks or await mark_before(publisher.log, *where, cursor.position)
-        cursor = replace(cursor, has_run=not held, marks=marks)
+        if publisher.external is None and not cursor.marks:
+            cursor = replace(cursor, marks=await mark_before(publisher.log, *where, cursor.position))
+        cursor = replace(
+            cursor, has_run=not held, rewound=None, topic_id=cursor.topic_id or publisher.topic_id
+        )
         await self._write(cursor)
         progress = GroupProgress(cursor, subscription.group, handled, order=subscription.order, held=held)
         progress.begun = self._classify_journals()
         progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
+        await self._load_begun_replays(progress)
+        self.replays.may_have_new = publisher.external is not None
         return progress, [offset for offset in cursor.open if offset not in handled]
+
+    async def _follow_broker(self, publisher: Publisher, saved: Cursor | None) -> Cursor | None:
+        """Return the cursor at which to continue, and log the reason if that is not the saved one."""
+        name = self._subscription.name
+        partition = self.owner.partition
+        cursor = await publisher.follow_broker(name, partition, saved, self._subscription.start)
+        if cursor is None:
+            return None
+        if saved is None:
+            _log.info("%s: partition %d begins at the group's offset %d", name, partition, cursor.committed)
+        elif saved.topic_id not in {None, publisher.topic_id}:
+            text = "%s: the topic was created again or has moved, so partition %d continues at offset %d"
+            _log.error(text, name, partition, cursor.committed)
+        elif saved.committed != cursor.committed:
+            text = "%s: another client or a reset moved the group's offset in partition %d from %d to %d"
+            _log.warning(text, name, partition, saved.committed, cursor.committed)
+        return cursor
+
+    async def _load_begun_replays(self, progress: GroupProgress) -> None:
+        """Queue the replays that have journal records, which the next save would otherwise delete."""
+        offsets = {*map(self._offset, self.journal.keys), *self._replayed_by.values()}
+        for event in await self.replays.load(offset for offset in offsets if offset < 0):
+            progress.add_replay(event)
+
+    async def load_replays(self, progress: GroupProgress) -> None:
+        """Queue further replays from the Store."""
+        async with self._saving:
+            for event in await self.replays.load_next():
+                progress.add_replay(event)
 
     async def _keys_pending_in_parent(self, publisher: Publisher) -> set[str]:
         """Return the keys that must wait for earlier events in the parent partition.
@@ -253,8 +294,8 @@ class ProgressCheckpoint:
             if offset in parked:
                 keys.remove(key)
             elif name.startswith(REPLAY):
-                latest = self._replayed_by.get(offset, 0)
-                self._replayed_by[offset] = max(latest, int(name.removeprefix(REPLAY)))
+                replay = int(name.removeprefix(REPLAY))
+                self._replayed_by[offset] = max(replay, self._replayed_by.get(offset, replay))
         return {offset for offset, _ in pages.values()} - parked
 
     def parked(self, offset: int) -> ParkedJournal:
@@ -283,7 +324,8 @@ class ProgressCheckpoint:
             if last:
                 self._deaths = (0, 0)
             cursor = progress.cursor()
-            covered = self._covered(cursor, progress.begun_below)
+            covered = self._covered(cursor, progress)
+            await self.replays.delete(self.replays.loaded - progress.replaying)
             await self._write(cursor)
             parts = in_parts(self._store, Commit((), tuple(covered)), reserve=len(self.owner.checks))
             await asyncio.gather(*map(self.owner.commit, parts))
@@ -292,8 +334,9 @@ class ProgressCheckpoint:
                 for offset in {self._offset(key) for key in covered if f"/{REPLAY}" in key}:
                     self._replayed_by.pop(offset, None)
 
-    def _covered(self, cursor: Cursor, begun_below: int) -> list[str]:
-        still_open = set(cursor.open)
+    def _covered(self, cursor: Cursor, progress: GroupProgress) -> list[str]:
+        still_open = {*cursor.open, *progress.replaying}
+        begun_below = progress.begun_below
         # A record does not name the key of its event, so any in this range may belong to a parked one.
         first_parked = min((each.offset for each in cursor.parked.values()), default=begun_below)
         parked = range(first_parked, begun_below)
@@ -311,6 +354,7 @@ class ProgressCheckpoint:
             self._saved = None  # The commit may take effect although it fails.
             await self.owner.commit(Commit((Put(self._key, encode(cursor)),)))
             self._saved = cursor
+        self.on_saved(cursor.committed)
 
     async def commit_done(self, event: Stored, journal: int | None, put: Put) -> None:
         """Mark `event` as processed and write the entry `put` in one commit, exactly once despite outages.
@@ -361,8 +405,8 @@ def _done_offsets(key: str, record: StepRecord) -> Collection[int]:
     return (int(key.split("/")[6]),)
 
 
-async def _truncate_journal(journal: Journal, owner: Ownership, cursor: Cursor, end: int) -> Cursor:
-    """Delete the journal records from the offset `end` on, and return the cursor moved back to there.
+async def _truncate_journal(journal: Journal, owner: Ownership, end: int) -> None:
+    """Delete the journal records from the offset `end` on.
 
     After a rewind, or a restore of the Log that reuses offsets, nothing may mark those offsets as done.
     """
@@ -380,4 +424,3 @@ async def _truncate_journal(journal: Journal, owner: Ownership, cursor: Cursor, 
         await owner.commit(part)  # Fenced, or a delayed commit could delete new pages.
     journal.keys.clear()
     journal.forget()
-    return cursor.below(end)

@@ -18,6 +18,7 @@ from coterie._core.concurrency.background import Background
 from coterie._core.effects.outages import OUTAGES
 from coterie._core.kernel.runtime import Runtime
 
+from ..external.consumer_groups import GroupMember
 from ..partitions.groups import Ownership
 from ..publishing.publisher import Publisher
 from .checkpoints import PARENT_POLL_S, ProgressCheckpoint, keys_pending_in_parent
@@ -42,11 +43,17 @@ _THREADS_S = 600.0
 
 
 class Consumer:
-    """Handles the events of the partition that `owner` owns."""
+    """Handles the events of the partition that `owner` owns. `member` is its group on a broker, if any."""
 
     def __init__(
-        self, runtime: Runtime, owner: Ownership, handler: EventHandler, publisher: Publisher
+        self,
+        runtime: Runtime,
+        owner: Ownership,
+        handler: EventHandler,
+        publisher: Publisher,
+        member: GroupMember | None,
     ) -> None:
+        self._member = member
         self._runtime = runtime
         self._owner = owner
         self._handler = handler
@@ -64,8 +71,13 @@ class Consumer:
         await self._owner.settle()
         await self._publisher.routing.current()  # Another node may have added the partition.
         checkpoint = ProgressCheckpoint(self._runtime, self._owner, self._handler.subscription)
+        if self._member is not None:
+            assignment = await self._member.assignment_of(self._handler.subscription, self._owner.partition)
+            checkpoint.on_saved = assignment.report
         progress, still_open = await checkpoint.load(self._publisher, first=not self._has_loaded)
         self._has_loaded = True
+        if self._member is not None:  # Before any handler runs, or a foreign offset could apply twice.
+            await self._member.commit()
         dispatcher = _Dispatcher(self._runtime, self._handler, self._publisher, checkpoint, progress)
         # Reload the open events first. A cursor saved without them would mark them as done.
         await dispatcher.fetcher.reload(still_open)
@@ -76,6 +88,11 @@ class Consumer:
         finally:
             self._dispatcher = None
             self._owner.doubt()
+
+    def on_replay(self) -> None:
+        """Look for replayed dead letters in the Store. A consumer that is still loading does so anyway."""
+        if self._dispatcher is not None:
+            self._dispatcher.on_replay()
 
     async def finish(self, within_s: float) -> None:
         """Start no further handler, wait up to `within_s` for those that run, and save the cursor."""
@@ -120,10 +137,11 @@ class _Dispatcher:
         jobs = {
             "reading": self.fetcher.follow,
             "rereading": self.fetcher.resume,
-            "verifying": self.fetcher.keep_verifying,
             "releasing keys of": self._follow_parent,
             "saving": self._keep_saving,
         }
+        if self._publisher.external is None:
+            jobs["verifying"] = self.fetcher.keep_verifying
         if self._shared is not None:
             jobs["committing for"] = self._shared.run
         for what, work in jobs.items():
@@ -286,9 +304,16 @@ class _Dispatcher:
             )
             self._dispatch()
 
+    def on_replay(self) -> None:
+        self._checkpoint.replays.may_have_new = True
+        self._save_due.set()
+
     async def _keep_saving(self) -> NoReturn:
         while True:
             self._save_due.clear()
             await self._checkpoint.save(self.progress)
             self._save_at_records = len(self._checkpoint.journal.keys) + _MAX_RECORDS
+            if self._checkpoint.replays.may_have_new:
+                await self._checkpoint.load_replays(self.progress)
+                self._dispatch()
             await self._save_due.wait()

@@ -194,6 +194,8 @@ class Deliverer:
         if self._is_transactional and execution.pages.have_effects:
             raise Diverged("an earlier attempt has had effects, and the handler takes a transaction now")
         deaths = SUSPECT if is_suspect else min(1, execution.pages.tries.deaths)
+        if last.offset in self.progress.replaying:  # The cursor does not count a replay's crashes.
+            deaths = 1
         policy = self._subscription.retry
         async with self._supervisor.admit(execution, policy, after=queue.after, deaths=deaths) as verdict:
             task.began = self._time()
@@ -221,7 +223,8 @@ class Deliverer:
     async def _linger(self) -> None:
         """Wait until a batch is full, for up to `within_s`."""
         progress = self.progress
-        if not progress.ready or progress.ready[0].alone:
+        first = progress.ready[0] if progress.ready else None
+        if first is None or first.alone or first.events[0].offset in progress.begun:
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(self._subscription.within_s):

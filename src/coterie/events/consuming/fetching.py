@@ -11,6 +11,7 @@ from typing import NoReturn
 from coterie._core.ports.log import Segment
 from coterie.errors import NotFound
 
+from ..formats.base import when_ready
 from ..publishing.appending import size_of
 from ..publishing.publisher import Publisher
 from ..storage.positions import Mark, replaced_from
@@ -46,7 +47,7 @@ class Fetcher:
         self._handler = handler
         self._fetched = fetched
         self._limit = _FIRST_READ
-        self._is_external = publisher.routing.is_external
+        self._publisher = publisher
         self._has_followed = False
         self._verified = progress.marks
         self._time = asyncio.get_running_loop().time
@@ -69,10 +70,10 @@ class Fetcher:
         index = 0
         while index < len(offsets):
             segment = await self._read(offsets[index])
-            for event in segment.records:
+            for event in (await self._listed(segment)).records:
                 if event.offset in missing:
-                    missing.remove(event.offset)
                     self._progress.add(event)
+            missing.difference_update(each.offset for each in segment.records)
             index = bisect_left(offsets, segment.next_offset, index + 1)
         self._report_lost(len(missing))
 
@@ -92,13 +93,27 @@ class Fetcher:
             segment = await self._read(offset)
             if self._time() >= self._safe_until:
                 segment = await self._check_gap(offset, segment)
-            self._advance(segment)
+            self._advance(await self._listed(segment, are_new=True))
             if len(segment.records) < limit:
                 self._safe_until = began + _MIN_RETENTION_S
                 await self._log.wait(*self._where, progress.position)
             else:
                 self._safe_until = 0.0
                 await asyncio.sleep(0)  # An embedded engine reads without giving other tasks a turn.
+
+    async def _listed(self, segment: Segment, *, are_new: bool = False) -> Segment:
+        """Return a segment without the types of events that the topic skips. Count them if they `are_new`."""
+        topic = self._handler.subscription.topic
+        if not topic.skips_types:
+            return segment
+        names = [await when_ready(topic.unlisted_type, each.record) for each in segment.records]
+        listed = []
+        for event, unlisted in zip(segment.records, names, strict=True):
+            if not unlisted:
+                listed.append(event)
+            elif are_new:
+                self._handler.skipped(unlisted)
+        return Segment(tuple(listed), segment.next_offset)
 
     def _advance(self, segment: Segment) -> None:
         self._progress.advance(segment)
@@ -108,14 +123,14 @@ class Fetcher:
     async def keep_verifying(self) -> NoReturn:
         """Check periodically whether the partition was recreated or restored, and raise `NotFound` if so.
 
-        An internal topic is checked only after new events have been read.
+        It is checked only after new events have been read.
         """
         while True:
             await asyncio.sleep(_VERIFY_S)
             marks = self._progress.marks
-            if marks and (self._is_external or marks != self._verified):
+            if marks and marks != self._verified:
                 await self._verify()
-            elif not self._is_external:
+            else:
                 self._has_read.clear()
                 await self._has_read.wait()
 
@@ -133,6 +148,8 @@ class Fetcher:
 
         Otherwise the segment's events would be handled now, and again after the recovery.
         """
+        if self._publisher.topic_id != self._progress.topic_id:
+            raise NotFound("the topic has been created again")
         if self._time() - self._read_at > _PAUSE_S:
             await self._check(self._progress.marks[-1:])
         self._read_at = self._time()
@@ -149,7 +166,7 @@ class Fetcher:
             else:
                 segment = await self._read(offset)
                 segment = await self._check_gap(offset, segment)
-                self._progress.resume(offset, segment)
+                self._progress.resume(offset, await self._listed(segment))
                 self._fetched()
                 await asyncio.sleep(0)
 

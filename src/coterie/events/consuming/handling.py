@@ -28,7 +28,7 @@ from coterie._core.telemetry.red import Meter
 from coterie._core.telemetry.tracing import Span, is_tracing
 from coterie.errors import InvalidArgument, Outcome, Unavailable
 
-from ..events import JOURNAL, event_of, time_of
+from ..events import JOURNAL, event_of, offset_of, time_of
 from ..storage.dead_letter_format import Origin, build_dead_letter
 from ..topic import Subscription
 from ..tracing import processing
@@ -38,6 +38,7 @@ __all__ = ["Delivery", "EventHandler", "EventRange", "SplitBatch", "Undecodable"
 
 _log = logging.getLogger("coterie.topics")
 
+_MAX_LOGGED_TYPES = 100
 _SHARE_OF_THREADS = 0.5
 """How much of a node's pool of threads one plain handler may use, in all partitions together."""
 
@@ -91,6 +92,7 @@ class EventHandler:
             self.threads = SlotQueue(runtime.thread_slots, _SHARE_OF_THREADS)
         self._runtime = runtime
         self._counter = counter
+        self._logged_types: set[str] = set()
         self._function = self._with_hooks(subscription.transaction or subscription.handler)
         self.in_shared_commit = self._with_hooks(subscription.handler)
         """The handler as a function of the event and a transaction."""
@@ -108,12 +110,20 @@ class EventHandler:
         return with_hooks
 
     def count(self, what: str, events: int = 1) -> None:
-        """Count events as `handled`, `failed`, `dead` or `lost`."""
+        """Count events as `handled`, `failed`, `dead`, `skipped` or `lost`."""
         self._counter.add((self.subscription.name, what), events)
         if what in {"handled", "failed"}:
             self.meter.count += events
         if what == "failed":
             self.meter.errors += events
+
+    def skipped(self, event_type: str) -> None:
+        """Count an event whose type the topic does not list. Log each type once, since it may be a typo."""
+        self.count("skipped")
+        if event_type not in self._logged_types and len(self._logged_types) < _MAX_LOGGED_TYPES:
+            self._logged_types.add(event_type)
+            text = "%s skips events of the type %.200r, which its format does not list"
+            _log.warning(text, self.subscription.name, event_type)
 
     def call(self, partition: int, execution: EventExecution, attempt: int) -> Awaitable[None]:
         """Call the handler once, and commit its transaction if it takes one. Raises what the handler does."""
@@ -153,6 +163,11 @@ class EventHandler:
         try:
             if gives == "batch":
                 return [topic.decode(each.record) for each in execution.batch or events]
+            if gives == "event batch":
+                return [
+                    event_of(topic.decode(each.record), topic.name, partition, each, attempt)
+                    for each in execution.batch or events
+                ]
             if gives == "range":
                 decoded = events if self.subscription.decodes else ()
                 return EventRange(partition, events, [topic.decode(each.record) for each in decoded])
@@ -180,7 +195,7 @@ class EventHandler:
         self.count("failed")
         _log.warning(
             "%s: attempt %d at offset %d of partition %d failed; retrying in %.2f s: %r",
-            self.subscription.name, verdict.tries.failures, event.offset, partition, verdict.pause_s,
+            self.subscription.name, verdict.tries.failures, offset_of(event), partition, verdict.pause_s,
             verdict.error, exc_info=verdict.error and unexpected(verdict.error),
         )  # fmt: skip
 
@@ -197,7 +212,7 @@ class EventHandler:
         """Publish an event as a dead letter. `commit` must write it together with the consumer's progress."""
         subscription = self.subscription
         assert subscription.dead_letter is not None  # noqa: S101 - the consumer has checked this
-        origin = Origin(subscription.topic.name, subscription.group, partition, event.offset)
+        origin = Origin(subscription.topic.name, subscription.group, partition, offset_of(event))
         further = {} if journal is None else {JOURNAL: str(journal)}
         publisher = subscription.dead_letter.binding()
         store = self._runtime.ports.store
@@ -212,6 +227,6 @@ class EventHandler:
         self.count("dead")
         _log.error(
             "%s: the event at offset %d of partition %d went to %r after attempt %d: %r",
-            subscription.name, event.offset, partition, subscription.dead_letter, attempt, error,
+            subscription.name, offset_of(event), partition, subscription.dead_letter, attempt, error,
             exc_info=unexpected(error),
         )  # fmt: skip

@@ -8,6 +8,8 @@ dropped from memory, to be read from the Log again. So a stuck key costs a few b
 has.
 
 A handler's journal is valid only for the same input, so an `EventBatch` stays together after an effect.
+
+An event with a negative offset is not in the Log, and not in the cursor: see `replays`.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from operator import attrgetter
 from typing import Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from coterie._core.codec.records import record_decoder
 from coterie._core.effects.supervisor import Again
@@ -74,6 +77,8 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     """Whether a consumer has started here, with no key still waiting for events in the parent partition."""
     marks: tuple[Mark, ...] = ()
     """Fingerprints of records that were read, to detect that the partition was recreated or restored."""
+    topic_id: str | None = None
+    """The id of the external topic that has these offsets, or "" for the app's own Log. None before 0.4."""
 
     @property
     def committed(self) -> int:
@@ -85,7 +90,23 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
         still_open = tuple(offset for offset in self.open if offset < end)
         parked = {key: rest for key, rest in self.parked.items() if rest.offset < end}
         batches = tuple(offsets for offsets in self.batches if offsets[-1] < end)
-        return Cursor(min(self.position, end), still_open, self.number, parked, batches=batches)
+        return Cursor(
+            min(self.position, end), still_open, self.number, parked, batches=batches, topic_id=self.topic_id
+        )
+
+    def moved_to(self, offset: int) -> Cursor:
+        """Return this cursor after another program has moved its group to `offset`.
+
+        After a move back, all events from there on are handled again. After a move forward, the later events
+        that are done stay done.
+        """
+        if offset < self.committed:
+            rewound = offset if self.rewound is None else min(offset, self.rewound)
+            return Cursor(offset, rewound=rewound, topic_id=self.topic_id)
+        if offset >= self.position:
+            return Cursor(offset, number=self.number, rewound=self.rewound, topic_id=self.topic_id)
+        parked = {key: replace(each, offset=max(each.offset, offset)) for key, each in self.parked.items()}
+        return replace(self, open=tuple(each for each in self.open if each >= offset), parked=parked)
 
     @property
     def unfinished(self) -> int:
@@ -168,6 +189,9 @@ class GroupProgress:
         """The offsets of events that were attempted before, and so may have effects in the journal."""
         self.verified: tuple[Mark, ...] = cursor.marks[-1:]
         """The fingerprint of a record that was present at the last check for a replaced partition."""
+        self.topic_id: str | None = cursor.topic_id
+        self.replaying: set[int] = set()
+        """The negative offsets of the events from `replays` that are not done."""
         self._last: Stored | None = None
         self._bytes = 0
         self._number = cursor.number
@@ -207,7 +231,7 @@ class GroupProgress:
         retrying += sum(rest.count for key, rest in self.parked.items() if key in failed)
         return Cursor(
             self.position,
-            tuple(offsets),
+            tuple(offsets[len(self.replaying) :]),
             self._number,
             dict(self.parked),
             retrying=retrying,
@@ -215,6 +239,7 @@ class GroupProgress:
             waiting=sum(queue.waiting for queue in self.stuck.values()),
             has_run=not self.held,
             marks=self.marks,
+            topic_id=self.topic_id,
         )
 
     def hold_only(self, keys: Set[str]) -> None:
@@ -241,7 +266,7 @@ class GroupProgress:
             else:
                 self.add(event)
         self.position = max(self.position, segment.next_offset)
-        if segment.records:
+        if segment.records and not self.topic_id:
             self._last = segment.records[-1]
             if not self.verified:
                 self.verified = (Mark.of(self._last),)
@@ -287,6 +312,13 @@ class GroupProgress:
             queue.batch = batch
             queue.alone = batch.queues[queue]
 
+    def add_replay(self, event: Stored) -> None:
+        """Queue an event from `replays`, unless it was handled. It joins no batch and no group commit."""
+        if event.offset not in self._handled:
+            self.replaying.add(event.offset)
+            self.begun.add(event.offset)
+        self.add(event)
+
     # Events are handled.
 
     def take_batch(self, most: int) -> dict[KeyQueue, int]:
@@ -328,6 +360,7 @@ class GroupProgress:
         self._bytes -= size_of(event.record)
         if self.begun:
             self.begun.discard(event.offset)
+            self.replaying.discard(event.offset)
         if queue.alone:
             queue.alone -= 1
             queue.failures = 0
@@ -357,7 +390,7 @@ class GroupProgress:
         """Free memory by dropping the events that wait behind stuck ones. They are reread later."""
         for key, queue in self.stuck.items():
             kept = queue.alone if queue.batch else queue.staged + 1
-            waiting = queue.events[kept:]
+            waiting = [each for each in queue.events[kept:] if each.offset >= 0]
             if not waiting or isinstance(key, int) or len(key) > _MAX_PARKED_KEY:
                 continue
             if key in self.parked or len(self.parked) < _MAX_PARKED:
@@ -368,7 +401,7 @@ class GroupProgress:
                 self.begun_below = max(self.begun_below, waiting[-1].offset + 1)
                 self.count -= len(waiting)
                 self._bytes -= sum(size_of(each.record) for each in waiting)
-                del queue.events[kept:]
+                queue.events[kept:] = [each for each in queue.events[kept:] if each.offset < 0]
 
     def resume_at(self) -> int | None:
         """Return the offset from which to reread dropped events, or None if none of their keys is ready."""

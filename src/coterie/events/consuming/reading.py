@@ -23,6 +23,7 @@ from coterie.errors import InvalidArgument
 
 from ..definition import TopicDefinition
 from ..events import ONLY, Event, event_of, header, number_of
+from ..formats.base import when_ready
 from ..publishing.appending import size_of
 from ..publishing.routing import Routing, Split
 from ..storage.positions import Mark, Start, mark_before, replaced_from, start_of
@@ -68,7 +69,8 @@ class Gap(NamedTuple):
 class _Cache:
     """All records of a partition from the offset `first` up to `end`."""
 
-    def __init__(self, end: int) -> None:
+    def __init__(self, end: int, topic_id: str) -> None:
+        self.topic_id = topic_id
         self.first = self.end = end
         self.records: list[Stored] = []
         self.marks: tuple[Mark, ...] = ()
@@ -76,7 +78,7 @@ class _Cache:
 
     def add(self, segment: Segment, keep: int) -> None:
         self.records += segment.records
-        if segment.records:
+        if segment.records and not self.topic_id:
             self.marks = (Mark.of(segment.records[-1]),)
         self.end = max(self.end, segment.next_offset)
         if len(self.records) > keep:
@@ -90,6 +92,9 @@ class TailSource(Protocol):
     log: Log
     name: str
     routing: Routing
+
+    @property
+    def topic_id(self) -> str: ...
 
     async def create(self) -> None: ...
 
@@ -146,17 +151,22 @@ class Tail(Generic[E]):
     async def _verify(self, partition: int, cache: _Cache) -> None:
         """If a partition was recreated or restored, reset its cache and rewind the readers."""
         new = await replaced_from(self._log, self._name, partition, cache.marks)
+        if cache.topic_id != self._source.topic_id:
+            new = 0
         if new is not None and cache in self.caches:  # Otherwise another task was first.
-            self.caches[partition] = _Cache(new)
-            for child, split in self.parents.items():
-                if split is not None and split.parent == partition:
-                    self.parents[child] = Split(partition, min(split.offset, new))
-            for reader in self._readers:
-                reader.rewind(partition, new)
+            self._rewind(partition, new)
+
+    def _rewind(self, partition: int, offset: int) -> None:
+        self.caches[partition] = _Cache(offset, self._source.topic_id)
+        for child, split in self.parents.items():
+            if split is not None and split.parent == partition:
+                self.parents[child] = Split(partition, min(split.offset, offset))
+        for reader in self._readers:
+            reader.rewind(partition, offset)
 
     def _add_partition(self, offset: int) -> None:
         partition = len(self.caches)
-        self.caches.append(_Cache(offset))
+        self.caches.append(_Cache(offset, self._source.topic_id))
         follow = partial(self._follow, partition)
         self._background.run(f"reading partition {partition} of {self.topic.name}", follow)
 
@@ -203,7 +213,8 @@ class Tail(Generic[E]):
     async def _follow(self, partition: int) -> None:
         while True:
             cache = self.caches[partition]
-            if cache.end and not cache.marks:  # If no record is before the end, none may ever be.
+            # If no record is before the end, none may ever be.
+            if cache.end and not cache.marks and not cache.topic_id:
                 marks = await mark_before(self._log, self._name, partition, cache.end)
                 cache.marks = marks or (Mark(cache.end - 1, 0.0, 0),)
             segment, first = await self._read(partition, cache.end)
@@ -225,8 +236,10 @@ class Tail(Generic[E]):
         if segment.records and segment.records[0].offset == offset:
             return segment, 0
         # Offsets can also have gaps without a loss.
-        first = (await self._log.bounds(self._name, partition)).first
-        return segment, first if first > offset else 0
+        bounds = await self._log.bounds(self._name, partition)
+        if self._source.topic_id and bounds.next < offset:  # The broker has lost its last records.
+            self._rewind(partition, bounds.next)
+        return segment, bounds.first if bounds.first > offset else 0
 
     @property
     def _page_size(self) -> int:
@@ -299,7 +312,10 @@ class Reader(Generic[E]):
         position = self.positions[partition]
         record = stored.record
         found: Event[E] | Gap | None = None
-        if self._key in {None, record.key} and not position.repeats(stored) and not header(record, ONLY):
+        is_wanted = (
+            self._key in {None, record.key} and not position.repeats(stored) and not header(record, ONLY)
+        )
+        if is_wanted and not await when_ready(topic.unlisted_type, record):
             try:
                 found = event_of(await topic.decoded(record), topic.name, partition, stored)
             except InvalidArgument as error:

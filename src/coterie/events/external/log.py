@@ -2,29 +2,40 @@
 
 from __future__ import annotations
 
-import asyncio
 import hmac
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
-from coterie._core.concurrency.background import Background
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, Stored
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
-from coterie.engines.api.external import ExternalTopic
-from coterie.errors import Conflict, CoterieError, InvalidConfiguration, Outcome, Unavailable, Unsupported
+from coterie.engines.api.external import CommittedOffset, ConsumerGroup, ExternalTopic, TopicDescription
+from coterie.errors import (
+    Conflict,
+    InvalidConfiguration,
+    Outcome,
+    PermissionDenied,
+    Unavailable,
+    Unsupported,
+)
 
 from ..definition import TopicDefinition
 from ..events import ID, RESERVED, escaped, header, unescaped
 from ..storage.keys import TopicKeys
 
-__all__ = ["ExternalLog"]
+__all__ = ["ExternalLog", "GroupOffset"]
 
-_REFRESH_S = 30.0
-"""How often the broker is polled for new partitions of an external topic."""
 _SIGNED = {f"coterie-{name}": name for name in sorted(RESERVED)}
 """Coterie's control headers, by the names under which their signed form is stored on the broker."""
+
+
+class GroupOffset(NamedTuple):
+    """The offset of a consumer group on the broker."""
+
+    offset: int
+    is_foreign: bool
+    """Whether another client or a tool has committed it. Otherwise it is only a copy of the app's cursor."""
 
 
 class ExternalLog:
@@ -39,63 +50,99 @@ class ExternalLog:
         self, runtime: Runtime, keys: TopicKeys, topic: TopicDefinition[Any], external: ExternalTopic
     ) -> None:
         self.external = external
-        self._on_node = runtime.node
+        self.groups: dict[str, ConsumerGroup] = {}
+        """The broker's consumer groups, by the name of their subscription. Views have none."""
         self._store = runtime.ports.store
         self._entropy = runtime.ports.entropy
         self._topic = topic
         self._writer_key = keys.writer(topic.name)
         self._secret = b""
-        self._found = False
-        """Whether the topic's number of partitions has been fetched from the broker."""
-        self._background = Background(runtime.ports.entropy.random)
+        self._count_key = keys.broker(topic.name)
+        self._description: TopicDescription | None = None
+        self._on_node = runtime.node
 
     @property
     def guarantees(self) -> LogGuarantees:
         return self.external.guarantees
 
-    async def open(self) -> None:
-        """Prefetch the partition count and the schema, because a transaction cannot wait for them.
+    async def describe(self) -> TopicDescription:
+        """Ask the broker about the topic, and remember the answer."""
+        found = await self.external.describe()
+        declared = self._topic.declared_partitions
+        if found.partitions < declared:
+            raise InvalidConfiguration(
+                f"{self._topic!r} should have {declared} partitions, but the broker has {found.partitions}",
+                hint="leave out partitions=: the owner of an external topic decides on their number",
+            )
+        is_new = found != self._description
+        self._remember(found)
+        if is_new and self._on_node:
+            await self._store.commit(Commit((Put(self._count_key, b"%d" % found.partitions),)))
+        return found
 
-        If the broker is down, this raises on a node but not in a client, which may never use the topic.
-        """
-        try:
-            await self.create(self._topic.name, self._topic.partitions)
-        except CoterieError:
-            if self._on_node:
-                raise
-        self._background.run(f"counting the partitions of {self._topic.name}", self._refresh)
-        with suppress(CoterieError):  # The app may only read. If it publishes, it gets the error then.
-            await self._topic.format.prepare()
+    async def recall(self) -> None:
+        """Use the last known number of partitions, so that the outbox accepts events during an outage."""
+        entry = await self._store.get(self._count_key)
+        if entry is not None and self._description is None:
+            self._remember(TopicDescription(int(entry.value)))
 
-    async def _refresh(self) -> None:
-        while True:
-            await asyncio.sleep(_REFRESH_S if self._found else 0)
-            await self.create(self._topic.name, self._topic.partitions)
+    def _remember(self, description: TopicDescription) -> None:
+        self._description = description
+        self._topic.partitions = description.partitions
 
-    def partition_of(self, key: str) -> int:
-        """Return the partition to which other programs send `key`, or a random one if it is empty."""
-        if not self._found:
+    async def locate(self) -> None:
+        """Make sure that the number of partitions is known."""
+        if self._description is None:
+            await self.describe()
+
+    def check_writable(self) -> None:
+        """Raise unless the topic is known to exist, and the client had the right to write when last asked."""
+        if self._description is None:
             raise Unavailable(
                 f"{self._topic!r} was not found on its broker yet",
                 hint="is the broker up, and does the topic exist?",
                 outcome=Outcome.NOT_APPLIED,
             )
+        if not self._description.may_write:
+            raise self.missing_right("Write")
+
+    def missing_right(self, right: str) -> PermissionDenied:
+        """Return the error that says that the client lacks a right on the topic."""
+        text = f"the broker does not grant the right {right} on the topic {self.external.name!r}"
+        return PermissionDenied(text, hint="ask the topic's owner for an ACL")
+
+    def partition_of(self, key: str) -> int:
+        """Return the partition to which other programs send `key`, or a random one if it is empty."""
+        self.check_writable()
         count = self._topic.partitions
         return self.external.partition_of(key, count) if key else self._entropy.randbelow(count)
 
+    async def group_offset(self, unit: str, partition: int) -> GroupOffset | None:
+        """Return the offset that the broker has for a subscription, if any."""
+        if unit not in self.groups:
+            return None
+        found = await self.groups[unit].committed((self.external.name, partition))
+        if found is None:
+            return None
+        return GroupOffset(found.offset, is_foreign=found != await self.marked(found.offset))
+
+    async def marked(self, offset: int) -> CommittedOffset:
+        """Return an offset with metadata that marks it as a copy of a cursor in this Store.
+
+        The mark covers the offset, because some tools keep the metadata when they reset a group.
+        """
+        await self._load_secret()
+        signature = hmac.digest(self._secret, b"offset %d" % offset, "sha256")
+        return CommittedOffset(offset, f"coterie {signature[:8].hex()}")
+
+    # The `Log` interface.
+
     async def create(self, topic: str, partitions: int) -> None:
-        """Check that the topic exists on the broker, and record its number of partitions. Creates nothing."""
-        found = await self.external.partitions()
-        if found < partitions:
-            raise InvalidConfiguration(
-                f"{self._topic!r} should have {partitions} partitions, but the broker has {found}",
-                hint="leave out partitions=: the owner of an external topic decides on their number",
-            )
-        self._topic.partitions = found
-        self._found = True
+        """Check that the topic exists on the broker. Creates nothing."""
+        await self.describe()
 
     async def topics(self) -> dict[str, int]:
-        return {self._topic.name: await self.external.partitions()}
+        return {self._topic.name: (await self.describe()).partitions}
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
         await self._load_secret()
@@ -125,7 +172,7 @@ class ExternalLog:
         raise Unsupported(f"{self._topic!r} belongs to other programs, so Coterie does not delete it")
 
     async def close(self) -> None:
-        await self._background.stop()
+        """Do nothing: `Brokers` owns the clients, and closes them."""
 
     async def _load_secret(self) -> None:
         key = self._writer_key

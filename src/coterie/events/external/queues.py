@@ -25,11 +25,12 @@ from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from coterie._core.storage.commits import items_per_commit
 from coterie._core.storage.reading import read_all
 from coterie._core.storage.retention import Retention
-from coterie.engines.api.external import ExternalTopic, as_text
+from coterie.engines.api.external import ExternalTopic, TopicDescription, as_text
 from coterie.engines.api.queue import ExternalQueue, QueueMessage
 from coterie.errors import Conflict, LeaseLost, Unsupported
 
 from ..events import ID, encode, escaped, header
+from ..formats.base import when_ready
 from ..partitions.groups import Ownership
 from ..publishing.appending import MAX_APPEND_BYTES, chunks, size_of
 from ..publishing.publisher import IDS_S, Publisher
@@ -203,7 +204,11 @@ class Inbox:
     async def _event(self, record: Record) -> Record:
         """Return a message as an event. If it has no key, the topic computes one."""
         key = record.key
-        if not key and self._topic.key is not None:
+        if (
+            not key
+            and self._topic.key is not None
+            and not await when_ready(self._topic.unlisted_type, record)
+        ):
             try:
                 key = as_text(self._topic.key(await self._topic.decoded(record)).encode())[:_MAX_KEY]
             except OUTAGES:
@@ -218,10 +223,11 @@ def sending_topic(
 ) -> tuple[BaseTopic[Any], ExternalTopic]:
     """Return the internal topic for `topic`'s outgoing events, and the adapter that sends them to `queue`."""
     sending = copy.copy(topic)
+    sending.dead_letters = topic.dead_letters
     sending.name = topic.name + SENDING
     sending.partitions = 1
     sending.declared_partitions = 1
-    return sending, _Sender(runtime, queue)
+    return sending, _Sender(runtime, queue, topic.name)
 
 
 class _Sender:
@@ -231,13 +237,14 @@ class _Sender:
         engine="queue", durability=Durability.NONE, scope=SharingScope.NETWORK, max_append_records=100
     )
 
-    def __init__(self, runtime: Runtime, queue: ExternalQueue) -> None:
+    def __init__(self, runtime: Runtime, queue: ExternalQueue, name: str) -> None:
+        self.name = self.id = name
         self._queue = queue
         self._identifier = runtime.ports.entropy.identifier
 
-    async def partitions(self) -> int:
-        await self._queue.check()
-        return 1
+    async def describe(self) -> TopicDescription:
+        await self._queue.check(receives=False)
+        return TopicDescription(partitions=1)
 
     def partition_of(self, key: str, partitions: int) -> int:
         return 0
@@ -257,5 +264,8 @@ class _Sender:
 
     wait = bounds = read
 
-    async def close(self) -> None:
-        """Do nothing: `TopicBlock` owns the queue's connection, and closes it."""
+    async def offset_at(self, partition: int, time: float) -> NoReturn:
+        raise Unsupported("a queue has no offsets")
+
+    def group(self, name: str) -> NoReturn:
+        raise Unsupported("a queue has no consumer groups")

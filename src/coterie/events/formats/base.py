@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Self, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 import msgspec
 
@@ -19,13 +19,27 @@ from coterie._core.ports.engine import EngineDescriptor
 from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
-__all__ = ["CloudEvents", "Format", "Headers", "Json", "MessagePack", "Raw", "SchemaPending", "when_ready"]
+from .event_types import EventTypes
+
+__all__ = [
+    "CloudEvents",
+    "Format",
+    "Headers",
+    "Json",
+    "MessagePack",
+    "Raw",
+    "SchemaPending",
+    "TypedFormat",
+    "when_ready",
+]
 
 E = TypeVar("E")
 
 Headers = Mapping[str, str]
 
 _CONTENT_TYPE = "content-type"
+_PREFIX_BYTES = {b"\0": 5, b"\1": 17}
+"""The length of a schema registry's prefix, by its first byte. No JSON text begins with these bytes."""
 
 
 class SchemaPending(Unavailable):
@@ -52,6 +66,8 @@ class Format(ABC):
 
     id_header: str = ""
     """The header in which every event must carry a unique id, if the format requires one."""
+    uses_registry: bool = False
+    """Whether the format needs a server, such as a schema registry. Tests then use MessagePack instead."""
 
     @abstractmethod
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
@@ -87,6 +103,17 @@ class Format(ABC):
         return ""
 
 
+class TypedFormat(Format):
+    """A format in which each event names its type."""
+
+    types: EventTypes
+    """Set by `bind`."""
+
+    @abstractmethod
+    def type_of(self, value: bytes, headers: Headers) -> str:
+        """Return the name of an event's type. Raises the same errors as `decode`."""
+
+
 class MessagePack(Format):
     """The default format of an app's own topics."""
 
@@ -100,7 +127,10 @@ class MessagePack(Format):
 
 
 class Json(Format):
-    """Encodes events as JSON. Decoding ignores fields that the topic's type does not have."""
+    """Encodes events as JSON.
+
+    Decoding ignores fields that the topic's type does not have, and the prefix of a schema registry.
+    """
 
     content_type = "application/json"
 
@@ -112,7 +142,8 @@ class Json(Format):
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from JSON."""
-        return codec.decode_json(value, strict=False)
+        start = _PREFIX_BYTES.get(value[:1], 0)
+        return codec.decode_json(value[start:], strict=False)
 
 
 class Raw(Format):
@@ -138,6 +169,7 @@ class _Structured(msgspec.Struct):
 
     specversion: str
     id: str = ""
+    type: str = ""
     data: msgspec.Raw = msgspec.Raw(b"null")
     data_base64: bytes | None = None
 
@@ -148,58 +180,79 @@ _PREFIXES = (_HTTP_PREFIX, "ce_", "cloudevents_", "cloudevents:")
 _UNQUOTED = string.punctuation.replace('"', "").replace("%", "")
 
 
-class CloudEvents(Json):
+class CloudEvents(Json, TypedFormat):
     """CloudEvents 1.0 with JSON data. Writes the binary content mode, and also reads the structured mode.
 
-    `source` and `type` are the CloudEvents attributes of published events, such as `/shop` and
-    `order.placed`. Each event gets an `id`. Source: the Kafka, AMQP and HTTP bindings at
-    https://github.com/cloudevents/spec.
+    Each event gets an `id`. Source: the Kafka, AMQP and HTTP bindings at https://github.com/cloudevents/spec.
+
+    Args:
+        source: The `source` attribute of published events, such as `/shop`.
+        type: The type of all events, such as `order.placed`. An event of another type becomes a dead letter.
+            Or a mapping from types to the classes of the topic's union. An external topic then skips others.
     """
 
-    def __init__(self, source: str, type: str) -> None:  # noqa: A002
+    def __init__(self, source: str, type: str | Mapping[str, type]) -> None:  # noqa: A002
         if not source or not type:
             raise InvalidConfiguration(
                 "CloudEvents need a source and a type", hint='write CloudEvents("/shop", "order.placed")'
             )
-        self._attributes = {"specversion": "1.0", "source": source, "type": type}
-        self._name_headers(_HTTP_PREFIX)
+        self._source = source
+        self._declared = type
 
     def bind(self, codec: Codec[Any], name: str) -> Self:
         """Return a copy, since topics on different brokers may share a format."""
-        return copy.copy(self)
+        bound = copy.copy(self)
+        bound.types = EventTypes(self._declared, codec)
+        bound._name_headers(_HTTP_PREFIX)  # noqa: SLF001 - another object of this class
+        return bound
 
     def adapt(self, engine: EngineDescriptor) -> None:
         """Name the headers as the broker's protocol binding does."""
         self._name_headers(engine.cloudevents_prefix)
 
     def _name_headers(self, prefix: str) -> None:
-        attributes = self._attributes
+        self.id_header: str = f"{prefix}id"
+        self._headers_by_type = {name: self._headers_for(prefix, name) for name in self.types.codecs}
+
+    def _headers_for(self, prefix: str, event_type: str) -> Headers:
+        attributes = {"specversion": "1.0", "source": self._source, "type": event_type}
         if prefix == _HTTP_PREFIX:  # Bindings that use HTTP's header names also use its percent-encoding.
             attributes = {name: quote(text, _UNQUOTED) for name, text in attributes.items()}
             attributes["datacontenttype"] = self.content_type
-        self.id_header: str = f"{prefix}id"
-        self._headers = {prefix + name: text for name, text in attributes.items()}
+        return {prefix + name: text for name, text in attributes.items()}
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON, and the attributes as headers."""
-        value, headers = super().encode(codec, event)
-        return value, {**headers, **self._headers}
+        name = self.types.name_of(event)
+        value, headers = super().encode(self.types.codec_of(name), event)
+        return value, {**headers, **self._headers_by_type[name]}
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
-        """Decode the data of a CloudEvent in either content mode."""
-        if _attribute(headers, "specversion") is None:
-            try:
-                whole = _read_structured(value)
-            except UNREADABLE as error:
-                raise InvalidArgument(f"not a CloudEvent: {error}") from error
-            value = bytes(whole.data) if whole.data_base64 is None else whole.data_base64
-        return super().decode(codec, value, headers)
+        """Decode the data of a CloudEvent in either content mode, after checking its type."""
+        name, data = _type_and_data(value, headers)
+        event: E = super().decode(self.types.codec_of(name), data, headers)
+        return event
+
+    def type_of(self, value: bytes, headers: Headers) -> str:
+        """Return the CloudEvent's `type` attribute."""
+        name, _ = _type_and_data(value, headers)
+        return name
 
     def id_of(self, record: Record) -> str:
         """Return the CloudEvent's `id` attribute, or an empty string."""
         with suppress(*UNREADABLE):
             return _attribute(dict(record.headers), "id") or _read_structured(record.value).id
         return ""
+
+
+def _type_and_data(value: bytes, headers: Headers) -> tuple[str, bytes]:
+    if _attribute(headers, "specversion") is not None:
+        return _attribute(headers, "type") or "", value
+    try:
+        whole = _read_structured(value)
+    except UNREADABLE as error:
+        raise InvalidArgument(f"not a CloudEvent: {error}") from error
+    return whole.type, bytes(whole.data) if whole.data_base64 is None else whole.data_base64
 
 
 def _attribute(headers: Headers, name: str) -> str | None:
@@ -209,5 +262,6 @@ def _attribute(headers: Headers, name: str) -> str | None:
         return None
     for prefix in _PREFIXES:
         if prefix + name in lower:
-            return lower[prefix + name]
+            text = lower[prefix + name]
+            return unquote(text) if prefix == _HTTP_PREFIX and name == "type" else text
     return None

@@ -80,9 +80,9 @@ class Registry:
         self._threads = ThreadPoolExecutor(4, thread_name_prefix="schema-registry")
         self._lookups: dict[str, tuple[Future[Any], float]] = {}
 
-    def cached(self, path: str, load: Callable[[str], T]) -> T:
-        """Return `load(path)`, which runs once, in a thread. Raises `SchemaPending` until it has finished."""
-        lookup, began = self._lookups.get(path) or self._start(path, load)
+    def cached(self, key: str, load: Callable[[], T]) -> T:
+        """Return `load()`, which runs once per key in a thread. Raises `SchemaPending` meanwhile."""
+        lookup, began = self._lookups.get(key) or self._start(key, load)
         if not lookup.done():
             raise SchemaPending(f"{self._name} has not answered yet", lookup)
         error = lookup.exception()
@@ -92,16 +92,16 @@ class Registry:
         cached_s = _OUTAGE_S if isinstance(error, Unavailable) else _REFUSAL_S
         if asyncio.get_running_loop().time() - began < cached_s:
             raise error.with_traceback(None)
-        raise SchemaPending(str(error), self._start(path, load)[0])
+        raise SchemaPending(str(error), self._start(key, load)[0])
 
-    def _start(self, path: str, load: Callable[[str], object]) -> tuple[Future[Any], float]:
+    def _start(self, key: str, load: Callable[[], object]) -> tuple[Future[Any], float]:
         if len(self._lookups) >= _MAX_LOOKUPS:
             oldest = next(iter(self._lookups))
             lookup = self._lookups[oldest][0]
             if not lookup.done():
                 raise SchemaPending(f"{_MAX_LOOKUPS} lookups wait for {self._name}", lookup)
             del self._lookups[oldest]
-        started = self._lookups[path] = self._threads.submit(load, path), asyncio.get_running_loop().time()
+        started = self._lookups[key] = self._threads.submit(load), asyncio.get_running_loop().time()
         return started
 
     def request(self, path: str, body: object = None) -> dict[str, Any]:

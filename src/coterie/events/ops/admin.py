@@ -18,7 +18,6 @@ from coterie._ops.admin.values import CliLimit, json_of, shown
 from coterie.errors import InvalidArgument, NotFound, Unavailable
 
 from .. import Topic
-from ..external.log import ExternalLog
 from ..storage.dead_letter_format import CALL
 from ..storage.dead_letters import DeadLetter, DeadLetters
 from .facts import TopicFacts, facts_of, with_rates
@@ -197,7 +196,7 @@ async def dead_letters(
 @action(
     "topics dead-letters replay",
     title="Replay dead letters of {name}: {ids}?",
-    consequence="Only the group that gave an event up gets it again, after the events that are waiting. "
+    consequence="Only the group that gave an event up gets it again. "
     "Unless the cause is fixed, it becomes a dead letter again.",
     done="Dead letters replayed: {result}.",
     json="replayed",
@@ -209,29 +208,24 @@ async def replay_dead_letters(
     *,
     group: _Group = "",
     all_: _All = False,
-    external: bool = False,
     restart: bool = False,
 ) -> int:
     """Redeliver dead letters of TOPIC, each only to the group that gave up on it.
 
-    The event keeps its id and goes to the end of its partition. Repeating the command is safe. The handler
-    does not repeat effects that it has already had. If a batch has had any effect, the whole batch is
+    The event keeps its id, and nothing is written to an external topic. Repeating the command is safe. The
+    handler does not repeat effects that it has already had. If a batch has had any effect, the whole batch is
     replayed.
 
     Options:
         --restart: Discard the record of the handler's effects, so that it repeats all of them.
-        --external: Allow this on a topic that other programs also read.
 
     Examples:
         coterie topics dead-letters replay shop:app orders 3:17 0:4
         coterie topics dead-letters replay shop:app orders --all --group mail
     """
-    if isinstance(_find(runtime, name).binding().log, ExternalLog) and not external:
-        raise InvalidArgument(
-            f"a replay writes to the external topic {name!r}, so other programs get the events again",
-            hint="add --external if that is fine, or subscribe a handler to its dead_letters",
-        )
     letters = await _to_resolve(runtime, name, ids, all_=all_)
+    async for each in _with_batches(letters, ids, group):  # First, so that a refusal changes nothing.
+        await letters.check_replay(each, restart=restart)
     return sum(
         [await letters.replay(each, restart=restart) async for each in _with_batches(letters, ids, group)]
     )

@@ -1,4 +1,4 @@
-"""The `coterie doctor` checks for topics: failing publishes, dead letters, blocked handlers and lag."""
+"""The doctor's checks for topics: brokers, failing publishes, dead letters, stuck handlers and lag."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from coterie._ops.doctor.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, F
 from coterie._ops.doctor.diagnosis import LAG_S, MAX_COUNTED, Facts, at_least
 from coterie.errors import CoterieError
 
+from ..external.brokers import Brokers
 from ..storage.dead_letters import DeadLetters
-from ..topic import BaseTopic, Subscription
+from ..topic import BaseTopic, Subscription, Topics
 from .facts import facts_of
 
 __all__ = ["CHECKS", "examine"]
@@ -24,10 +25,15 @@ _ENGINE_S = 4.0
 """The time allowed for the engine's reads about one topic. The doctor's overall timeout is a bit longer."""
 
 CHECKS = DoctorChecks({
+    "broker": DoctorCheck(
+        "warning", "topics", "coterie topics TARGET {0}",
+        "The topic's events are neither handled nor published until this is fixed. Other work continues.",
+        causes=ENGINE_DOWN,
+    ),
     "publishes_failing": DoctorCheck(
         "warning", "topics", "coterie topics TARGET {0}",
         "The code that publishes gets the error. Events of transactions and steps wait, and are not lost.",
-        causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
+        causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow", "broker"),
         failures=("topic", "attempts to publish to"),
     ),
     "dead_letters": DoctorCheck(
@@ -50,21 +56,31 @@ CHECKS = DoctorChecks({
 })  # fmt: skip
 
 
-async def examine(runtime: Runtime, facts: Facts) -> list[Finding]:
-    """Return the doctor's findings for all subscribed topics. An unreadable topic does not hide the rest."""
+async def examine(runtime: Runtime, facts: Facts, brokers: Brokers) -> list[Finding]:
+    """Return the doctor's findings for the app's topics. An unreadable topic does not hide the rest."""
 
     async def read(topic: BaseTopic[Any]) -> list[Finding]:
         found: list[Finding] = []
+        is_broker_checked = not topic.at
         try:
             async with asyncio.timeout(_ENGINE_S + TIMEOUT_S.get()):
+                await brokers.check(topic)
+                is_broker_checked = True
                 found += await _dead_letters(runtime, topic)
                 found += [each async for each in _groups(runtime, facts, topic)]
         except (CoterieError, TimeoutError) as error:
-            reason = getattr(error, "message", "the engine did not answer in time")
-            facts.unread[f"the topic {topic.name}"] = reason
+            if is_broker_checked:
+                reason = getattr(error, "message", "the engine did not answer in time")
+                facts.unread[f"the topic {topic.name}"] = reason
+            else:
+                reason = str(error) or "its broker did not respond in time"
+                found.append(
+                    CHECKS.finding("broker", f"The topic {topic.name} is unusable: {reason}", topic.name)
+                )
         return found
 
     topics = {each.topic.name: each.topic for each in runtime.app.declared(Subscription).values()}
+    topics |= {name: each for name, each in runtime.app.state(Topics).items() if each.at}
     by_topic = await asyncio.gather(*(read(topics[name]) for name in sorted(topics)))
     return [each for found in by_topic for each in found]
 

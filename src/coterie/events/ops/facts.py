@@ -20,7 +20,6 @@ from coterie.errors import CoterieError
 
 from ..consuming.consumer import Consumer
 from ..consuming.progress import GroupProgress
-from ..external.native_groups import NativeConsumer
 from ..partitions.groups import Groups, Ownership
 from ..publishing.publisher import Publisher
 from ..storage.keys import TopicKeys
@@ -145,8 +144,7 @@ def with_rates(before: TopicFacts, after: TopicFacts, seconds: float) -> TopicFa
 
 def progress_of(owner: Ownership) -> GroupProgress | None:
     """Return the in-memory progress of a partition's consumer, or None if no consumer is running on it."""
-    worker = owner.worker.consumer if isinstance(owner.worker, NativeConsumer) else owner.worker
-    return worker.progress if isinstance(worker, Consumer) else None
+    return owner.worker.progress if isinstance(owner.worker, Consumer) else None
 
 
 class _Sample(NamedTuple):

@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.store import Check, Commit, Put
-from coterie.errors import Conflict, Unsupported
+from coterie._core.ports.store import Check, Commit, Put, version_of
+from coterie.errors import Conflict
 
 from ..consuming.checkpoints import store_start_offsets
 from ..consuming.progress import read_cursor
@@ -40,12 +40,8 @@ class Rewind(msgspec.Struct, frozen=True):
 
 async def plan_rewind(subscription: Subscription[Any], partition: int, start: Start) -> Rewind:
     """Return the offset to which `start` would rewind a partition, without changing anything."""
-    if subscription.native:
-        raise Unsupported(
-            f"{subscription!r} shares its offsets with other programs, so it cannot be rewound",
-            hint="declare a new group with start=",
-        )
     publisher = subscription.topic.binding()
+    await publisher.check_not_shared(subscription.name, partition)
     bounds = await publisher.log.bounds(publisher.name, partition)
     offset = max(bounds.first, await start_of(publisher.log, publisher.name, partition, start))
     return Rewind(partition, offset, count_events(offset, bounds.next))
@@ -65,18 +61,29 @@ async def rewind(runtime: Runtime, subscription: Subscription[Any], to: Rewind) 
     await store_start_offsets(runtime, subscription, publisher)
     for _ in range(_ATTEMPTS):
         entry = await store.get(key)
-        if entry is None:
+        saved = None if entry is None else read_cursor(entry.value)
+        old = await publisher.follow_broker(subscription.name, to.partition, saved, subscription.start)
+        if old is None:
             return  # The group will begin at the oldest event.
-        old = read_cursor(entry.value)
         new = msgspec.structs.replace(
             old.below(to.offset),
             number=number if to.offset < old.position else old.number,
             rewound=to.offset if old.rewound is None else min(to.offset, old.rewound),
         )
         with suppress(Conflict):
-            await store.commit(Commit((Put(key, encode(new)),), (owner,), (Check(key, entry.version),)))
+            await store.commit(Commit((Put(key, encode(new)),), (owner,), (Check(key, version_of(entry)),)))
+            await _replace_foreign_offset(publisher, subscription.name, to.partition, new.committed)
             return
     raise Conflict(
         f"the cursor of {subscription.name} in partition {to.partition} changes too fast",
         hint="try again, or stop the group first",
     )
+
+
+async def _replace_foreign_offset(publisher: Publisher, unit: str, partition: int, offset: int) -> None:
+    """Keep an offset that no node has adopted yet from overriding the rewound cursor."""
+    log = publisher.external
+    if log is not None:
+        found = await log.group_offset(unit, partition)
+        if found is not None and found.is_foreign:
+            await log.groups[unit].reset((log.external.name, partition), await log.marked(offset))

@@ -144,7 +144,10 @@ class Groups:
         self._assigned[unit] = partitions
         self._to_take.set()
         mine = (each for each in self.owned.values() if each.unit == unit)
-        return [self._tasks[each.key] for each in mine if each.partition not in partitions]
+        revoked = [each for each in mine if each.partition not in partitions]
+        for each in revoked:  # Now, because the partition may be assigned again before `_take` looks.
+            self._give_up(each)
+        return [self._tasks[each.key] for each in revoked]
 
     def _size(self, unit: Unit) -> int:
         """Return a unit's number of partitions. The last planner may know of more than this node does."""
@@ -281,16 +284,18 @@ class Groups:
                         taking.append(self._take_one(unit, partition, check, holder))
                     elif mine is not None and self._is_lost(mine, holder, version):
                         self._lose(mine)
-                    elif mine is not None and member != me and not mine.leaving:
-                        mine.leaving = True
-                        self._background.run(
-                            f"giving up partition {partition} of {unit.name}",
-                            partial(self._release, mine, unit.handover_s),
-                        )
+                    elif mine is not None and member != me:
+                        self._give_up(mine)
             for error in await asyncio.gather(*taking, return_exceptions=True):
                 if error is not None:
                     raise error
             await wait_at_most(self._to_take, _POLL_S)
+
+    def _give_up(self, mine: Ownership) -> None:
+        if not mine.leaving and not self.leaving:
+            mine.leaving = True
+            release = partial(self._release, mine, self.units[mine.unit].handover_s)
+            self._background.run(f"giving up partition {mine.partition} of {mine.unit}", release)
 
     def _is_lost(self, mine: Ownership, holder: str, version: int) -> bool:
         """Return whether this node has lost a partition, to another owner or because its lease has ended.

@@ -7,12 +7,14 @@ import copy
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import TypeVar
 
 import msgspec
 
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.ports.log import Record
+from coterie.engines.api.queue import Unroutable
 from coterie.errors import CoterieError, Outcome, Overloaded, Unavailable
 
 __all__ = ["MAX_APPEND_BYTES", "Appender", "chunks", "size_of"]
@@ -53,7 +55,8 @@ def chunks(
 
 class _Batch(msgspec.Struct):
     records: list[Record] = []
-    futures: list[asyncio.Future[None]] = []
+    futures: dict[int, asyncio.Future[None]] = {}
+    """The future of each publish, by the position of its last record."""
     size: int = 0
 
 
@@ -102,7 +105,8 @@ class Appender:
     def stored(self) -> asyncio.Future[None]:
         """Return a future that succeeds when all queued records are stored. Call it right after `add`."""
         future = self._loop.create_future()
-        self._batches[-1].futures.append(future)
+        batch = self._batches[-1]
+        batch.futures[len(batch.records) - 1] = future
         return future
 
     async def close(self) -> None:
@@ -117,8 +121,11 @@ class Appender:
             while self._batches:
                 batch = self._batches.popleft()
                 self._size -= batch.size
-                await self._append(batch.records)
-                for future in batch.futures:
+                try:
+                    await self._append(batch.records)
+                except Unroutable as error:
+                    self._reject(batch, error)
+                for future in batch.futures.values():
                     if not future.done():
                         future.set_result(None)
         except BaseException as error:
@@ -131,6 +138,15 @@ class Appender:
         finally:
             self._task = None
 
+    def _reject(self, batch: _Batch, error: Unroutable) -> None:
+        """Fail only the publishes whose records were rejected. One of them may end in a later batch."""
+        for position in error.positions:
+            here = (future for last, future in batch.futures.items() if last >= position)
+            later = (future for each in self._batches for future in each.futures.values())
+            future = next(chain(here, later), None)
+            if future is not None and not future.done():
+                future.set_exception(copy.copy(error))
+
     def _fail_queued(self, cause: Exception) -> None:
         error = Unavailable(f"an earlier write to {self._name} failed: {cause}", outcome=Outcome.NOT_APPLIED)
         self._size = 0
@@ -139,6 +155,6 @@ class Appender:
 
 
 def _fail(batch: _Batch, error: Exception) -> None:
-    for future in batch.futures:
+    for future in batch.futures.values():
         if not future.done():  # Each caller gets its own error, since callers change the outcome.
             future.set_exception(copy.copy(error) if isinstance(error, CoterieError) else error)

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from coterie._core.effects.outages import OUTAGES
 from coterie._core.effects.steps import PLAIN, Step, begin_messages
@@ -24,10 +25,12 @@ from coterie._core.ports.log import Bounds, Log, Record, validate_records
 from coterie._core.ports.store import ABSENT, Check, Commit, Put, Store
 from coterie._core.ports.usage import Usage
 from coterie._core.storage.commits import EXECUTION_KEYS, items_per_commit
+from coterie._core.storage.reading import pages
 from coterie._core.storage.retention import Retention
 from coterie._core.telemetry.logs import describe_error
 from coterie._core.telemetry.red import Meter, WorkKind
 from coterie.engines.api.external import ExternalTopic
+from coterie.engines.api.queue import Unroutable
 from coterie.errors import Conflict, CoterieError, InvalidConfiguration, LeaseLost, Outcome, Unavailable
 
 from ..consuming.progress import Cursor, read_cursor
@@ -109,7 +112,8 @@ class Publisher:
         self._ids = Retention(self._store, IDS_S)
         self.outbox: TopicOutbox = TopicOutbox(runtime, keys, topic.name)
         self.wake: Callable[[int], None] = self.outbox.wake
-        self._external = log if isinstance(log, ExternalLog) else None
+        self.uses_brokers: bool = runtime.ports.uses_brokers
+        self.external: ExternalLog | None = log if isinstance(log, ExternalLog) else None
         self._observed = runtime.operations.observed("publish")
         self._appenders: dict[int, Appender] = {}
         self._round_robin = runtime.ports.entropy.randbelow(topic.declared_partitions)
@@ -126,6 +130,16 @@ class Publisher:
             ) from error
         self._created = True
 
+    async def locate(self) -> None:
+        """Make sure that an external topic's number of partitions is known. May raise the broker's errors."""
+        if self.external is not None:
+            await self.external.locate()
+
+    @property
+    def topic_id(self) -> str:
+        """The id that an external topic had at the last request, or "" for a topic in the app's own Log."""
+        return "" if self.external is None else self.external.external.id
+
     async def close(self) -> None:
         """Stop the background tasks, and fail the publishes that are still queued."""
         await asyncio.gather(self.outbox.close(), *(each.close() for each in self._appenders.values()))
@@ -138,8 +152,8 @@ class Publisher:
 
     def _bucket_of(self, key: str, buckets: int) -> int:
         """Choose one of `buckets` append queues or outboxes for an event: by key hash, or round-robin."""
-        if self._external is not None:
-            return self._external.partition_of(key)
+        if self.external is not None:
+            return self.external.partition_of(key)
         if key:
             return zlib.crc32(key.encode()) % buckets
         self._round_robin += 1
@@ -228,14 +242,19 @@ class Publisher:
         if keys and layout.has_outbox:
             others = await self._divert_to_outbox(bucket, records, keys, layout)
             with _unknown_outcome_if(has_written=len(others) < len(records)):
-                await self._append_routed(bucket, others, await self.routing.current())
+                try:
+                    await self._append_routed(bucket, others, await self.routing.current())
+                except Unroutable as error:
+                    rejected = [others[position] for position in error.positions]
+                    error.positions = [position for position, each in enumerate(records) if each in rejected]
+                    raise
         else:
             await self._append_routed(bucket, records, layout)
 
     async def _append_routed(self, bucket: int, records: Sequence[Record], layout: Layout) -> None:
         routed_at = self.routing.read_at
         parts = defaultdict[int, list[Record]](list)
-        if self._external or layout.partitions == layout.base == self._topic.declared_partitions:
+        if self.external or layout.partitions == layout.base == self._topic.declared_partitions:
             parts[bucket] += records
         else:
             for each in records:
@@ -243,7 +262,7 @@ class Publisher:
                 parts[partition].append(each)
         await _write_in_order(self.append(partition, part) for partition, part in parts.items() if part)
         is_slow = self._clock.monotonic() - routed_at > APPEND_S
-        if is_slow and not self._external and any(each.key for each in records):
+        if is_slow and not self.external and any(each.key for each in records):
             await self._check_in_order(layout)
 
     async def _divert_to_outbox(
@@ -251,7 +270,7 @@ class Publisher:
     ) -> Sequence[Record]:
         """Send records through the outbox if earlier events of their key are stuck there. Return the rest."""
         stuck = set[str]()
-        outboxes = {bucket} if self._external else {self._bucket_of(key, layout.base) for key in keys}
+        outboxes = {bucket} if self.external else {self._bucket_of(key, layout.base) for key in keys}
         for outbox in outboxes:
             stuck |= await mark_not_applied(self.outbox.stuck(outbox, keys))
         diverted = [each for each in records if each.key in stuck]
@@ -277,7 +296,7 @@ class Publisher:
         try:
             await self.log.append(self.name, partition, records)
         except CoterieError as error:
-            self.meter.errors += len(records)
+            self.meter.errors += len(error.positions if isinstance(error, Unroutable) else records)
             self._failed(error)
             raise
         finally:
@@ -300,7 +319,7 @@ class Publisher:
         # Leave room for the headers that the outbox and the relay add.
         validate_records((with_header(event, id_, " " * 128),), self.log.guarantees)
         base = (await self.routing.with_outbox()).base
-        if partition is not None and self._external is None:
+        if partition is not None and self.external is None:
             event = with_header(event, PARTITION, str(partition))
         outbox = self._bucket_of(event.key, base) if partition is None else partition % base
         return self.outbox.put(outbox, event, id_, due), outbox
@@ -337,7 +356,7 @@ class Publisher:
         Waits until the relay has recorded the split.
         """
         layout = self.routing.layout
-        if self._external is not None:
+        if self.external is not None:
             return None
         parent = layout.parent_of(partition)
         if parent is None:
@@ -351,16 +370,55 @@ class Publisher:
     async def backlog(self, unit: str, partition: int, start: Start = "earliest") -> GroupBacklog:
         """Return a group's cursor and lag in a partition. A group without a cursor counts from `start`."""
         entry = await self._store.get(self._keys.cursor(unit, partition))
-        if entry is not None:
-            cursor = read_cursor(entry.value)
-        else:
+        saved = None if entry is None else read_cursor(entry.value)
+        cursor = await self.follow_broker(unit, partition, saved, start)
+        if cursor is None:
             cursor = Cursor(await start_of(self.log, self.name, partition, start))
         bounds = await self.log.bounds(self.name, partition)
-        unread = count_events(max(cursor.position, bounds.first), bounds.next)
-        return GroupBacklog(cursor, bounds, cursor.unfinished + unread)
+        lag = cursor.unfinished + count_events(max(cursor.position, bounds.first), bounds.next)
+        if self.external is not None:
+            async for replays in pages(self._store, self._keys.replays(unit, partition)):
+                lag += len(replays)
+        return GroupBacklog(cursor, bounds, lag)
+
+    async def follow_broker(
+        self, unit: str, partition: int, saved: Cursor | None, start: Start
+    ) -> Cursor | None:
+        """Return where a group continues, given its `saved` cursor and what others did on the broker."""
+        found = None
+        if self.external is not None:
+            await self.external.describe()
+            found = await self.external.group_offset(unit, partition)
+        topic_id = self.topic_id
+        if saved is None:
+            return None if found is None else Cursor(found.offset, topic_id=topic_id)
+        if saved.topic_id not in {None, topic_id}:  # Its offsets and its journal belong to another topic.
+            offset = found.offset if found else await start_of(self.log, self.name, partition, start)
+            return Cursor(offset, rewound=0, topic_id=topic_id)
+        if self.external is None:
+            return saved
+        cursor = replace(saved, marks=())
+        if found is None or not found.is_foreign:
+            return cursor
+        # Release 0.3 did not mark its copies, which lag behind the cursor.
+        if saved.topic_id is None and saved.has_run and found.offset <= saved.committed:
+            return cursor
+        return cursor.moved_to(found.offset)
+
+    async def check_not_shared(self, unit: str, partition: int) -> None:
+        """Raise `Conflict` if another program seems to consume a partition, so that no node can replay it."""
+        group = None if self.external is None else self.external.groups.get(unit)
+        if group is None or await self._store.get(self._keys.owner(unit, partition)) is not None:
+            return
+        if (await group.describe()).has_members:
+            raise Conflict(
+                f"partition {partition} of {unit} is assigned to another client, or the group is rebalancing",
+                hint="try again when `coterie topics` shows a node for it",
+            )
 
     async def lag(self, unit: str, start: Start) -> int:
         """Return about how many events a group has yet to handle."""
+        await self.locate()
         await self.routing.current()
         backlog = partial(self.backlog, unit, start=start)
         backlogs = await asyncio.gather(*map(backlog, range(self._topic.partitions)))

@@ -9,7 +9,7 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import Store
 from coterie._core.telemetry.logs import redact
 
-from ..events import OMITTED, PARTITION, RESERVED, TIME, encode
+from ..events import OFFSET, OMITTED, PARTITION, RESERVED, TIME, encode
 
 __all__ = ["CALL", "FAILURE", "Origin", "build_dead_letter"]
 
@@ -49,7 +49,7 @@ def build_dead_letter(
     trace = redact("".join(traceback.format_exception(error)))[-_MAX_ERROR:]
     values = map(str, (*origin, attempts, summary, trace))
     facts = (*zip(FAILURE, values, strict=True), *further.items())
-    kept = [each for each in record.headers if each[0] not in {*RESERVED, PARTITION, TIME}]
+    kept = [each for each in record.headers if each[0] not in {*RESERVED, OFFSET, PARTITION, TIME}]
     letter = Record(record.value, record.key, (*kept, (TIME, str(round(published * 1e6))), *facts))
     # A letter passes through the Store. An event need not, so it may be larger.
     size = len(encode(letter))

@@ -2,6 +2,7 @@
 
 A Log cannot delete single records, so a marker in the Store says that a letter is resolved. A replay writes
 the marker in the commit that publishes the event again. So it happens once, however often it is attempted.
+An event of an external topic is not published again, but stored for its group: see `consuming/replays.py`.
 
 A batch that has had an effect is replayed as a whole, through its last letter: see `consuming/parked.py`.
 """
@@ -23,7 +24,9 @@ from coterie.errors import Conflict, NotFound, TooLarge
 
 from ..consuming.parked import BATCH, PARKED, REPLAY
 from ..consuming.reading import Position
-from ..events import ID, JOURNAL, OMITTED, ONLY, default_id, header, number_of
+from ..consuming.replays import replay_writes
+from ..events import ID, JOURNAL, OFFSET, OMITTED, ONLY, default_id, header, number_of
+from ..formats.base import when_ready
 from ..publishing.publisher import Publisher
 from ..topic import BaseTopic, Subscription
 from ..views import Views
@@ -83,6 +86,9 @@ class DeadLetters:
         self._runtime = runtime
         self._store = runtime.ports.store
         self._topic = topic
+        self._keys = TopicKeys(runtime.app.name)
+        self._last_replay_us = 0
+        self._checked_partitions: set[tuple[str, int]] = set()
         groups = (each for each in runtime.app.declared(Subscription).values() if each.topic is topic)
         self._sources = dict.fromkeys([topic.dead_letters, *filter(None, (g.dead_letter for g in groups))])
 
@@ -98,25 +104,51 @@ class DeadLetters:
                     id_ = f"{facts['partition']}:{facts['offset']}"
                     yield DeadLetter(id_, facts["group"], stored, facts.get(JOURNAL, ""), marker)
 
+    async def check_replay(self, letter: DeadLetter, *, restart: bool = False) -> None:
+        """Raise the reason why `replay` would not get a letter's event to its handler, if there is one."""
+        app = self._runtime.app
+        publisher = self._runtime.bindings[Publisher, self._topic]
+        record = letter.stored.record
+        view = header(record, CALL)
+        drop = f"drop the letter {letter.id}"
+        if header(record, OMITTED) and not letter.is_replayed_with_batch:
+            raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
+        if view and view not in app.state(Views):
+            raise NotFound(f"the app no longer has the view {view!r}", hint=drop)
+        if letter.group == RELAY:
+            await publisher.sender.locate()
+        if view or letter.group == RELAY:
+            return
+        unit = self._unit(letter)
+        if unit not in app.declared(Subscription):
+            raise NotFound(f"the app no longer has the group {letter.group!r}", hint=drop)
+        unlisted = await when_ready(self._topic.unlisted_type, record)
+        if unlisted:
+            raise NotFound(f"the format of {self._topic!r} does not list the type {unlisted!r}", hint=drop)
+        if letter.journal and not restart and not await self._store.get(self._journal(letter) + PARKED):
+            raise NotFound(
+                f"the record of the effects of {letter.id} was deleted when its group was moved back",
+                hint=f"{drop}, or pass --restart to repeat its effects",
+            )
+        if (unit, letter.partition) not in self._checked_partitions:
+            await publisher.check_not_shared(unit, letter.partition)
+            self._checked_partitions.add((unit, letter.partition))
+
     async def replay(self, letter: DeadLetter, *, restart: bool = False) -> bool:
-        """Publish the event again under its old id, for its group only. False if it is already resolved.
+        """Deliver the event again under its old id, to its group only. False if it is already resolved.
 
         The handler skips the effects that it has already had, unless `restart` is set.
         """
         if letter.is_replayed_with_batch:
             return await self._resolve(letter)
+        if await self._store.get(letter.marker) is not None:
+            return False
+        await self.check_replay(letter, restart=restart)
         publisher = self._runtime.bindings[Publisher, self._topic]
         record = letter.stored.record
-        if header(record, OMITTED):
-            raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
-        name = header(record, CALL)
-        if name:
-            view = self._runtime.app.state(Views).get(name)
-            if view is None:
-                raise NotFound(
-                    f"the app no longer has the view {name!r}", hint=f"drop the letter {letter.id}"
-                )
-            return await self._resolve(letter, view.retried(record))
+        view = header(record, CALL)
+        if view:
+            return await self._resolve(letter, self._runtime.app.state(Views)[view].retried(record))
         failure_begins = max(at for at, (name, _) in enumerate(record.headers) if name == "topic")
         own = record.headers[:failure_begins]
         id_ = dict(own).get(ID) or default_id(
@@ -130,6 +162,9 @@ class DeadLetters:
         if restart:
             with suppress(Conflict):  # It is resolved already.
                 await self._erase_journal(letter, (PARKED, REPLAY, BATCH), Check(letter.marker, ABSENT))
+        if publisher.external is not None and letter.group != RELAY:
+            headers += ((ID, id_), (OFFSET, str(letter.offset)))
+            return await self._replay_from_store(letter, Record(record.value, record.key, headers))
         where = letter.partition if letter.journal else None
         put, partition = await publisher.stage(
             Record(record.value, record.key, headers), id_=id_, partition=where
@@ -137,6 +172,19 @@ class DeadLetters:
         done = await self._resolve(letter, put)
         publisher.wake(partition)
         return done
+
+    async def _replay_from_store(self, letter: DeadLetter, event: Record) -> bool:
+        now_us = int(self._runtime.ports.clock.time() * 1e6)
+        self._last_replay_us = max(self._last_replay_us + 1, now_us)
+        puts = replay_writes(self._keys, self._unit(letter), letter.partition, event, self._last_replay_us)
+        return await self._resolve(letter, *puts)
+
+    def _unit(self, letter: DeadLetter) -> str:
+        return f"{letter.group}/{self._topic.name}"
+
+    def _journal(self, letter: DeadLetter) -> str:
+        """Return the key prefix of a letter's journal."""
+        return f"{self._keys.done(self._unit(letter), letter.partition)}{int(letter.journal):016}/"
 
     async def drop(self, letter: DeadLetter) -> bool:
         """Resolve a letter without handling it. False if it is already resolved."""
@@ -147,10 +195,7 @@ class DeadLetters:
 
     async def _erase_journal(self, letter: DeadLetter, but: tuple[str, ...], *checks: Check) -> None:
         if letter.journal:
-            done = TopicKeys(self._runtime.app.name).done(
-                f"{letter.group}/{self._topic.name}", letter.partition
-            )
-            prefix = f"{done}{int(letter.journal):016}/"
+            prefix = self._journal(letter)
             keys = [entry.key for entry in reversed(await read_all(self._store, prefix))]
             await erase(self._store, [key for key in keys if not key[len(prefix) :].startswith(but)], checks)
 
@@ -171,7 +216,7 @@ class DeadLetters:
 
     async def _partitions(self) -> list[_Partition]:
         """Return all partitions that may hold dead letters of this topic."""
-        keys = TopicKeys(self._runtime.app.name)
+        keys = self._keys
         found = []
         for source in self._sources:
             publisher = self._runtime.bindings[Publisher, source]

@@ -10,6 +10,9 @@ later/<topic>/<partition>/<time>/<id>   delayed events
 relay/<topic>/<partition>               the batch of outbox events that is being appended to the Log
 id/<topic>/<id>                         the ids of published events, for deduplication
 resolved/<topic>/<partition>/...        dead letters that were replayed or dropped
+replay/<group>/<topic>/<partition>/...  replayed dead letters of an external topic, until they are handled
+replayed/<group>/<topic>/<partition>    rewritten with each such replay, to wake the consumer
+broker/<topic>                          the last known number of partitions of an external topic
 writer/<topic>                          the secret that signs the headers of this app in an external topic
 """
 
@@ -40,6 +43,7 @@ class TopicKeys(GroupKeys):
         self.layouts: str = f"{self.all}layout/"
         self.cursors: str = f"{self.all}cursor/"
         self.journals: str = f"{self.all}done/"
+        self.replay_signals: str = f"{self.all}replayed/"
         self.ids: str = f"{self.all}id/"
 
     def cursor(self, unit: str, partition: int) -> str:
@@ -49,6 +53,18 @@ class TopicKeys(GroupKeys):
     def done(self, unit: str, partition: int) -> str:
         """Return the key prefix of the journal that records a group's handled events in a partition."""
         return f"{self.journals}{unit}/{partition:04}/"
+
+    def replays(self, unit: str, partition: int) -> str:
+        """Return the key prefix of the replayed dead letters that wait for a group in a partition."""
+        return f"{self.all}replay/{unit}/{partition:04}/"
+
+    def replay_signal(self, unit: str, partition: int) -> str:
+        """Return the key whose change tells a consumer that its partition has new replays."""
+        return f"{self.replay_signals}{unit}/{partition:04}"
+
+    def broker(self, topic: str) -> str:
+        """Return the key that holds the last known number of partitions of an external topic."""
+        return f"{self.all}broker/{topic}"
 
     def layout(self, topic: str) -> str:
         """Return the key of a topic's `Layout`, which holds its number of partitions."""

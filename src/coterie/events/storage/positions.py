@@ -14,6 +14,7 @@ from coterie._core.ports.log import Log, Stored
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from ..definition import TopicDefinition
+from ..external.log import ExternalLog
 
 __all__ = [
     "Mark",
@@ -55,6 +56,8 @@ def checked_start(start: Start, topic: TopicDefinition[Any]) -> Start:
 async def start_of(log: Log, topic: str, partition: int, start: Start) -> int:
     """Return the offset at which a reader begins. An offset beyond the end of the partition means its end."""
     if isinstance(start, datetime):
+        if isinstance(log, ExternalLog):  # Producers choose the timestamps, so they are not in order.
+            return await log.external.offset_at(partition, start.timestamp())
         return await find_time(log, topic, partition, start.timestamp())
     bounds = await log.bounds(topic, partition)
     if isinstance(start, str):
@@ -64,7 +67,7 @@ async def start_of(log: Log, topic: str, partition: int, start: Start) -> int:
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The fingerprint of a Log record.
+    """The fingerprint of a record in the app's own Log. An external topic has an id instead.
 
     Finding a different record at its offset later shows that the partition was recreated or restored.
     """

@@ -180,6 +180,7 @@ class ViewCoordinator:
 
     async def _positions(self, version: int) -> dict[str, ViewPosition]:
         for each in self._view.subscriptions:  # Another node may have added partitions.
+            await each.topic.binding().locate()
             await each.topic.binding().routing.current()
         stored = {item.key: item.value async for item in self._tables.positions.scan(versioned(version))}
         return {name: stored.get(versioned(version, name), ViewPosition()) for name in self._partitions}

@@ -33,7 +33,7 @@ from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unava
 
 from ..consuming.handling import EventRange, SplitBatch
 from ..definition import check_plain_functions
-from ..events import ONLY, encode, header, time_of
+from ..events import ONLY, encode, header, offset_of, time_of
 from ..topic import Subscription
 from .operators import Cell, Input, JoinOperator, Operator, SlidingJoin, UserCall
 from .tables import (
@@ -285,19 +285,19 @@ class BaseView:
         operator = self.operator
         tables = self.tables
         events = batch.events
-        position = await txn.get(tables.positions, self.own(partition), ViewPosition(events[0].offset))
+        position = await txn.get(tables.positions, self.own(partition), ViewPosition(offset_of(events[0])))
         if operator.window is not None:
             for event, stored in zip(inputs, events, strict=True):
                 position = operator.window.seen(position, event.time, event.published)
                 if in_timers:
-                    name = timer_of_event(event.time, batch.partition, stored.offset)
+                    name = timer_of_event(event.time, batch.partition, offset_of(stored))
                     txn.put(tables.timers, self.own(name), ViewTimer(event.key, operator.buffered(event)))
                     for due in operator.closes(event.time):
                         txn.put(tables.timers, self.own(timer(due, event.key)), ViewTimer(event.key))
         retention_s = operator.sources[inputs[0].source].topic.retention_s
-        position = replace(
-            position, offset=events[-1].offset + 1, retention_s=retention_s, kind=operator.kind
-        )
+        if events[-1].offset >= 0:  # A replay from the Store has no place in the partition.
+            position = replace(position, offset=events[-1].offset + 1)
+        position = replace(position, retention_s=retention_s, kind=operator.kind)
         txn.put(tables.positions, self.own(partition), position)
 
     async def _queue_of(self, txn: Transaction, key: str) -> list[UserCall] | None:
@@ -353,7 +353,7 @@ class BaseView:
         # The watermark must reflect this input's progress, even though the event is not applied yet.
         with within_scope(None):
             await tables.positions.update(
-                self.own(partition), seen, default=ViewPosition(batch.events[0].offset)
+                self.own(partition), seen, default=ViewPosition(offset_of(batch.events[0]))
             )
             for _ in range(_POLLS):
                 await asyncio.sleep(_POLL_S)

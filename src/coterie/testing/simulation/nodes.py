@@ -22,10 +22,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Protocol, cast, runtime_checkable
+from typing import cast
 
 from coterie._core.engines.memory.engine import MemoryEngine
-from coterie._core.kernel.declarations import Inventory
 from coterie._core.kernel.operations import Observer
 from coterie._core.kernel.runtime import Block
 from coterie._core.node import App, Node, NodeConfig, Ports, connect
@@ -91,17 +90,10 @@ _RESTART_S = 0.5
 """How long a service manager waits before it restarts a node that could not start."""
 
 
-@runtime_checkable
-class _External(Protocol):
-    """A declaration that may refer to a broker outside of the app, such as a topic."""
-
-    def make_internal(self) -> None: ...
-
-
 def load_app(engine: StandIn, app: App | str) -> App:
     """Return the copy of the app that belongs to the calling host."""
     if not isinstance(app, str):
-        return _without_brokers(app)
+        return app
     process = engine.world.loop.environment
     if not isinstance(process, Process):
         raise InvalidArgument("an app is loaded by code that runs on a host")
@@ -109,15 +101,7 @@ def load_app(engine: StandIn, app: App | str) -> App:
     found: App = engine.world.modules.find(process.host, target if ":" in target else f"{target}:app")
     if other:
         found = found.state(SimulationDeclarations).other_apps[other]
-    return _without_brokers(found)
-
-
-def _without_brokers(app: App) -> App:
-    """Make external topics ordinary ones, because a simulation must not reach real brokers."""
-    for _, declared in app.state(Inventory):
-        if isinstance(declared, _External):
-            declared.make_internal()
-    return app
+    return found
 
 
 def _open_wire(entropy: Entropy) -> Wire:
@@ -147,6 +131,7 @@ async def open_ports(engine: StandIn | None) -> AsyncGenerator[Ports, None]:
             wire=wire,
             engines=(client,),
             is_for_tests=True,
+            uses_brokers=False,
         )
     finally:
         await wire.close()

@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import json
-import uuid
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import Any
 
 import pytest
 from cloudevents.core.bindings import kafka as sdk
 from cloudevents.core.v1.event import CloudEvent
-from confluent_kafka import Consumer, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
+from confluent_kafka import Producer
+from confluent_kafka.admin import NewPartitions
+from engines.integration.kafka.owner import Owner, collect, until
 from lab import servers as lab
 
 from coterie import App, Transaction
-from coterie.errors import NotFound, Unsupported
-from coterie.events import CloudEvents, Event, Subscription, Topic
+from coterie.errors import NotFound
+from coterie.events import CloudEvents, Subscription, Topic
 from coterie.testing import Cluster
 
 pytestmark = [
@@ -28,79 +26,10 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
 ]
 
-LARGE = {"message.max.bytes": 5_000_000, "compression.type": "lz4"}
-
 
 @dataclass(frozen=True)
 class Click:
     page: str
-
-
-class Owner:
-    """The program that owns a topic."""
-
-    def __init__(self, cluster: lab.Cluster) -> None:
-        self.name = f"site.{uuid.uuid4().hex}"
-        self.url = f"{cluster.url}/{self.name}"
-        self.options = {"bootstrap.servers": str(cluster.addresses[0]), "allow.auto.create.topics": False}
-        self.admin = AdminClient(self.options)
-
-    async def create(self, partitions: int) -> Owner:
-        await asyncio.wrap_future(self.admin.create_topics([NewTopic(self.name, partitions, 1)])[self.name])
-        while self.name not in (await asyncio.to_thread(self.admin.list_topics)).topics:
-            await asyncio.sleep(0.02)
-        return self
-
-    async def write(self, *messages: dict[str, Any]) -> None:
-        producer = Producer(
-            {**self.options, "partitioner": "murmur2_random", "enable.idempotence": True, **LARGE}
-        )
-        for message in messages:
-            producer.produce(self.name, **message)
-        await asyncio.to_thread(producer.flush)
-
-    async def read(self, count: int, partitions: int = 1) -> list[Any]:
-        with closing(
-            Consumer({**self.options, "group.id": "owner", "enable.auto.commit": False})
-        ) as consumer:
-            consumer.assign([TopicPartition(self.name, each, 0) for each in range(partitions)])
-            return await asyncio.to_thread(consumer.consume, count, 300)
-
-    @asynccontextmanager
-    async def member(self, options: dict[str, str], handled: list[int]) -> AsyncIterator[None]:
-        """Take part in the group `pricing`. The client commits when it gives a partition up."""
-        group = {"group.id": "pricing", "auto.offset.reset": "earliest", **options}
-        running = True
-
-        def consume() -> None:
-            with closing(Consumer(self.options | group)) as consumer:
-                consumer.subscribe([self.name])
-                while running:
-                    if (message := consumer.poll(0.05)) is not None:
-                        handled.append(int(message.value()))
-
-        consuming = asyncio.create_task(asyncio.to_thread(consume))
-        try:
-            yield
-        finally:
-            running = False
-            await consuming
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.02)
-
-
-def collect(topic: Topic[Any]) -> list[Event[Any]]:
-    """Subscribe to `topic`, and return the list that gets its events."""
-    events: list[Event[Any]] = []
-
-    @topic.subscribe_events(group="collectors")
-    async def keep(event: Event[Any]) -> None:
-        events.append(event)
-
-    return events
 
 
 async def test_keys_headers_and_tombstones_survive_both_ways(cluster: lab.Cluster) -> None:
@@ -112,7 +41,7 @@ async def test_keys_headers_and_tombstones_survive_both_ways(cluster: lab.Cluste
     keys = [b"\0\0\0\x2a", b"\xfe", "thé".encode(), *(b"user-%d" % each for each in range(9))]
     values = {b'{"page":"/"}': Click("/"), None: None}
     await owner.write(*({"key": key, "value": value, "headers": headers} for key in keys for value in values))
-    async with Cluster(app, nodes=1, lease_s=60):
+    async with Cluster(app, nodes=1, lease_s=60, brokers=True):
         await until(lambda: len(events) == 24)
         assert {(each.raw_key, each.value) for each in events} == {
             (k, v) for k in keys for v in values.values()
@@ -133,7 +62,7 @@ async def test_copied_and_forged_headers_make_no_group_skip_an_event(cluster: la
     async def note(number: int) -> None:
         seen.append(number)
 
-    async with Cluster(app, nodes=1, lease_s=60):
+    async with Cluster(app, nodes=1, lease_s=60, brokers=True):
         await numbers.publish(0, id="ours")
         (ours,) = await owner.read(1)
         ((name, text),) = (each for each in ours.headers() if each[0].endswith("number"))
@@ -161,7 +90,7 @@ async def test_bad_events_become_dead_letters_and_aborted_ones_are_skipped(clust
 
     await owner.write({"key": b"\0", "value": b"no json"}, {"key": b"\0", "value": None})
     await owner.write({"key": b"\0", "value": b"x" * 2_000_000})
-    async with Cluster(app, nodes=1, lease_s=60):
+    async with Cluster(app, nodes=1, lease_s=60, brokers=True):
         await asyncio.to_thread(transactions)
         while (
             not events or await app.declared(Subscription)["collectors/clicks"].lag()
@@ -184,8 +113,8 @@ async def test_outboxes_of_two_installations_do_not_hide_each_other(cluster: lab
     for count in (1, 2):  # Each has its own Store, and gives its event the number 1.
         app = App("site")
         numbers = Topic(app, "numbers", int, at=owner.url)
-        events = collect(numbers)
-        async with Cluster(app, nodes=1, lease_s=60):
+        events = collect(numbers, f"installation-{count}")
+        async with Cluster(app, nodes=1, lease_s=60, brokers=True):
             await numbers.publish(count, id="through the outbox")
             await until(lambda: len(events) == count)  # noqa: B023
 
@@ -196,7 +125,7 @@ async def test_cloudevents_agree_with_the_sdk(cluster: lab.Cluster) -> None:
     events = collect(clicks)
     attributes = {"id": "theirs", "source": "/", "type": "click", "specversion": "1.0"}
     theirs = CloudEvent({**attributes, "datacontenttype": "application/json"}, {"page": "/"})
-    async with Cluster(app, nodes=1, lease_s=60):
+    async with Cluster(app, nodes=1, lease_s=60, brokers=True):
         await clicks.publish_many([Click("/a"), Click("/b")])
         await clicks.publish(Click("/c"), id="ours")
         found = await owner.read(3)
@@ -214,17 +143,20 @@ async def test_a_missing_topic_is_not_created(cluster: lab.Cluster) -> None:
     owner, app = Owner(cluster), App("site")
     Topic(app, "clicks", Click, at=owner.url)
     with pytest.raises(NotFound, match=f"has no topic '{owner.name}'"):
-        async with Cluster(app, nodes=1):
+        async with Cluster(app, nodes=1, brokers=True):
             pass
     assert owner.name not in (await asyncio.to_thread(owner.admin.list_topics)).topics
 
 
 async def test_added_partitions_are_consumed(cluster: lab.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.events.external.log._REFRESH_S", 0.2)
+    monkeypatch.setattr("coterie.events.external.brokers._REFRESH_S", 0.2)
     owner, app = await Owner(cluster).create(1), App("site")
-    numbers = Topic(app, "numbers", int, at=owner.url)
+    numbers = Topic(app, "numbers", int, at=f"{owner.url}?topic.metadata.refresh.interval.ms=500")
     events = collect(numbers)
-    async with Cluster(app, nodes=2, lease_s=60), numbers.binding().tail.reader("latest") as reader:
+    async with (
+        Cluster(app, nodes=2, lease_s=60, brokers=True),
+        numbers.binding().tail.reader("latest") as reader,
+    ):
         await asyncio.wrap_future(owner.admin.create_partitions([NewPartitions(owner.name, 3)])[owner.name])
         await until(lambda: numbers.partitions == 3)
         for number in range(12):
@@ -237,12 +169,12 @@ async def test_added_partitions_are_consumed(cluster: lab.Cluster, monkeypatch: 
 async def share_a_group(cluster: lab.Cluster, assignor: str) -> Counter[int]:
     """Pass a group from the plain client to Coterie and back. Return how often each event was handled."""
     owner, app = await Owner(cluster).create(4), App("site")
-    numbers = Topic(app, "numbers", int, at=f"{owner.url}?assignor={assignor}")
     classic = {"partition.assignment.strategy": assignor, "heartbeat.interval.ms": "300"}
     options = {"group.protocol": "consumer"} if assignor == "broker" else classic
+    numbers = Topic(app, "numbers", int, at=owner.url, settings=options)
     ours, theirs, sent = list[int](), list[int](), list[int]()
 
-    @numbers.subscribe(group="pricing", native=True)
+    @numbers.subscribe(group="pricing")
     async def price(number: int) -> None:
         ours.append(number)
 
@@ -256,7 +188,7 @@ async def share_a_group(cluster: lab.Cluster, assignor: str) -> Counter[int]:
     async with AsyncExitStack() as stack:
         async with owner.member(options, theirs):
             await write()
-            await stack.enter_async_context(Cluster(app, nodes=1, lease_s=60))
+            await stack.enter_async_context(Cluster(app, nodes=1, lease_s=60, brokers=True))
             while len((await write()).intersection(ours)) != 2:
                 await asyncio.sleep(0.2)
         await write()
@@ -269,37 +201,26 @@ async def share_a_group(cluster: lab.Cluster, assignor: str) -> Counter[int]:
 
 
 @pytest.mark.parametrize("assignor", ["range", "cooperative-sticky", "broker"])
-async def test_a_native_group_handles_each_event_once(cluster: lab.Cluster, assignor: str) -> None:
+async def test_a_shared_group_handles_each_event_once(cluster: lab.Cluster, assignor: str) -> None:
     assert set((await share_a_group(cluster, assignor)).values()) == {1}
 
 
-async def test_a_native_group_has_effects_once_when_a_node_dies(cluster: lab.Cluster) -> None:
+async def test_a_shared_group_has_effects_once_when_a_node_dies(cluster: lab.Cluster) -> None:
     owner, app = await Owner(cluster).create(4), App("site")
     numbers, counts = Topic(app, "numbers", int, at=owner.url), app.map("counts", int)
     begun: list[int] = []
 
-    @numbers.subscribe(group="counters", native=True, concurrency=1)
+    @numbers.subscribe(group="counters", concurrency=1)
     async def count(number: int, txn: Transaction) -> None:
         begun.append(number)
         await asyncio.sleep(0.02)
         txn.put(counts, str(number), await txn.get(counts, str(number), 0) + 1)
 
     await owner.write(*({"value": str(each), "partition": each % 4} for each in range(200)))
-    async with Cluster(app, nodes=1, lease_s=3) as nodes:
+    async with Cluster(app, nodes=1, lease_s=3, brokers=True) as nodes:
         await until(lambda: len(begun) > 20)
         await nodes.add()
         await nodes.kill(0)
         while await count.lag():
             await asyncio.sleep(0.1)
         assert [await counts.get(str(each)) for each in range(200)] == [1] * 200
-
-
-async def test_only_kafka_has_native_groups() -> None:
-    app = App("site")
-
-    @Topic(app, "numbers", int).subscribe(group="counters", native=True)
-    async def count(number: int) -> None: ...
-
-    with pytest.raises(Unsupported, match="needs a topic with at='kafka"):
-        async with Cluster(app, nodes=1):
-            pass

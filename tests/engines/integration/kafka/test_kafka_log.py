@@ -17,6 +17,7 @@ from lab.conformance.log.fixture import append, everything, values
 from coterie._core.ports import Durability
 from coterie._core.ports.log import Record
 from coterie._core.system import SystemClock, SystemEntropy
+from coterie.engines.api import SharedClients
 from coterie.engines.kafka import prefetch
 from coterie.engines.kafka.clients import KafkaAppender
 from coterie.engines.kafka.config import KafkaConfig
@@ -187,7 +188,7 @@ SECURED = {
 
 async def add_reader(url: str, topic: str) -> None:
     """Add the user `bob`, who may read one topic and nothing else."""
-    client = AdminClient(KafkaConfig.from_url(url).options)
+    client = AdminClient(KafkaConfig.from_url(url).options())
     rule = acl.AclBinding("TOPIC", topic, "LITERAL", "User:bob", "*", "READ", "ALLOW")
     await asyncio.wrap_future(client.create_acls([rule])[rule])
     scram = acl.ScramCredentialInfo(acl.ScramMechanism.SCRAM_SHA_512, 4096)
@@ -208,14 +209,15 @@ async def test_kafka_works_with_tls_logins_and_acls() -> None:
         await engine.close()
         await add_reader(cluster.url + files, "coterie.topic")
         url = f"kafkas://bob:word@{cluster.addresses[0]}/coterie.topic{files}&mechanism=SCRAM-SHA-512"
-        topic = open_topic(url, entropy=SystemEntropy())
-        assert await topic.partitions() == 1
+        clients = SharedClients()
+        topic = open_topic(url, settings={}, clients=clients)
+        assert (await topic.describe()).partitions == 1
         assert values((await topic.read(0, 0, limit=9)).records) == [b"private"]
         with pytest.raises(PermissionDenied, match="authorization failed"):
             await topic.append(0, [Record(b"refused")])
-        with pytest.raises(PermissionDenied, match="Group authorization failed"):
-            await topic.member("pricing").run(lambda _: asyncio.sleep(0))
-        await topic.close()
+        with pytest.raises(PermissionDenied, match="right Read on the group"):
+            await topic.group("pricing").join([topic.name], lambda _: asyncio.sleep(0))
+        await clients.close()
         with pytest.raises(PermissionDenied, match="Authentication failed"):
             await opened(cluster.url.replace("cret", "") + files)
         with pytest.raises(Unavailable, match="certificate verify failed"):

@@ -15,9 +15,9 @@ import pytest_asyncio
 from lab import servers as lab
 
 from coterie import App, Retry, Transaction
-from coterie._core.system import SystemEntropy
+from coterie.engines.api import SharedClients
 from coterie.engines.rabbitmq.queue import open_topic
-from coterie.errors import InvalidConfiguration, Overloaded, Unavailable
+from coterie.errors import InvalidArgument, InvalidConfiguration, Overloaded, Unavailable
 from coterie.events import CloudEvents, Event, Topic
 from coterie.events.external import queues
 from coterie.testing import Cluster
@@ -98,7 +98,7 @@ async def test_keys_headers_and_properties_arrive(owner: Owner) -> None:
     Topic(app, "jobs", Job, at=owner.url).subscribe_events(group="all")(seen.put)
     headers = {"key": "k", "tries": 3, "path": ["a"], "raw": bytearray(b"\xff"), "only": "them"}
     await owner.send(b'{"number": 1}', message_id="m-1", correlation_id="c-1", headers=headers)
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         event = await seen.get()
     assert (event.value, event.key, event.id) == (Job(1), "k", "m-1")
     wanted = {"tries": "3", "path": '["a"]', "only": "them", "amqp-correlation-id": "c-1"}
@@ -117,7 +117,7 @@ async def test_an_app_without_a_subscriber_only_sends(owner: Owner) -> None:
     async def order(txn: Transaction) -> None:
         txn.add(jobs.event(Job(2)))
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         await jobs.publish(Job(1), id="first", headers={"amqp-reply-to": "me", "raw": b"\xff"})
         sent = (await owner.take()).header.properties
         assert (sent.message_id, sent.reply_to, sent.delivery_mode) == ("first", "me", 2)
@@ -135,23 +135,48 @@ async def test_an_exchange_routes_by_key(owner: Owner) -> None:
     app, seen = App("worker"), asyncio.Queue[Event[Job]]()
     jobs = Topic(app, "jobs", Job, at=f"{owner.url}?exchange=amq.topic&key_header=")
     jobs.subscribe_events(group="all")(seen.put)
-    async with Cluster(app, nodes=1):
-        with pytest.raises(InvalidConfiguration, match="did not reach"):
+    async with Cluster(app, nodes=1, brokers=True):
+        with pytest.raises(InvalidArgument, match="no binding"):
             await jobs.publish(Job(1), key="us.ny")
         await jobs.publish(Job(2), key="eu.fr")
         assert (await seen.get()).key == "eu.fr"
+
+
+async def test_an_unroutable_message_holds_up_only_itself(owner: Owner) -> None:
+    await owner.channel.queue_bind(owner.queue, "amq.direct", "bound")
+    app = App("sender")
+    numbers = Topic(app, "numbers", int, at=f"{owner.server}/?exchange=amq.direct&key_header=")
+    keys = ["bound", "unbound", "bound"]
+
+    @app.transactional
+    async def publish_together(txn: Transaction) -> None:
+        for number, key in enumerate(keys, 3):
+            txn.add(numbers.event(number, key=key))
+
+    async with Cluster(app, nodes=1, brokers=True) as cluster:
+        publishing = [numbers.publish(number, key=key) for number, key in enumerate(keys)]
+        errors = await asyncio.gather(*publishing, return_exceptions=True)
+        assert [error is None for error in errors] == [True, False, True]
+        await publish_together()
+        assert await cluster.published(numbers.dead_letters) == [4]
+    assert [(await owner.take()).body for _ in range(4)] == [b"0", b"2", b"3", b"5"]
+    assert (await owner.state()).message_count == 0
+    numbers.subscribe(group="all")(asyncio.Queue[int]().put)
+    with pytest.raises(InvalidConfiguration, match="a subscription needs a queue"):
+        async with Cluster(app, nodes=1, brokers=True):
+            pass
 
 
 async def test_a_missing_queue_and_a_full_one_are_reported(owner: Owner) -> None:
     app = App("sender")
     jobs = Topic(app, "jobs", Job, at=f"{owner.server}/small")
     with pytest.raises(InvalidConfiguration, match="its owner must declare it"):
-        async with Cluster(app, nodes=1):
+        async with Cluster(app, nodes=1, brokers=True):
             pass
     await owner.channel.queue_declare(
         "small", durable=True, arguments={"x-max-length": 1, "x-overflow": "reject-publish"}
     )
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         await jobs.publish(Job(1))
         with pytest.raises(Overloaded, match="may be full"):
             await jobs.publish(Job(2))
@@ -169,7 +194,7 @@ async def test_an_outbox_drains_into_a_queue_that_is_shorter_than_its_batch(owne
         for number in range(8):
             txn.add(jobs.event(Job(number)))
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         await order()
         assert {json.loads((await owner.take()).body)["number"] for _ in range(8)} == set(range(8))
 
@@ -187,7 +212,7 @@ async def test_bad_messages_do_not_hold_up_the_others(owner: Owner) -> None:
     await owner.send(bytes(2_000_000))
     await owner.send(b"no json")
     await owner.send_jobs([0, 1])
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         event = await seen.get()
         assert (event.value, event.attempt) == (Job(1), 2)
         dead = jobs.dead_letters.binding()
@@ -223,7 +248,7 @@ async def test_a_backlog_stays_in_the_queue_for_other_consumers(
         await go.wait()
 
     await owner.send_jobs(range(100))
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         handled = [await ours.get()]
         while (await owner.state()).consumer_count:
             await asyncio.sleep(0.05)
@@ -246,7 +271,7 @@ async def test_a_failing_key_does_not_stop_the_inbox(owner: Owner) -> None:
 
     await owner.send_jobs(range(20))
     await owner.send(b'{"number": 20, "customer": "bob"}')
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         await reached.wait()
 
 
@@ -268,7 +293,7 @@ def fail_once(patch: pytest.MonkeyPatch, point: str) -> asyncio.Event:
 async def handled_despite(point: str, owner: Owner, patch: pytest.MonkeyPatch) -> list[int]:
     reached, (app, up_to) = fail_once(patch, point), ledger(owner.url)
     await owner.send_jobs(range(20))
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         await reached.wait()
         await owner.send_jobs([20])
         return await up_to(20)
@@ -281,7 +306,7 @@ async def test_effects_happen_once(point: str, owner: Owner, monkeypatch: pytest
 
 async def test_a_queue_that_is_declared_again_is_read_again(owner: Owner) -> None:
     app, up_to = ledger(owner.url)
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         await owner.send_jobs([0])
         await up_to(0)
         await owner.channel.queue_delete(owner.queue)
@@ -293,7 +318,7 @@ async def test_a_queue_that_is_declared_again_is_read_again(owner: Owner) -> Non
 
 @pytest.mark.exhaustive
 async def test_a_queue_is_replaced_while_its_consumer_is_busy(owner: Owner) -> None:
-    queue = open_topic(owner.url, entropy=SystemEntropy())
+    queue = open_topic(owner.url, settings={}, clients=SharedClients())
     try:
         for number in range(3):
             await owner.send_jobs([number])
@@ -312,7 +337,7 @@ async def test_each_message_counts_once_while_nodes_and_the_broker_are_killed(
     app, up_to = ledger(owner.url)
     await owner.send_jobs([number // 2 for number in range(1200)])  # The sender repeats each message.
     await owner.connection.close()
-    async with Cluster(app, nodes=2) as cluster:
+    async with Cluster(app, nodes=2, brokers=True) as cluster:
         await up_to(0)
         await crash(owner.queue)
         await owner.connect()
@@ -330,7 +355,7 @@ async def test_a_huge_id_of_a_queued_message_is_hashed(owner: Owner) -> None:
     numbers = Topic(app, "numbers", int, at=owner.url, format=CloudEvents("/a", "b"), partitions=1)
     numbers.subscribe(group="audit")(seen.put)
     await owner.send(b'{"specversion": "1.0", "data": 7}', headers={"id": "x" * 30_000})
-    async with Cluster(app, nodes=1, lease_s=60):
+    async with Cluster(app, nodes=1, lease_s=60, brokers=True):
         assert await seen.get() == 7
         async for event in numbers.read(start="earliest"):
             assert len(event.id) == 64

@@ -180,6 +180,42 @@ async def test_avro_follows_references(registry: Registry, client: Any) -> None:
     assert (await when_ready(topic.outgoing, {"line": Numbered(7)})).value == theirs.value
 
 
+@dataclass(frozen=True)
+class Refund:
+    number: int
+
+
+@pytest.mark.parametrize("subject", ["", "orders-{type}"])
+async def test_avro_tells_records_with_equal_fields_apart(
+    registry: Registry, client: Any, subject: str
+) -> None:
+    names = ["acme.Numbered", "acme.Refund", "acme.Other"]
+    for name in names:
+        client.register_schema(f"orders-{name}", plain.Schema(avro_record(FIELDS[:1], name)))
+    references = [plain.SchemaReference(name, f"orders-{name}", 1) for name in names]
+    client.register_schema("orders-value", plain.Schema(json.dumps(names), references=references))
+    types = {"acme.Numbered": Numbered, "acme.Refund": Refund}
+    topic = topic_of(Numbered | Refund, Avro(registry.url, types, subject=subject))
+    for event in (Numbered(1), Refund(1)):
+        record = await when_ready(topic.outgoing, event)
+        assert await topic.decoded(record) == event
+        assert AvroDeserializer(client)(record.value, context()) == {"number": 1}
+    other = written(AvroSerializer(client, avro_record(FIELDS[:1], "acme.Other")), {"number": 1})
+    assert await when_ready(topic.unlisted_type, other) == "acme.Other"
+    single = topic_of(Refund, Avro(registry.url, schema=avro_record(FIELDS[:1], "acme.Refund")))
+    with pytest.raises(InvalidArgument, match=r"got 'acme\.Other'"):
+        await single.decoded(other)
+
+
+async def test_a_cluster_asks_no_registry(registry: Registry) -> None:
+    app = App("shop")
+    orders = Topic(app, "orders", Order, partitions=1, format=Avro(registry.url, schema=avro_record(FIELDS)))
+    async with Cluster(app, nodes=1) as cluster:
+        await orders.publish_many([ORDER])
+        assert await cluster.published(orders) == [ORDER]
+    assert registry.requests == 0
+
+
 async def test_registry_and_configuration_errors_are_not_blamed_on_the_event(registry: Registry) -> None:
     with pytest.raises(InvalidConfiguration, match="Subject not found"):
         await when_ready(topic_of(Order, Avro(registry.url)).outgoing, ORDER)
@@ -204,7 +240,7 @@ async def test_events_wait_while_the_registry_is_down(registry: Registry, status
     async def bill(order: Order) -> None:
         handled.put_nowait(order)
 
-    async with Cluster(app, nodes=1):
+    async with Cluster(app, nodes=1, brokers=True):
         await orders.format.prepare()
         registry.failure, registry.requests = status, 0
         await orders.publish(ORDER)
@@ -250,8 +286,24 @@ async def test_protobuf_has_the_bytes_of_the_plain_client(
         assert (await when_ready(topic.outgoing, event)).value == theirs.value
         in_header = written(ProtobufSerializer(type(message), client, IN_HEADER), message)
         assert await topic.decoded(in_header) == event
-    with pytest.raises(InvalidArgument, match="another message"):
+    with pytest.raises(InvalidArgument, match=r"got 'formats\.Order'"):
         await topic.decoded(written(ProtobufSerializer(generated.Order, client), order))
+
+
+@pytest.mark.parametrize("returns_source", [False, True])
+async def test_protobuf_carries_a_union(
+    registry: Registry, client: Any, generated: Any, returns_source: bool
+) -> None:
+    line = written(ProtobufSerializer(generated.Invoice.Line, client), generated.Invoice.Line(number=1))
+    head = written(ProtobufSerializer(generated.Invoice.Head, client), generated.Invoice.Head())
+    if returns_source:
+        registry.schemas[-1]["schema"] = "// message Old {\n" + PROTO
+    messages = {generated.Order: Refund, generated.Invoice.Line: Numbered}
+    topic = topic_of(Refund | Numbered, Protobuf(registry.url, messages))
+    assert await topic.decoded(line) == Numbered(1)
+    assert (await when_ready(topic.outgoing, Numbered(1))).value == line.value
+    assert await topic.decoded(await when_ready(topic.outgoing, Refund(1))) == Refund(1)
+    assert topic.unlisted_type(head) == "formats.Invoice.Head"
 
 
 async def test_protobuf_registers_a_file_with_its_imports(

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import MetaData, create_engine
+from sqlalchemy import MetaData, create_engine, text
 from sqlalchemy.orm import Session
 
-from coterie import App
-from coterie.errors import InvalidArgument
-from coterie.events import Topic
+from coterie import App, Retry
+from coterie.errors import InvalidArgument, Unavailable
+from coterie.events import Event, Json, Topic
+from coterie.events.ops.admin import dead_letters
 from coterie.testing import Cluster
 
 
@@ -71,3 +72,40 @@ def test_the_topic_of_another_app_is_refused(shop: Shop) -> None:
     shop.orders = Topic(App("other"), "orders", str)
     with pytest.raises(InvalidArgument, match="not declared by the app 'shop'"):
         shop.add("tea")
+
+
+async def test_an_event_that_cannot_be_encoded_for_now_holds_up_no_other_row(shop: Shop) -> None:
+    class NeedsItsServer(Json):
+        def encode(self, codec: Any, event: Any) -> Any:
+            raise Unavailable("the registry is down")
+
+    uploads = Topic(shop.app, "uploads", str, partitions=1, format=NeedsItsServer())
+
+    def add_both() -> None:
+        with Session(shop.engine) as session, session.begin():
+            shop.db.add(session, uploads.event("a.png"))
+        shop.add("tea")
+
+    await asyncio.to_thread(add_both)
+    async with Cluster(shop.app, nodes=1) as cluster:
+        assert await cluster.published(shop.orders) == ["tea"]
+
+
+async def test_a_batch_that_rolls_back_loses_only_its_bad_event(shop: Shop) -> None:
+    with shop.engine.begin() as connection:
+        connection.execute(text("CREATE TABLE sold (item TEXT CHECK (item <> 'tar'))"))
+
+    @shop.orders.subscribe_many_events(
+        group="books", most=3, within_s=60, retry=Retry(attempts=2, base_s=0.01)
+    )
+    @shop.db.transaction
+    def insert(session: Session, events: Sequence[Event[str]]) -> None:
+        session.execute(text("INSERT INTO sold VALUES (:item)"), [{"item": each.value} for each in events])
+
+    async with Cluster(shop.app, nodes=1, lease_s=30) as cluster:
+        await shop.orders.publish_many(["tea", "tar", "jam"])
+        await cluster.run_until_idle()
+        [letter] = (await dead_letters(cluster.nodes[0].runtime, "orders")).dead_letters
+    assert (letter.attempts, letter.error.partition(":")[0]) == (2, "IntegrityError")
+    with shop.engine.connect() as connection:
+        assert sorted(connection.scalars(text("SELECT item FROM sold"))) == ["jam", "tea"]

@@ -128,7 +128,7 @@ async def with_an_external_topic(world: World) -> None:
         app, "clicks", int, at="kafka://broker.invalid/clicks", format=Avro("http://registry.invalid")
     )
 
-    @clicks.subscribe(group="counters", native=True)
+    @clicks.subscribe(group="counters")
     async def count(click: int) -> None:
         handled.append(click)
 

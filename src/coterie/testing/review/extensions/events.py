@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 from coterie._core.maps import Transaction
 from coterie._core.node import App
 from coterie.events import Subscription, Topic, View
+from coterie.events.formats.base import TypedFormat
 
 from ..changes import Compatibility, DeclarationChange, changes_of_type
 from ..program import DeclaredPart, Part, ReviewedProgram, Support
@@ -44,7 +45,7 @@ def _topics(old: App, new: App) -> Iterator[DeclarationChange]:
 
 
 def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationChange]:
-    yield from changes_of_type(what, old.codec.info, new.codec.info, "; old handlers do not see new fields")
+    yield from _event_types(what, old, new)
     before = urlsplit(old.at)
     after = urlsplit(new.at)
     if before.path != after.path or before.scheme.rstrip("s") != after.scheme.rstrip("s"):  # s: with TLS
@@ -71,6 +72,26 @@ def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationC
         shorter_s = min(old.retention_s, new.retention_s)
         reason = f"its retention has changed: events older than {shorter_s:g} s may be deleted at once"
         yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
+
+
+def _event_types(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationChange]:
+    further = "; old handlers do not see new fields"
+    before = old.format.types.codecs if isinstance(old.format, TypedFormat) else {"": old.codec}
+    after = new.format.types.codecs if isinstance(new.format, TypedFormat) else {"": new.codec}
+    if "" in before or "" in after:  # One version does not name its types.
+        yield from changes_of_type(what, old.codec.info, new.codec.info, further)
+        return
+    for name in sorted(before.keys() & after.keys()):
+        yield from changes_of_type(what, before[name].info, after[name].info, further)
+    for name in sorted(after.keys() - before.keys()):
+        fate = "skip" if old.skips_types else "cannot decode"
+        reason = f"old nodes {fate} the added type {name!r}: finish this release before anybody publishes it"
+        yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
+    for name in sorted(before.keys() - after.keys()):
+        if new.skips_types:
+            yield DeclarationChange(Compatibility.COMPATIBLE, what, f"new nodes skip the type {name!r}")
+        else:
+            yield DeclarationChange(Compatibility.BREAKS, what, f"new nodes cannot decode the type {name!r}")
 
 
 def _groups(old: App, new: App) -> Iterator[DeclarationChange]:

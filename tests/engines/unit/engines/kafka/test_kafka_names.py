@@ -39,7 +39,7 @@ def test_a_kafka_url_is_parsed() -> None:
     )
     assert config.servers == ("one:9092", "two:9093")
     assert (config.replicas, config.sync, config.prefix) == (5, False, "coterie")
-    options = config.options
+    options = config.options()
     assert (options["security.protocol"], options["sasl.password"]) == ("SASL_SSL", "a/b")
 
 
@@ -53,6 +53,9 @@ def test_a_kafka_url_is_parsed() -> None:
         ("kafka://one?mechanism=GSSAPI", "mechanism must be PLAIN"),
         ("kafka://one?prefix=a.b", "prefix must be"),
         ("kafka://one?ca_file=ca.pem", "without TLS"),
+        ("kafka://one?enable.auto.commit=true", "'enable.auto.commit' cannot be changed"),
+        ("kafka://one?topic.acks=1", "'topic.acks' cannot be changed"),
+        ("kafkas://one?security.protocol=plaintext", "requires TLS"),
     ],
 )
 def test_an_invalid_kafka_url_is_refused(url: str, complaint: str) -> None:

@@ -1,0 +1,64 @@
+"""Implements `Cluster.feed` and `Cluster.published`."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import TypeVar
+
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.log import Record, Stored
+from coterie.engines.api.external import as_text
+from coterie.errors import InvalidArgument
+
+from .events import FED, ONLY, header, with_header
+from .storage.dead_letters import records_within
+from .storage.keys import TopicKeys
+from .topic import BaseTopic, GivenHeaders, merged_headers
+
+__all__ = ["feed", "published", "unrelayed"]
+
+E = TypeVar("E")
+
+
+async def feed(topic: BaseTopic[E], event: E | bytes, key: str | bytes | None, headers: GivenHeaders) -> None:
+    """Add an event to the stand-in for an external topic."""
+    if not topic.at:
+        raise InvalidArgument(
+            f"feed requires a topic with at=, got {topic!r}", hint="call its publish method"
+        )
+    _check_no_broker(topic)
+    if not isinstance(event, bytes):
+        record = topic.outgoing(event, key, headers)
+    elif topic.format.uses_registry:
+        raise InvalidArgument(f"decoding raw bytes of {topic!r} needs its registry", hint="feed a value")
+    else:
+        text = as_text(key) if isinstance(key, bytes) else key or ""
+        record = Record(event, text, merged_headers({}, headers, is_external=True))
+    await topic.binding().publish(with_header(record, FED, "true"))
+
+
+async def unrelayed(runtime: Runtime) -> list[str]:
+    """Describe the events that are still in an outbox."""
+    waiting = await runtime.ports.store.scan(TopicKeys(runtime.app.name).outboxes, limit=1)
+    return ["events on their way to the log"] if waiting.entries else []
+
+
+async def published(topic: BaseTopic[E]) -> list[E]:
+    """Return the events of a topic, except those that were fed or replayed."""
+    _check_no_broker(topic)
+    publisher = topic.binding()
+    found: list[Stored] = []
+    for partition in range(topic.partitions):
+        bounds = await publisher.log.bounds(publisher.name, partition)
+        found += [each async for each in records_within(publisher, partition, bounds)]
+    records = [each.record for each in sorted(found, key=attrgetter("time"))]
+    if not topic.holds_dead_letters:
+        records = [each for each in records if not header(each, FED) and not header(each, ONLY)]
+    return [await topic.decoded(each) for each in records]
+
+
+def _check_no_broker(topic: BaseTopic[E]) -> None:
+    if topic.at and topic.binding().uses_brokers:
+        raise InvalidArgument(
+            f"with brokers=True, {topic!r} is the real topic", hint="use the broker's client"
+        )
