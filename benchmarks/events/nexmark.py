@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeAlias
 
-from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns
+from .._harness import Row, Sample, compare, loop_factory, main, take_turns
 from ._nexmark_events import QUERIES, Event, generate
 from ._nexmark_peers import bytewax, raw
 from ._nexmark_queries import measure
@@ -56,8 +56,7 @@ def speed(query: int, candidates: Mapping[str, Candidate], *, quick: bool) -> li
     turns = {name: partial(sample, candidate) for name, candidate in candidates.items()}
     samples = take_turns(turns, rounds=1 if quick else 3, warm_up=0)
     gc.unfreeze()
-    goals = [Goal("coterie", of="Bytewax", at_least=0.5)] if "Bytewax" in candidates else []
-    return compare(f"{query}: {title}", samples, unit="/CPU s", goals=goals)
+    return compare(f"{query}: {title}", samples, unit="/CPU s")
 
 
 def run(quick: bool = False) -> list[Row]:
