@@ -360,6 +360,11 @@ class BaseTopic(TopicDefinition[E], Destination):
         return self._subscribing("event batch", group=group, most=most, within_s=within_s, **options)
 
     def _subscribing(self, gives: HandlerArgument, **options: Any) -> SubscribeDecorator[Any]:
+        if "native" in options:
+            raise InvalidConfiguration(
+                "the option native= no longer exists",
+                hint="remove it: every subscription to a Kafka topic is now Kafka's own consumer group",
+            )
 
         def subscribe(handler: Callable[..., Awaitable[None]]) -> Subscription[E]:
             subscription: Subscription[E] = Subscription(self, handler=handler, gives=gives, **options)

@@ -68,6 +68,8 @@ def translated(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOW
         return InvalidConfiguration(
             text, hint="set partition.assignment.strategy as the group's other members do"
         )
+    if code == KafkaError.INVALID_SESSION_TIMEOUT:
+        return InvalidConfiguration(text, hint="set session.timeout.ms within the brokers' limits")
     if code == KafkaError.TOPIC_ALREADY_EXISTS:
         return AlreadyExists(text)
     if code in {KafkaError.TOPIC_EXCEPTION, KafkaError.INVALID_RECORD}:

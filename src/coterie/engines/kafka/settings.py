@@ -34,6 +34,7 @@ _REASONS = {
     "enable.partition.eof": _REPORTS,
     "error_cb": _REPORTS,
     "group.id": "pass group= to subscribe instead",
+    "group.instance.id": "nodes with the same id would expel each other from the group",
     "isolation.level": "a handler must not receive the events of aborted transactions",
     "linger.ms": _BATCHES,
     "message.max.bytes": _BATCHES,

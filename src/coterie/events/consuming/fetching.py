@@ -203,6 +203,6 @@ class Fetcher:
             self._handler.count("lost", count)
             _log.error(
                 "%s: retention deleted up to %d events of partition %d before they were handled. The group "
-                "continues with the oldest one left. Raise retention_s, or handle events faster",
+                "continues with the oldest one left. Raise the topic's retention, or handle events faster",
                 self._handler.subscription.name, count, self._where[1],
             )  # fmt: skip

@@ -27,7 +27,7 @@ from ..publishing.publisher import Publisher
 from ..topic import BaseTopic, Subscription, Topics
 from .consumer_groups import GroupMember
 from .log import ExternalLog
-from .upgrade import check_private_groups, forget_private_groups
+from .upgrade import adopt_private_groups, check_private_groups
 
 __all__ = ["Brokers"]
 
@@ -37,6 +37,8 @@ _NODE_WAIT_S = 10.0
 """How long a starting node waits for brokers and registries. A refused login shows only after about 6 s."""
 _CLIENT_WAIT_S = 2.0
 """How long any other process waits. It may never use the topics."""
+_LAST_COMMIT_S = 5.0
+"""How long a broker that is down may delay a node's shutdown with the last commit."""
 _REFRESH_S = 30.0
 """How often a broker is asked for a topic's partitions and the client's rights."""
 
@@ -178,7 +180,7 @@ class Brokers:
         self._prepared.discard(member)
         if not is_starting and not member.has_joined:
             await self._prepare(member)
-        await forget_private_groups(self._runtime, member)
+        await adopt_private_groups(self._runtime, member)
         try:
             await member.run(groups)
         except (InvalidConfiguration, PermissionDenied) as error:
@@ -189,7 +191,9 @@ class Brokers:
 
     async def leave(self) -> None:
         """Commit the last offsets and leave the groups, once the consumers have stopped."""
-        await asyncio.gather(*(each.commit_before_handover() for each in self._by_group.values()))
+        await asyncio.gather(
+            *(each.commit_before_handover(_LAST_COMMIT_S) for each in self._by_group.values())
+        )
         await self._background.stop()
 
     async def close(self) -> None:

@@ -152,10 +152,11 @@ class GroupMember:
             for partition, sent in offsets.items():
                 assignments[partition].committed = sent.offset
 
-    async def commit_before_handover(self) -> None:
+    async def commit_before_handover(self, timeout_s: float | None = None) -> None:
         """Like `commit`, but only log a failure. Coterie's nodes continue at the cursor anyway."""
         try:
-            await self.commit()
-        except CoterieError as error:
+            async with asyncio.timeout(timeout_s):
+                await self.commit()
+        except (CoterieError, TimeoutError) as error:
             text = "committing the offsets of the group %r failed, so other clients may repeat events: %s"
-            _log.warning(text, self.name, error)
+            _log.warning(text, self.name, str(error) or "the broker did not respond")

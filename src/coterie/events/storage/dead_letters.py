@@ -121,7 +121,10 @@ class DeadLetters:
             return
         unit = self._unit(letter)
         if unit not in app.declared(Subscription):
-            raise NotFound(f"the app no longer has the group {letter.group!r}", hint=drop)
+            raise NotFound(
+                f"the app no longer has the group {letter.group!r}",
+                hint=f"replay it with code that has that group, or {drop}",
+            )
         unlisted = await when_ready(self._topic.unlisted_type, record)
         if unlisted:
             raise NotFound(f"the format of {self._topic!r} does not list the type {unlisted!r}", hint=drop)

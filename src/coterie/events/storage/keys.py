@@ -13,6 +13,7 @@ resolved/<topic>/<partition>/...        dead letters that were replayed or dropp
 replay/<group>/<topic>/<partition>/...  replayed dead letters of an external topic, until they are handled
 replayed/<group>/<topic>/<partition>    rewritten with each such replay, to wake the consumer
 broker/<topic>                          the last known number of partitions of an external topic
+adopted/<group>/<topic>                 marks a private group of 0.3 that has become the broker's group
 writer/<topic>                          the secret that signs the headers of this app in an external topic
 """
 
@@ -61,6 +62,10 @@ class TopicKeys(GroupKeys):
     def replay_signal(self, unit: str, partition: int) -> str:
         """Return the key whose change tells a consumer that its partition has new replays."""
         return f"{self.replay_signals}{unit}/{partition:04}"
+
+    def adopted(self, unit: str) -> str:
+        """Return the key that says that this app has created the broker's group for a private one of 0.3."""
+        return f"{self.all}adopted/{unit}"
 
     def broker(self, topic: str) -> str:
         """Return the key that holds the last known number of partitions of an external topic."""

@@ -179,6 +179,19 @@ async def test_the_cursor_of_0_3_wins(cluster: lab.Cluster, tmp_path: Path, nati
     assert await billing.run_until(5) == [5]
 
 
+async def test_a_node_of_0_3_does_not_make_an_adopted_group_a_strangers(
+    cluster: lab.Cluster, tmp_path: Path
+) -> None:
+    owner = await with_numbers(cluster, 5)
+    billing = Billing(owner, tmp_path)
+    await billing.write_cursor_of_0_3(3, native=False)
+    assert await billing.run_until(4) == [3, 4]
+    await owner.send(5)
+    await owner.send(6)
+    await billing.write_cursor_of_0_3(6, native=False)  # As during a rolling upgrade, or after a rollback.
+    assert await billing.run_until(6) == [6]
+
+
 async def test_a_private_group_of_0_3_joins_no_stranger(cluster: lab.Cluster, tmp_path: Path) -> None:
     owner = await with_numbers(cluster, 5)
     billing = Billing(owner, tmp_path)

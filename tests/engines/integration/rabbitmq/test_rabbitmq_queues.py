@@ -231,7 +231,7 @@ async def test_unreadable_properties_stop_the_inbox(
             aiormq.spec.Basic.Properties, "marshal", lambda self: marshal(self).replace(b"??", b"\xff\xff")
         )
         await owner.send(b"{}", message_id="??")
-    async with Cluster(ledger(owner.url)[0], nodes=1):
+    async with Cluster(ledger(owner.url)[0], nodes=1, brokers=True):
         while "must be UTF-8" not in caplog.text:
             await asyncio.sleep(0.02)
 
