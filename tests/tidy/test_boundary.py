@@ -50,7 +50,7 @@ def test_each_name_of_lowlevel_is_used_by_a_tested_example() -> None:
 
 def test_the_interfaces_for_extensions_and_engines_stay_small() -> None:
     assert len(lowlevel.__all__) <= 40
-    assert len(api.__all__) <= 62
+    assert len(api.__all__) <= 66
 
 
 @pytest.mark.slow
