@@ -94,12 +94,12 @@ class KafkaGroup:
                 [found] = await self._send(
                     lambda consumer: consumer.committed(asked, _REQUEST_S), self._member
                 )
-                break
             except Unavailable:  # The coordinator may be moving, or loading its offsets.
                 if time() > until:
                     raise
-            await asyncio.sleep(_RETRY_S)
-        return CommittedOffset(found.offset, found.metadata or "") if found.offset >= 0 else None
+                await asyncio.sleep(_RETRY_S)
+            else:
+                return CommittedOffset(found.offset, found.metadata or "") if found.offset >= 0 else None
 
     async def commit(self, offsets: Mapping[PartitionId, CommittedOffset]) -> None:
         if self._member is None:
