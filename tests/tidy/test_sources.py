@@ -59,6 +59,7 @@ LATE_IMPORTS = {
     "_core/sql/declarations.py": {"tables"},
     "types.py": {"_ops.mount"},
     "celery/node_process.py": {"node"},
+    "testing/cluster.py": {"coterie.events"},
     "testing/races/__init__.py": {"functions"},
     "django/apps.py": {"upgrading"},
     "_ops/cli/migrate.py": {"migrations.runner"},

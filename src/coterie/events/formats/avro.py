@@ -16,6 +16,7 @@ from coterie._core.codec.values import Codec, encode_hook
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import Headers
+from .event_types import TypeNames
 from .registry import prefix_of, split_prefix, versions_path
 from .schemas import SchemaFormat, check_kind, converted, import_extra
 
@@ -57,7 +58,7 @@ class Avro(SchemaFormat):
     def __init__(
         self,
         registry: str,
-        type: str | Mapping[str, type] = "",  # noqa: A002
+        type: TypeNames = "",  # noqa: A002
         *,
         subject: str = "",
         schema: str | Mapping[str, object] = "",

@@ -19,7 +19,7 @@ from coterie._core.ports.engine import EngineDescriptor
 from coterie._core.ports.log import Record
 from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
-from .event_types import EventTypes
+from .event_types import EventTypes, TypeNames
 
 __all__ = [
     "CloudEvents",
@@ -191,7 +191,7 @@ class CloudEvents(Json, TypedFormat):
             Or a mapping from types to the classes of the topic's union. An external topic then skips others.
     """
 
-    def __init__(self, source: str, type: str | Mapping[str, type]) -> None:  # noqa: A002
+    def __init__(self, source: str, type: TypeNames) -> None:  # noqa: A002
         if not source or not type:
             raise InvalidConfiguration(
                 "CloudEvents need a source and a type", hint='write CloudEvents("/shop", "order.placed")'

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin
+from typing import Any, TypeAlias, Union, get_args, get_origin
 
 from coterie._core.codec.values import Codec, codec_for, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
-__all__ = ["EventTypes"]
+__all__ = ["EventTypes", "TypeNames"]
+
+TypeNames: TypeAlias = str | Mapping[str, type]
 
 
 class EventTypes:
     """The types of one topic: a single name for all its events, or a name for each class of a union."""
 
-    def __init__(self, declared: str | Mapping[str, type], codec: Codec[Any]) -> None:
+    def __init__(self, declared: TypeNames, codec: Codec[Any]) -> None:
         self.is_union: bool = not isinstance(declared, str)
         self.codecs: dict[str, Codec[Any]]
         if isinstance(declared, str):

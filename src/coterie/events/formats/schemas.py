@@ -18,7 +18,7 @@ from coterie._core.codec.values import Codec, received_hook, type_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import TypedFormat, when_ready
-from .event_types import EventTypes
+from .event_types import EventTypes, TypeNames
 from .registry import Registry, versions_path
 
 __all__ = ["SchemaFormat", "check_kind", "converted", "import_extra"]
@@ -31,7 +31,7 @@ class SchemaFormat(TypedFormat):
 
     uses_registry = True
 
-    def __init__(self, registry: str, declared: str | Mapping[str, type], subject: str) -> None:
+    def __init__(self, registry: str, declared: TypeNames, subject: str) -> None:
         self._registry = Registry(registry)
         self._declared = declared
         self.subject: str = subject
