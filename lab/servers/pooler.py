@@ -19,12 +19,13 @@ __all__ = ["Pooler"]
 class Pooler:
     """PgBouncer, which gives each transaction whichever of its `size` connections is free."""
 
-    def __init__(self, server: Address, *, size: int = 3) -> None:
+    def __init__(self, server: Address, *, size: int = 3, password: str = "") -> None:
         self.address: str = ""
         self.socket_folder: str = ""
         """The folder of PgBouncer's Unix socket, which also works from other network namespaces."""
         self._server = server
         self._size = size
+        self._password = password
         self._keeper = KeeperHandle()
         self._reserved: list[socket.socket] = []
 
@@ -36,10 +37,14 @@ class Pooler:
         port = reserve_port(self._reserved)
         self.address = f"127.0.0.1:{port}"
         self.socket_folder = str(folder)
+        authentication = "auth_type = any"
+        if self._password:
+            self.set_password(self._password)
+            authentication = f"auth_type = md5\nauth_file = {folder / 'users'}\nadmin_users = postgres"
         (folder / "pgbouncer.ini").write_text(
             f"[databases]\n* = host={self._server.host} port={self._server.port} user=postgres\n"
             f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
-            f"unix_socket_dir = {folder}\nauth_type = any\npool_mode = transaction\n"
+            f"unix_socket_dir = {folder}\n{authentication}\npool_mode = transaction\n"
             f"default_pool_size = {self._size}\nmax_client_conn = 1000\n"
         )
         await self._keeper.spawn(
@@ -56,6 +61,10 @@ class Pooler:
                     writer.close()
                     return self
                 await asyncio.sleep(0.05)
+
+    def set_password(self, password: str) -> None:
+        """Change the password of the user `postgres`. PgBouncer's command `RELOAD` applies it at once."""
+        Path(self.socket_folder, "users").write_text(f'"postgres" "{password}"\n')
 
     async def __aexit__(self, *_: object) -> None:
         await self._keeper.end()

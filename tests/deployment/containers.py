@@ -78,6 +78,10 @@ class Container:
         with Path(f"/proc/{self.process.pid}/ns/net").open("rb") as network, linux.entered(network.fileno()):
             return httpx.post(url, json=body, headers=headers, timeout=None, trust_env=False)
 
+    def readiness(self) -> httpx.Response:
+        with Path(f"/proc/{self.process.pid}/ns/net").open("rb") as network, linux.entered(network.fileno()):
+            return httpx.get("http://127.0.0.1:8400/readyz", timeout=None, trust_env=False, verify=False)
+
     def listening_ports(self) -> set[int]:
         table = Path(f"/proc/{self.process.pid}/net/tcp").read_text()
         rows = [line.split() for line in table.splitlines()[1:]]
@@ -85,7 +89,7 @@ class Container:
 
 
 class Platform:
-    def __init__(self, folder: Path, pooler: Pooler, *, more_apps: str = "") -> None:
+    def __init__(self, folder: Path, pooler: Pooler, *, more_apps: str = "", **variables: str) -> None:
         self.containers: dict[str, Container] = {}
         self._folder = folder
         self._numbers = itertools.count(1)
@@ -97,6 +101,7 @@ class Platform:
             "DATABASE_PORT": pooler.address.rpartition(":")[2],
             "ORACLE": str(folder),
             "MORE_APPS": more_apps,
+            **variables,
         }
 
     async def manage(self, *arguments: str) -> str:
@@ -114,6 +119,9 @@ class Platform:
         worker = self._start("worker", "celery", "--app=store", "worker", *options, gateway=gateway)
         await worker.wait_for(lambda: f"{hostname} ready." in worker.log.read_text())
         return worker
+
+    def start_beat(self) -> Container:
+        return self._start("beat", "celery", "--app=store", "beat")
 
     def start_script(self, code: str) -> Container:
         """Run Python code in a container that has no node, as a cron job would."""

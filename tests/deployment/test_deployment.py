@@ -228,7 +228,8 @@ async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFact
     require_network_namespaces()
     folder = tmp_path_factory.mktemp("d")  # The path of a Unix socket must be short.
     async with ordinary_postgres() as database, Pooler(database.addresses[0], size=20) as pooler:
-        with closing(Platform(folder, pooler, more_apps="warehouse")) as platform:
+        # Six exports keep their threads until the end, but `--concurrency=2` would give each node only two.
+        with closing(Platform(folder, pooler, more_apps="warehouse", COTERIE_THREADS="32")) as platform:
             deployment = Deployment(folder, database, platform)
             await deployment.start()
             warehouse = Warehouse(folder, platform, deployment.column)
@@ -306,3 +307,46 @@ async def test_signals_outputs_the_console_and_remote_control_work_across_contai
             assert not list(deployment.workers[1].folder.iterdir())
             await check_remote_control(deployment)
             check_that_nothing_was_compiled(deployment)
+
+
+def rotate_password(pooler: Pooler, old: str, new: str) -> None:
+    """Change the password, and end the sessions that have used the old one."""
+    url = f"postgresql://postgres:{old}@{pooler.address}/pgbouncer"
+    with psycopg.connect(url, autocommit=True) as console:
+        pooler.set_password(new)
+        for command in ("RELOAD", "KILL coterie", "RESUME coterie"):
+            console.execute(command)
+
+
+async def test_beat_and_a_worker_survive_a_restart_and_a_rotated_password(tmp_path: Path) -> None:
+    require_network_namespaces()
+    (tmp_path / "password").write_text("first")
+
+    async def let_a_job_fall_due() -> None:
+        (tmp_path / "due").touch()
+        await until(lambda: not (tmp_path / "due").exists())
+
+    def jobs_ended() -> int:
+        return sum(event.kind == "ended" for event in deployment.events()["digest"])
+
+    async with ordinary_postgres() as database, Pooler(database.addresses[0], password="first") as pooler:
+        with closing(Platform(tmp_path, pooler, DATABASE_BACKEND="vault")) as platform:
+            await platform.manage("migrate", "--run-syncdb")
+            deployment = Deployment(tmp_path, database, platform)
+            beat = platform.start_beat()
+            await beat.wait_for((tmp_path / "beat-is-ticking").exists)
+            worker = await platform.start_worker(gateway=True)
+
+            rotate_password(pooler, "first", "second")
+            await let_a_job_fall_due()
+            await worker.wait_for(lambda: "until it can log in again" in worker.log.read_text())
+            assert worker.readiness().status_code == 503
+            (tmp_path / "password").write_text("second")
+            await until(lambda: jobs_ended() == 1 and worker.readiness().is_success)
+
+            await database.stop(0)
+            await let_a_job_fall_due()
+            await asyncio.sleep(3)  # Longer than Celery's own retries.
+            await database.restart(0)
+            await until(lambda: jobs_ended() >= 2)
+            assert len(deployment.column("SELECT id FROM coterie.runs")) == 2

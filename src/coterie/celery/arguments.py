@@ -16,7 +16,7 @@ import msgspec
 from celery import signals
 from celery.utils.saferepr import saferepr
 
-__all__ = ["describe_arguments"]
+__all__ = ["describe_arguments", "is_in_chord"]
 
 _MAX_VALUE_BYTES = 1000
 _MAX_REPR = 200
@@ -27,6 +27,8 @@ class _Call(NamedTuple):
     task_id: str
     args: Sequence[object]
     kwargs: Mapping[str, object]
+    canvas: Mapping[str, Any]
+    """The task's callbacks, the rest of its chain, and its chord."""
 
 
 _PUBLISHING: ContextVar[_Call | None] = ContextVar("coterie.celery.publishing", default=None)
@@ -34,10 +36,23 @@ _PUBLISHING: ContextVar[_Call | None] = ContextVar("coterie.celery.publishing", 
 
 def _capture(body: Any, headers: Mapping[str, Any], **_: object) -> None:
     if "id" in headers:  # Another Celery app in this process may use the old protocol.
-        _PUBLISHING.set(_Call(headers["id"], body[0], body[1]))
+        _PUBLISHING.set(_Call(headers["id"], body[0], body[1], body[2]))
 
 
 signals.before_task_publish.connect(_capture)
+
+
+def is_in_chord(headers: Mapping[str, Any]) -> bool:
+    """Return whether a failure of the task that is being published would fail a chord.
+
+    Call this before `describe_arguments`, which releases the captured call.
+    """
+    call = _PUBLISHING.get()
+    if call is None or call.task_id != headers["id"]:
+        return False
+    # Of a chain in a chord's header, only the last task names the chord.
+    later = [signature.get("options", {}) for signature in call.canvas.get("chain") or ()]
+    return any(options.get("chord") for options in (call.canvas, *later))
 
 
 def describe_arguments(celery: Any, headers: Mapping[str, Any]) -> dict[str, object]:

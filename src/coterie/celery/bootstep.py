@@ -7,17 +7,20 @@ import os
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from celery import bootsteps
+from celery import bootsteps, signals
+from celery.concurrency import solo
 from celery.exceptions import WorkerShutdown
 from celery.platforms import EX_FAILURE, EX_OK
+from celery.utils.text import str_to_list
 from celery.worker import state
 from kombu.utils import json
 
 from coterie.errors import CoterieError
 
 from .broker import BROKERS
-from .link import Command, Deliver, Demand, Reply, Revoke, Stop, Withdraw
+from .link import Command, Deliver, Demand, Heartbeat, Reply, Revoke, Stop, Withdraw
 from .messages import queue_name
+from .node_config import WorkerOptions
 from .node_process import NodeProcess
 from .options import check_worker, is_coterie_url
 from .requests import OpenRequests
@@ -27,9 +30,17 @@ __all__ = ["Callback", "CoterieNode"]
 
 _log = logging.getLogger("coterie.celery")
 
-_DEMAND_INTERVAL_S = 1.0
+_HEARTBEAT_S = 1.0
 
 Callback = Callable[[dict[str, Any]], object]
+
+_command_line: dict[str, Any] = {}
+"""The options of `celery worker`. The worker itself does not remember whether it was given `-Q` or `-X`."""
+signals.celeryd_init.connect(lambda options, **_: _command_line.update(options), weak=False)
+
+
+def _queues_in_option(name: str) -> list[str]:
+    return [queue_name(queue) for queue in str_to_list(_command_line.get(name)) or ()]
 
 
 class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -54,17 +65,18 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def create(self, consumer: Any) -> None:
         broker = next(each for each in reversed(BROKERS.values()) if each.celery.conf is consumer.app.conf)
+        self._consumer = consumer
         try:
             check_worker(consumer.controller)
             broker.check_engine()
-            self._node = NodeProcess(broker, consumer.hostname)
+            broker.app.presence.discover()  # The worker must know every task that its node claims.
+            self._node = NodeProcess(broker, self._options())
         except CoterieError as error:
             raise SystemExit(f"Coterie cannot be the broker of this worker: {error}") from None
-        self._consumer = consumer
         self._reporter = Reporter(broker, self._node.reports)
         self._requests = OpenRequests(self._reporter, self._pool_size())
         self._queues: set[str] = set()
-        self._demand = Demand(0, [])
+        self._demand = Demand(0, [], 0)
         self._on_task: Callback | None = None
         self.on_command: Callback | None = None
         self._has_stopped = False
@@ -72,11 +84,20 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
         Reporter.current = self._reporter
         self._by_pid[os.getpid()] = self
 
+    def _options(self) -> WorkerOptions:
+        return WorkerOptions(
+            hostname=self._consumer.hostname,
+            concurrency=max(1, self._pool_size()),
+            queues=_queues_in_option("queues"),
+            excluded_queues=_queues_in_option("exclude_queues"),
+            is_solo=isinstance(self._consumer.pool, solo.TaskPool),
+        )
+
     def start(self, consumer: Any) -> None:
         if self._has_stopped:  # After an error, Celery has dropped the tasks that it was holding.
             raise WorkerShutdown(EX_FAILURE)
         consumer.connection.transport.receive = self._receive
-        consumer.timer.call_repeatedly(_DEMAND_INTERVAL_S, self._send_demand)
+        consumer.timer.call_repeatedly(_HEARTBEAT_S, self._send_heartbeat)
 
     def register_with_event_loop(self, _consumer: object, hub: Any) -> None:
         hub.add_reader(self._node.stream.descriptor, self._receive, 0)
@@ -116,6 +137,10 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
             return int(pool.limit)
         return int(pool.num_processes)
 
+    def _send_heartbeat(self) -> None:
+        self._node.stream.send(Heartbeat())
+        self._send_demand()
+
     def _send_demand(self) -> None:
         """Tell the node how many tasks this worker can hold, and from which queues, if that has changed.
 
@@ -123,7 +148,8 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
         """
         size = self._pool_size()
         prefetch = size * max(1, self._consumer.prefetch_multiplier)
-        demand = Demand(size + min(self._requests.held, prefetch), sorted(map(queue_name, self._queues)))
+        queues = sorted(map(queue_name, self._queues))
+        demand = Demand(size + min(self._requests.held, prefetch), queues, size)
         if demand != self._demand:
             self._demand = demand
             self._node.stream.send(demand)

@@ -7,10 +7,12 @@ import logging
 import os
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 from functools import cache, cached_property, partial
 from importlib import import_module
 from typing import Any, ParamSpec, TypeVar
 
+from celery import signals
 from kombu.utils.functional import retry_over_time
 
 from coterie import App, Queue, Workflow
@@ -26,7 +28,7 @@ from .control import Revocations
 from .messages import ORIGIN, CeleryMessage
 from .task import CeleryTask
 
-__all__ = ["BROKERS", "Broker", "find_broker"]
+__all__ = ["BROKERS", "IS_BEAT", "Broker", "find_broker"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -35,7 +37,13 @@ _log = logging.getLogger("coterie.celery")
 
 _PATIENCE_S = 60.0
 """How long a running task retries sending a message during an outage, before kombu's own retries."""
+_BEAT_PATIENCE_S = 4 * 3600.0
+"""The same for beat, which never sends a job again after an error. Later jobs wait, and are sent late."""
 _PAUSE_S = 1
+
+IS_BEAT: ContextVar[bool] = ContextVar("coterie.celery.is_beat", default=False)
+"""Whether this thread is the scheduler of `celery beat`."""
+signals.beat_init.connect(lambda **_: IS_BEAT.set(True), weak=False)
 
 BROKERS: dict[str, Broker] = {}
 """The `CeleryWorker` declarations in this process, by app name, with the most recent last."""
@@ -128,13 +136,13 @@ class Broker:
                 f"a transaction cannot send {message.task}: a rollback would not take that back",
                 hint="link it to the task, or put both into a chain",
             )
-        if origin is not None:
+        if origin is not None or IS_BEAT.get():
             self.send_patiently(message, is_repeated=is_repeated)
         else:
             self._blocking(partial(self.send, message, is_repeated=is_repeated))
 
     def send_patiently(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
-        """Send a message from a running task, retrying during an outage so that a chain does not break."""
+        """Send a message, and retry during an outage, so that no chain breaks and beat skips no job."""
 
         def attempt() -> None:
             self._blocking(partial(self.send, message, is_repeated=is_repeated))
@@ -146,7 +154,8 @@ class Broker:
             is_repeated = True
             return _PAUSE_S
 
-        retry_over_time(attempt, Unavailable, errback=on_error, timeout=_PATIENCE_S)
+        patience_s = _BEAT_PATIENCE_S if IS_BEAT.get() else _PATIENCE_S
+        retry_over_time(attempt, Unavailable, errback=on_error, timeout=patience_s)
 
     def call(self, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run an async function with this process's connection to the engine, and wait for its result."""

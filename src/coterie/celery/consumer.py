@@ -59,6 +59,8 @@ class Consumer:
         ticket = Ticket(next(self._tags), message.key, run.path, receipts)
         if message.eta is not None and message.eta.timestamp() > run.progress.claimed:
             message = message.without_eta()  # An operator has cut its backoff short.
+        if run.progress.retries:
+            message = message.without_header("expires")  # An operator wants it to run, however late.
         is_redelivered = run.ownership.claims > run.progress.generation + 1
         return Deliver(ticket, message.queue, message.content, is_redelivered=is_redelivered)
 

@@ -30,6 +30,7 @@ __all__ = [
     "Descriptors",
     "Event",
     "Finished",
+    "Heartbeat",
     "Reply",
     "Report",
     "Revoke",
@@ -122,6 +123,11 @@ class Demand(_Message, frozen=True):
 
     slots: int
     queues: list[str]
+    pool_size: int
+
+
+class Heartbeat(_Message, frozen=True):
+    """The worker's main process is responsive."""
 
 
 class Stop(_Message, frozen=True):
@@ -148,7 +154,7 @@ class Event(_Message, frozen=True):
 
 
 ToWorker: TypeAlias = Started | Deliver | Revoke | Withdraw | Command | Stop
-ToNode: TypeAlias = Reply | Demand | Stop
+ToNode: TypeAlias = Reply | Demand | Heartbeat | Stop
 Report: TypeAlias = Began | Finished | Event
 
 _decode = msgspec.msgpack.Decoder(ToWorker).decode

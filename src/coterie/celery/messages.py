@@ -19,6 +19,7 @@ from kombu.utils import json
 from msgspec.structs import replace
 
 from coterie._core.codec import text_digest
+from coterie._core.ranges import DAY_S
 from coterie._core.runs.columns import OPAQUE
 from coterie._core.sql.steps import Once
 from coterie._core.storage.names import quoted
@@ -28,6 +29,7 @@ __all__ = [
     "ORIGIN",
     "CeleryMessage",
     "Origin",
+    "default_keep_s",
     "digest",
     "message_of",
     "queue_name",
@@ -35,6 +37,8 @@ __all__ = [
 ]
 
 _NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_-]")
+_RANDOM_SUFFIX = re.compile(r"-[0-9a-f]{12}$")
+"""The end of a key that `message_of` has generated at random."""
 
 
 class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -55,6 +59,7 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     eta: datetime | None = None
     arguments: dict[str, Any] = {}
     """A summary of the task's arguments by name, only for display and search."""
+    is_in_chord: bool = False
 
     @property
     def run_id(self) -> str:
@@ -67,9 +72,13 @@ class CeleryMessage(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def without_eta(self) -> CeleryMessage:
         """Return a copy that Celery's worker executes as soon as it gets it."""
+        return replace(self.without_header("eta"), eta=None)
+
+    def without_header(self, name: str) -> CeleryMessage:
+        """Return a copy in which one of Celery's headers is unset."""
         published = json.loads(self.content)
-        published["headers"]["eta"] = None
-        return replace(self, content=json.dumps(published), eta=None)
+        published["headers"][name] = None
+        return replace(self, content=json.dumps(published))
 
     @property
     def has_new_run_id(self) -> bool:
@@ -123,7 +132,7 @@ ORIGIN: ContextVar[Origin | None] = ContextVar("coterie.celery.origin", default=
 
 
 def message_of(
-    published: dict[str, Any], queue: str, priority: int, arguments: dict[str, object]
+    published: dict[str, Any], queue: str, priority: int, arguments: dict[str, object], *, is_in_chord: bool
 ) -> CeleryMessage:
     """Build a `CeleryMessage` from a message that kombu has published to a queue."""
     headers = published["headers"]
@@ -142,7 +151,15 @@ def message_of(
         priority=priority,
         eta=datetime.fromisoformat(headers["eta"]).astimezone() if headers.get("eta") else None,
         arguments=arguments,
+        is_in_chord=is_in_chord,
     )
+
+
+def default_keep_s(path: str) -> float | None:
+    """Return how long a successful run is retained, or None if its id must keep deduplicating a resend."""
+    if _RANDOM_SUFFIX.search(path):
+        return DAY_S
+    return None
 
 
 def run_name(task: str) -> str:

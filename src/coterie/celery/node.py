@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import logging
 import os
 import signal
@@ -14,13 +13,15 @@ from typing import NoReturn
 
 import msgspec
 
-from coterie import Node, NodeConfig
+from coterie import Node
+from coterie._core.cluster.members import ExternalWorker
+from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.concurrency.background import Background, cancel_and_wait, wait_at_most
 from coterie._core.concurrency.forks import keep_from_children, keep_signals_from_children
 from coterie._core.concurrency.loops import run_async
 from coterie._core.concurrency.native import is_under_gevent
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.node.settings import resolve
+from coterie._core.ports.engine import HasConnectionPool
 from coterie._core.processes.jobs import NUMBER, framed
 from coterie._core.ranges import DAY_S
 from coterie._core.runs.client import Runs
@@ -55,6 +56,8 @@ from .link import (
     ToWorker,
     Withdraw,
 )
+from .messages import default_keep_s
+from .node_config import WorkerOptions, node_settings, queues_left_out
 from .receipts import read_receipt, store_as_owner
 
 __all__ = ["serve"]
@@ -85,15 +88,19 @@ class _Delivered:
 class _Worker:
     """The node's connection to its Celery worker. Sends tasks and commands, and receives their results."""
 
-    def __init__(self, hostname: str, writer: asyncio.StreamWriter, reports: int) -> None:
+    def __init__(self, options: WorkerOptions, writer: asyncio.StreamWriter, reports: int) -> None:
         self.is_stopping = asyncio.Event()
         self.has_exited = asyncio.Event()
-        self._hostname = hostname
+        self.options = options
         self._writer = writer
         self._reports = socket.socket(fileno=reports)
         self._reports.setblocking(False)
         self._buffer = memoryview(bytearray(MAX_REPORT_BYTES))
-        self._pool = ExternalPool()
+        self.pool = ExternalPool()
+        self.pool.silent_s = self._silent_s
+        self._time = asyncio.get_running_loop().time
+        self._heard_at = self._time()
+        self._announced: ExternalWorker | None = None
         self._delivered: dict[int, _Delivered] = {}
         self._replies: dict[str, asyncio.Future[str]] = {}
         asyncio.get_running_loop().add_reader(reports, self._read_reports)
@@ -101,9 +108,28 @@ class _Worker:
     def attach(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self.background = Background(runtime.ports.entropy.random)
-        runtime.bindings[ExternalPool] = self._pool
+        runtime.bindings[ExternalPool] = self.pool
         runtime.bindings[Consumer].executor = self
         COMMAND.answer(runtime, self._pass_command)
+        for engine in runtime.ports.engines:
+            if isinstance(engine, HasConnectionPool):
+                engine.limit_connections(max(self.options.concurrency, runtime.config.threads))
+
+    def _silent_s(self) -> float:
+        if self.options.is_solo and self._delivered:
+            return 0.0
+        return self._time() - self._heard_at
+
+    def _on_demand(self, demand: Demand) -> None:
+        self.pool.update(demand.slots, demand.queues)
+        worker = ExternalWorker(self.options.hostname, tuple(demand.queues), demand.pool_size)
+        if worker != self._announced and not self.is_stopping.is_set():
+            self._announced = worker
+            self.background.run("announcing the Celery worker", self._announce)
+
+    async def _announce(self) -> None:
+        with suppress(CoterieError):  # The next renewal of the lease writes the record again.
+            await self._runtime.block(MembershipBlock).membership.update(worker=self._announced)
 
     def send(self, message: ToWorker) -> None:
         if not self.has_exited.is_set():
@@ -114,15 +140,16 @@ class _Worker:
         with suppress(EOFError, ConnectionError):
             while True:
                 (size,) = NUMBER.unpack(await reader.readexactly(NUMBER.size))
+                self._heard_at = self._time()
                 match _decode_message(await reader.readexactly(size)):
-                    case Demand(slots, queues):
-                        self._pool.update(slots, queues)
+                    case Demand() as demand:
+                        self._on_demand(demand)
                     case Reply(id_, content) if id_ in self._replies and not self._replies[id_].done():
                         self._replies[id_].set_result(content)
                     case Stop():
                         self.is_stopping.set()
         self._read_reports()
-        self._pool.update(0, ())
+        self.pool.update(0, ())
         self.is_stopping.set()
         self.has_exited.set()
         for delivered in self._delivered.values():
@@ -204,7 +231,7 @@ class _Worker:
     # Remote control.
 
     async def _pass_command(self, command: AddressedCommand) -> bytes | None:
-        if not command.is_for(self._hostname) or self.is_stopping.is_set():
+        if not command.is_for(self.options.hostname) or self.is_stopping.is_set():
             return None
         payloads = self._runtime.app.payload_hook
         with suppress(TimeoutError, ConnectionError):
@@ -228,18 +255,18 @@ def _is_being_cancelled(run: RunRecord) -> bool:
     return run.outcome.cause is not None and not run.has_ended
 
 
-def serve(broker: Broker, hostname: str, descriptors: Descriptors) -> None:
+def serve(broker: Broker, options: WorkerOptions, descriptors: Descriptors) -> None:
     """Run a node until the worker at the other end of the link has exited."""
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)
         keep_from_children(descriptor)
     broker.app.presence.load()
-    run_async(_serve(broker, hostname, descriptors))
+    run_async(_serve(broker, options, descriptors))
 
 
-async def _serve(broker: Broker, hostname: str, descriptors: Descriptors) -> None:
+async def _serve(broker: Broker, options: WorkerOptions, descriptors: Descriptors) -> None:
     reader, writer = await asyncio.open_unix_connection(sock=socket.socket(fileno=descriptors.stream))
-    worker = _Worker(hostname, writer, descriptors.reports)
+    worker = _Worker(options, writer, descriptors.reports)
     reading = asyncio.create_task(worker.read_messages(reader))
     # A process manager may signal all processes of the service at once.
     keep_signals_from_children((signal.SIGTERM, signal.SIGINT, signal.SIGQUIT))
@@ -270,8 +297,13 @@ async def _start(broker: Broker, worker: _Worker) -> Node:
             hint="leave that to `celery worker --pool gevent` and `gunicorn --worker-class gevent`",
         )
     broker.attach_worker = worker.attach
-    config = _config_of(broker)
+    config, has_explicit_retention = node_settings(broker.app, worker.options)
+    if not has_explicit_retention:
+        worker.pool.keep_s = default_keep_s
     configure(config.log_level, config.log_format, config.name, own_process=True)
+    left_out = queues_left_out(broker.app, config, worker.options)
+    if left_out:
+        _log.warning("this worker leaves the following queues to other workers: %s", ", ".join(left_out))
     attempts = 0
     while True:
         node = Node(broker.app, config)
@@ -285,13 +317,6 @@ async def _start(broker: Broker, worker: _Worker) -> Node:
             await wait_at_most(worker.is_stopping, _START_PAUSE_S)
         else:
             return node
-
-
-def _config_of(broker: Broker) -> NodeConfig:
-    config, settings = resolve({}, os.environ, extensions=broker.app.extensions)
-    if any(each.option.name == "http" and each.source == "default" for each in settings):
-        return dataclasses.replace(config, http="off")  # Several workers on one machine would clash.
-    return config
 
 
 async def _drain_with(worker: _Worker, node: Node) -> None:

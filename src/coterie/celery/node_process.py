@@ -26,8 +26,9 @@ from coterie.errors import InvalidConfiguration
 
 from .broker import Broker, find_broker
 from .link import Descriptors, Started, Stream, open_link
+from .node_config import WorkerOptions
 
-__all__ = ["NodeProcess", "main"]
+__all__ = ["NodeProcess", "main", "modules_holding"]
 
 _EXIT_S = 30.0
 """How long the node may take to exit, beyond its `drain_s`."""
@@ -38,7 +39,7 @@ class _Program(msgspec.Struct):
     """The startup arguments of a node that runs in a new Python interpreter instead of a fork."""
 
     app: str
-    hostname: str
+    options: WorkerOptions
     descriptors: Descriptors
     declaring_modules: list[str]
     task_modules: list[str]
@@ -47,16 +48,16 @@ class _Program(msgspec.Struct):
 class NodeProcess:
     """Creating this object starts the node, and raises `InvalidConfiguration` if the node fails to start."""
 
-    def __init__(self, broker: Broker, hostname: str) -> None:
+    def __init__(self, broker: Broker, options: WorkerOptions) -> None:
         ours, theirs = open_link()
         self.stream: Stream = Stream(ours.stream)
         self.reports: int = ours.reports
         keep_from_children(ours.stream)  # Otherwise the node would not notice the worker's death.
         self._wait: Callable[[], int]
         if is_under_gevent():
-            self._spawn(broker, hostname, theirs)
+            self._spawn(broker, options, theirs)
         else:
-            self._fork(broker, hostname, theirs)
+            self._fork(broker, options, theirs)
         theirs.close()
         started = None
         with suppress(EOFError):
@@ -68,7 +69,7 @@ class NodeProcess:
             raise InvalidConfiguration(started.error)
         self._drain_s = started.drain_s
 
-    def _fork(self, broker: Broker, hostname: str, descriptors: Descriptors) -> None:
+    def _fork(self, broker: Broker, options: WorkerOptions, descriptors: Descriptors) -> None:
         broker.close_connections()
         _flush_output()
         self._pid = os.fork()
@@ -76,11 +77,11 @@ class NodeProcess:
             self._wait = lambda: os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
             return
         os.setsid()  # Ctrl-C reaches only the worker, which stops the node when its tasks have ended.
-        _serve(broker, hostname, descriptors)
+        _serve(broker, options, descriptors)
 
-    def _spawn(self, broker: Broker, hostname: str, descriptors: Descriptors) -> None:
-        modules = _modules_holding(broker.celery, broker)
-        program = _Program(broker.app.name, hostname, descriptors, modules, list(broker.celery.conf.include))
+    def _spawn(self, broker: Broker, options: WorkerOptions, descriptors: Descriptors) -> None:
+        modules = modules_holding(broker.celery, broker)
+        program = _Program(broker.app.name, options, descriptors, modules, list(broker.celery.conf.include))
         path = [os.getcwd(), *map(str, sys.path)]  # noqa: PTH109
         command = [sys.executable, "-c", _MAIN, msgspec.json.encode(program).decode(), json.dumps(path)]
         process = subprocess.Popen(command, pass_fds=descriptors, start_new_session=True)  # noqa: S603
@@ -97,7 +98,7 @@ class NodeProcess:
         return self._wait() == 0
 
 
-def _modules_holding(*objects: object) -> list[str]:
+def modules_holding(*objects: object) -> list[str]:
     """Return the modules that presumably define `objects`: for each, the first to have it as a global."""
     wanted = set(map(id, objects))
     names = []
@@ -117,15 +118,15 @@ def main() -> NoReturn:
         import_module(name)
     broker = find_broker(program.app)
     broker.celery.conf.include = program.task_modules
-    _serve(broker, program.hostname, program.descriptors)
+    _serve(broker, program.options, program.descriptors)
 
 
-def _serve(broker: Broker, hostname: str, descriptors: Descriptors) -> NoReturn:
+def _serve(broker: Broker, options: WorkerOptions, descriptors: Descriptors) -> NoReturn:
     status = 1
     try:
         from .node import serve
 
-        serve(broker, hostname, descriptors)
+        serve(broker, options, descriptors)
         status = 0
     except BaseException:  # noqa: BLE001 - a forked child must never return into Celery's code
         traceback.print_exc()

@@ -57,6 +57,11 @@ class CeleryTask(Task[[CeleryMessage], str]):
         message: CeleryMessage = given["message"]
         return message.as_arguments()
 
+    def retry_risk(self, arguments: bytes) -> str:
+        if self.arguments.decode(arguments).message.is_in_chord:
+            return "has failed its chord, whose body would not run after a retry"
+        return ""
+
     async def notify_cancelled(self, run: RunRecord, arguments: bytes) -> None:
         await current().bindings[Consumer].report_cancelled(run, self.arguments.decode(arguments).message)
 

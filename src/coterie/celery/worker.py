@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import sys
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
@@ -28,6 +29,7 @@ from .events import EventBus
 from .execution import execute
 from .link import Began, Deliver, TaskOutcome, Ticket
 from .messages import queue_name
+from .node_process import modules_holding
 from .options import check_options, engine_in
 
 __all__ = ["CeleryWorker"]
@@ -55,6 +57,7 @@ class CeleryWorker(Broker):
         super().__init__(app, celery)
         app.declare("Celery worker", self, CeleryWorker)
         app.presence.loaders.append(self.load)
+        app.presence.worker_command = self._command
         celery.steps["consumer"].add(CoterieNode)
         self._is_loaded = False
         self._declare(BUILT_IN_TASK)  # This tells a node or a connection that the app has tasks at all.
@@ -70,6 +73,14 @@ class CeleryWorker(Broker):
             self.app.queue(name)
         vars(self).pop("queues", None)
         self._is_loaded = True
+
+    def _command(self) -> str:
+        """Name the attribute too, because `celery -A` would otherwise pick a Coterie app called `app`."""
+        for module in modules_holding(self.celery):
+            for name, value in vars(sys.modules[module]).copy().items():
+                if value is self.celery:
+                    return f"celery -A {module}:{name} worker"
+        return "celery worker"
 
     def _named_queues(self) -> Iterator[str]:
         """Yield the queues that Celery's configuration names."""

@@ -19,6 +19,7 @@ from django.urls import URLPattern, path
 from coterie.errors import CoterieError, NotFound
 
 from .models import Run, Schedule
+from .project import app
 
 __all__ = ["RunAdmin", "ScheduleAdmin"]
 
@@ -46,6 +47,7 @@ class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             raise PermissionDenied
         status = 200
         try:
+            app.presence.discover()
             content = self.content(request)
         except NotFound as error:
             raise Http404(error.message) from error

@@ -8,11 +8,13 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.conf import settings
 from django.db.models.signals import pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
+from coterie import Workflow
+from coterie._core.runs.ready_queues import EXTERNAL
 from coterie.errors import InvalidConfiguration, NotRunning
 
 from .project import SIMULATED, app, app_name, db
@@ -24,7 +26,7 @@ __all__ = ["CoterieConfig"]
 
 
 class CoterieConfig(AppConfig):
-    """Imports the `tasks.py` of each installed app."""
+    """Connects Coterie to the project. Like Celery, it imports each `tasks.py` only where that is needed."""
 
     name = "coterie.django"
     label = "coterie"
@@ -33,15 +35,44 @@ class CoterieConfig(AppConfig):
     def __init__(self, *args: Any, **options: Any) -> None:
         _hand_over_to_simulator(sys.argv[1:])
         super().__init__(*args, **options)
+        self._has_discovered = False
         self._needs_worker = _uses_celery()
         if self._needs_worker:  # Register the transport now, because other apps may send while they load.
             import_module("coterie.celery")
 
-    def declare_celery_worker(self) -> None:
-        """Declare the `CeleryWorker`, if the project needs one. Idempotent."""
-        if self._needs_worker:
-            import_module(f"{self.name}.celery").declare_worker(getattr(settings, "COTERIE_CELERY", ""))
+    def declare_celery_worker(self, *, may_wait: bool = False) -> None:
+        """Declare the `CeleryWorker`, if the project needs one. Idempotent.
+
+        With `may_wait`, do nothing if the project has yet to import its Celery app.
+        """
+        if not self._needs_worker:
+            return
+        integration = import_module(f"{self.name}.celery")
+        celery = integration.find_celery_app(getattr(settings, "COTERIE_CELERY", ""))
+        if celery is not None:
+            integration.declare_worker(celery)
             self._needs_worker = False
+        elif not may_wait:
+            raise InvalidConfiguration(
+                "the project has not imported a Celery app whose broker is coterie://",
+                hint='name it as for `celery -A`, in the setting COTERIE_CELERY = "mysite"',
+            )
+
+    def _before_connect(self) -> None:
+        if not _has_only_celery_tasks():  # `revoke()` and `celery inspect` import no tasks.
+            self._discover()
+
+    def _discover(self) -> None:
+        """Import the `tasks.py` of each installed app."""
+        if self._has_discovered or not apps.ready:
+            return
+        # A Celery worker runs Django's checks first, and they import the views. Import cycles depend on that.
+        urls = getattr(settings, "ROOT_URLCONF", None)
+        if "celery" in sys.modules and isinstance(urls, str) and not os.environ.get("CELERY_SKIP_CHECKS"):
+            import_module(urls)
+        autodiscover_modules("tasks")
+        self.declare_celery_worker()
+        self._has_discovered = True
 
     def ready(self) -> None:
         if app.name != app_name():
@@ -50,14 +81,20 @@ class CoterieConfig(AppConfig):
                 hint="import it later, and not in the settings",
             )
         pre_migrate.connect(_before_migrate, sender=self)
-        autodiscover_modules("tasks")
-        self.declare_celery_worker()
+        app.presence.discover = self._discover
+        app.presence.before_connect = self._before_connect
+        self.declare_celery_worker(may_wait=True)
         # Register the transport anyway. If Celery does use coterie://, the transport reports what is missing.
         if "celery" in sys.modules:
             import_module("coterie.celery")
         backend = f"{self.name}.backend"  # Import it only if used, since it needs Django 6.
         if any(each["BACKEND"].startswith(backend) for each in getattr(settings, "TASKS", {}).values()):
+            autodiscover_modules("tasks")  # They may declare the backend's queues, with limits.
             import_module(backend).declare_queues()
+
+
+def _has_only_celery_tasks() -> bool:
+    return {task.pool for task in app.declared(Workflow).values()} == {EXTERNAL}
 
 
 def _before_migrate(
@@ -72,6 +109,7 @@ def _before_migrate(
         return
     from .upgrading import migrate_engine, migrate_outbox
 
+    app.presence.before_connect()
     migrate_engine(plan, verbosity)
     migrate_outbox()
 

@@ -9,22 +9,24 @@ from contextlib import ExitStack, suppress
 from functools import cache, partial
 from typing import Any, TypeVar
 
-from celery import current_app
 from celery._state import _get_active_apps
 from celery.app.utils import find_app
 from celery.result import AsyncResult, GroupResult
 from django.db import close_old_connections, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie._core.concurrency.native import is_under_gevent
 from coterie._core.sql.connector import raising_unavailable
 from coterie.celery import CeleryWorker
+from coterie.celery.broker import IS_BEAT
 from coterie.celery.messages import CeleryMessage
+from coterie.celery.options import is_coterie_url
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 
 from .connections import close_with_thread, discard, in_test_case, in_transaction, is_testing
 from .project import app, db
 
-__all__ = ["declare_worker"]
+__all__ = ["declare_worker", "find_celery_app"]
 
 R = TypeVar("R")
 
@@ -67,8 +69,12 @@ class _DjangoWorker(CeleryWorker):
                     connection.on_commit(_uncommitted.ids.clear)
             return
         with ExitStack() as stack:
-            if connection.connection is not None:
-                # Django replaces a lost connection only between requests, and `celery beat` has none.
+            if IS_BEAT.get():
+                # Jobs may be hours apart, and a connection that the network has dropped would hang beat.
+                _disconnect(connection)
+                stack.callback(_disconnect, connection)
+            elif connection.connection is not None:
+                # Django replaces a lost connection only between requests, and a command has none.
                 with suppress(Unavailable):
                     self._commit(message, is_repeated=is_repeated)
                     return
@@ -100,28 +106,46 @@ class _DjangoWorker(CeleryWorker):
 
     def close_connections(self) -> None:
         for connection in connections.all(initialized_only=True):
-            connection.close()
-            if connection.settings_dict["OPTIONS"].get("pool"):
-                connection.close_pool()  # type: ignore[attr-defined]
+            _disconnect(connection)
 
 
-def declare_worker(target: str) -> None:
-    """Declare a worker for the Celery app at `target`, which has the same form as for `celery -A`.
+def _disconnect(connection: BaseDatabaseWrapper) -> None:
+    connection.close()
+    if connection.settings_dict["OPTIONS"].get("pool"):
+        connection.close_pool()  # type: ignore[attr-defined]
 
-    If `target` is empty, use the Celery app that Django has already imported.
+
+def find_celery_app(target: str) -> Any:
+    """Return the Celery app at `target`, which has the same form as for `celery -A`.
+
+    If `target` is empty, return the project's Celery app, or None if it has not been imported yet.
     """
-    celery = find_app(target) if target else current_app._get_current_object()  # noqa: SLF001
-    if celery.main == "default" and not target:
+    if target:
+        return find_app(target)
+    apps = [each for each in _get_active_apps() if each.main != "default"]
+    # CELERY_BROKER_URL in the environment also applies to the unconfigured apps of libraries.
+    apps = list(filter(_is_configured, apps)) or apps
+    if len(apps) > 1:  # Only then, because reading an app's settings runs its `on_after_configure` hooks.
+        apps = list(filter(_names_our_broker, apps))
+    if len(apps) > 1:
         raise InvalidConfiguration(
-            "the project's Celery app is not imported when Django starts",
-            hint='name it as for `celery -A`, in the setting COTERIE_CELERY = "mysite"',
-        )
-    names = [str(each.main) for each in _get_active_apps() if each.main != "default"]
-    if len(names) > 1 and not target:
-        raise InvalidConfiguration(
-            f"the project has several Celery apps: {', '.join(sorted(names))}",
+            f"the project has several Celery apps: {', '.join(sorted(str(each.main) for each in apps))}",
             hint='name the one that you give to `celery -A`, in the setting COTERIE_CELERY = "mysite"',
         )
+    return next(iter(apps), None)
+
+
+def _names_our_broker(celery: Any) -> bool:
+    return is_coterie_url(celery.conf.broker_url or "")
+
+
+def _is_configured(celery: Any) -> bool:
+    # Celery has no public way to ask this without loading the settings.
+    return bool(celery._config_source or celery._preconf.get("broker_url") or celery.configured)  # noqa: SLF001
+
+
+def declare_worker(celery: Any) -> None:
+    """Make the project's Coterie app the broker of a Celery app."""
     _DjangoWorker(app, celery)
     # Celery has no hook before a wait, but it creates each result from these classes of the app.
     celery.AsyncResult = celery.subclass_with_self(_AsyncResult, "AsyncResult", reverse="AsyncResult")

@@ -13,6 +13,7 @@ from django.core.management import call_command
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from coterie._core.ports.logins import LOGIN_SOURCES, login_in
 from coterie._core.sql.connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
@@ -179,7 +180,9 @@ class DjangoConnector(Connector):
         connection = self._thread_connection()
         if connection.vendor.upper() != Dialect.POSTGRESQL.name:
             return ""
-        return database_url(connection.settings_dict)
+        url = database_url(connection.settings_dict)
+        LOGIN_SOURCES[url] = lambda: login_in(connection.get_connection_params())
+        return url
 
     def is_in_test_case(self) -> bool:
         return bool(in_test_case(self._thread_connection()))

@@ -5,12 +5,33 @@ The tables are declared as models so that Django's tests empty them.
 
 from __future__ import annotations
 
+from typing import ClassVar, Self
+
 from django.db import models
+from django.db.models.signals import post_save
+from django.dispatch import receiver
 
 __all__ = ["Engine", "Outbox", "Run", "Schedule", "Step"]
 
 
-class Step(models.Model):
+class _NotDumped(models.Manager[models.Model]):
+    """The default manager, which `dumpdata` uses. It has no rows."""
+
+    def get_queryset(self) -> models.QuerySet[models.Model]:
+        return super().get_queryset().none()
+
+
+class _Table(models.Model):
+    """A table whose rows refer to one engine. In a copy of the site they would stop or repeat work."""
+
+    dumped = _NotDumped()
+    objects: ClassVar[models.Manager[Self]] = models.Manager()
+
+    class Meta:
+        abstract = True
+
+
+class Step(_Table):
     """The record of a transaction that has committed or was abandoned."""
 
     step_key = models.CharField(max_length=150, primary_key=True)
@@ -24,7 +45,7 @@ class Step(models.Model):
         default_permissions = ()
 
 
-class Outbox(models.Model):
+class Outbox(_Table):
     """A run start, an event or a signal that is waiting to be relayed to the engine."""
 
     id = models.BigAutoField(primary_key=True)
@@ -40,7 +61,7 @@ class Outbox(models.Model):
         default_permissions = ()
 
 
-class Engine(models.Model):
+class Engine(_Table):
     """The record of the engine that drains the outbox."""
 
     source = models.CharField(max_length=150, primary_key=True)
@@ -49,6 +70,13 @@ class Engine(models.Model):
 
     class Meta:
         default_permissions = ()
+
+
+@receiver(post_save, sender=Engine)
+def _forget_loaded_engine(*, instance: Engine, raw: bool, using: str, **_: object) -> None:
+    """Drop the row that `loaddata` brings from `dumpdata --all` or from 0.3. A node records its own again."""
+    if raw:
+        Engine.objects.using(using).filter(pk=instance.pk).delete()
 
 
 class Run(Outbox):

@@ -55,6 +55,7 @@ def running_cluster(
     """
     if SharedTestConnections.turn is not None:
         raise InvalidConfiguration("this test has a cluster already")
+    app.presence.discover()
     with ExitStack() as stack:
         turns = stack.enter_context(_Turns().shared())
         orm = _OrmThread(turns)

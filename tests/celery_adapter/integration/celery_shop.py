@@ -200,3 +200,18 @@ async def double(number: int) -> int:
 @celery.task(name="start", shared=False)
 def start(number):
     return double.sync.start(number).id
+
+
+gpu = app.queue("gpu")
+
+
+@app.task
+def hold_natively(name: str) -> str:
+    return wait_for_release(name)
+
+
+@app.task
+def count_down(number: int) -> int:
+    if number:
+        return count_down.sync.start(number - 1).result()
+    return 0

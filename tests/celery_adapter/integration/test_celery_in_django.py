@@ -45,6 +45,15 @@ async def view():
 
 asyncio.run(view())
 """
+START_BESIDE_OTHER_APPS = """
+import sys, django, mysite
+from celery import Celery
+
+others = Celery("celery_test_app"), Celery("legacy", broker={broker!r})
+django.setup()
+mysite.celery_app.control.revoke("some id")
+assert "library.tasks" not in sys.modules
+"""
 
 
 class Site:
@@ -81,6 +90,16 @@ class Site:
 
 def test_the_tests_of_the_project_pass(tmp_path: Path) -> None:
     Site(tmp_path).manage("test", "library")
+
+
+def test_a_client_imports_no_tasks_and_ignores_the_apps_of_other_brokers(tmp_path: Path) -> None:
+    Site(tmp_path).python("-c", START_BESIDE_OTHER_APPS.format(broker="memory://"))
+
+
+@pytest.mark.exhaustive
+def test_two_apps_on_our_broker_are_refused(tmp_path: Path) -> None:
+    said = Site(tmp_path).python("-c", START_BESIDE_OTHER_APPS.format(broker="coterie://"), status=1)
+    assert "several Celery apps: legacy, mysite" in said
 
 
 def test_two_tasks_sent_from_async_code_both_arrive(tmp_path: Path) -> None:

@@ -5,8 +5,9 @@ A message skips the outbox only if it cannot have been sent before.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -110,6 +111,35 @@ from library.tasks import shelve
 
 shelve.apply_async(["lost"], retry_policy={"max_retries": 2, "errback": lambda *_: print("trying again")})
 """
+SEND_AFTER_AN_IDLE_TIMEOUT = """
+import time
+from django.db import connection
+from library.tasks import shelve
+
+shelve.delay("early")
+connection.cursor().execute("SET idle_session_timeout = 10")
+time.sleep(0.5)
+shelve.delay("late")
+"""
+SEND_THREE_KINDS = """
+from library.tasks import needs_a_file, shelve, shelve_once
+
+(shelve_once.si("random id") | shelve.si("sent again after a crash")).delay()
+needs_a_file.delay("missing")
+"""
+SEND_A_BURST = """
+from coterie.django import db
+from library.tasks import shelve, shelve_natively
+
+for number in range(200):
+    shelve.delay(f"celery {number}")
+    db.start(shelve_natively, f"native {number}")
+"""
+RETAINED = """
+coterie.run_rows JOIN coterie.leases ON leases.id = lease
+WHERE task = 'library.tasks.{task}' AND ttl_us / 86400e6 BETWEEN {days} AND {days} * 1.3
+"""
+SESSIONS = "pg_stat_activity WHERE datname = current_database() AND usesysid > 0 AND application_name = ''"
 
 
 class PostgresSite(Site):
@@ -119,7 +149,9 @@ class PostgresSite(Site):
         self._server = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
         with self._server.connect() as server:
             server.execute(sa.text(f"CREATE DATABASE {name}"))
-        self._database = sa.create_engine(url.set(database=name), poolclass=sa.NullPool)
+        self._database = sa.create_engine(
+            url.set(database=name, query={"application_name": "test"}), poolclass=sa.NullPool
+        )
         login = {"PGHOST": str(url.host), "PGPORT": str(url.port), "PGUSER": str(url.username)}
         super().__init__(folder, WITH_POSTGRES="1", PGDATABASE=name, **login)
 
@@ -132,6 +164,21 @@ class PostgresSite(Site):
                 yield
             finally:
                 server.execute(sa.text(f"{allow} true"))
+
+    @contextmanager
+    def limited(self, *, to: int, used: int) -> Iterator[None]:
+        with self._server.connect() as server, ExitStack() as stack:
+            server.execute(sa.text(f"ALTER DATABASE {self._database.url.database} CONNECTION LIMIT {to}"))
+            for _ in range(used):
+                stack.enter_context(self._database.connect())
+            yield
+
+    def switch_to_a_new_role(self, grants: str) -> None:
+        role = servers.fresh_name("site")
+        with self._database.begin() as connection:
+            connection.exec_driver_sql(f"CREATE ROLE {role} LOGIN")
+            connection.exec_driver_sql(grants.replace("site", role).replace("owner", "CURRENT_USER"))
+        self._environment["PGUSER"] = role
 
     def count(self, rows: str) -> int:
         with self._database.connect() as connection:
@@ -187,12 +234,12 @@ def test_greenlets_send_and_revoke_tasks(site: PostgresSite) -> None:
 
 
 @pytest.mark.exhaustive
-def test_beat_survives_the_loss_of_its_connection(site: PostgresSite) -> None:
+def test_beat_keeps_no_connection_that_could_be_lost(site: PostgresSite) -> None:
     ticks = "coterie.runs WHERE status = 'queued'"
     others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
     with site.started(*CELERY, "beat", "--logfile=beat.txt"):
         wait_until(lambda: site.count(ticks))
-        assert site.count(f"(SELECT pg_terminate_backend(pid) FROM {others}) AS killed")
+        wait_until(lambda: not site.count(others))
         before = site.count(ticks)
         wait_until(lambda: site.count(ticks) > before + 1)
     assert "ERROR" not in (site.folder / "beat.txt").read_text()
@@ -228,3 +275,77 @@ def test_a_chain_survives_an_outage_between_its_links(site: PostgresSite) -> Non
             (site.folder / "outage").touch()
             wait_until(lambda: "ForkPoolWorker" in (site.folder / "chain.txt").read_text())
     assert site.work_until_idle() == ["second link 1"]
+
+
+@pytest.mark.exhaustive
+def test_a_sender_survives_the_servers_idle_timeout(site: PostgresSite) -> None:
+    site.manage("shell", "-c", SEND_AFTER_AN_IDLE_TIMEOUT)
+    assert site.work_until_idle() == ["early 1", "late 1"]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("options", [(), ("--all",)])
+def test_a_copy_of_the_site_works_after_loading_a_dump(
+    site: PostgresSite, tmp_path: Path, options: tuple[str, ...]
+) -> None:
+    dump = tmp_path / "dump.json"
+    site.manage("dumpdata", "coterie", "auth", f"--output={dump}", *options)
+    assert ("coterie.engine" in dump.read_text()) == bool(options)
+    staging = PostgresSite(tmp_path)
+    staging.manage("migrate")
+    staging.manage("loaddata", str(dump))
+    staging.manage("shell", "-c", "from library.tasks import shelve; shelve.delay('staged')")
+    assert staging.work_until_idle() == ["staged 1"]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("runs_s", "success_days"), [("", 1), ("604800", 7)])
+def test_only_a_success_with_a_random_id_expires_after_a_day(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, runs_s: str, success_days: int
+) -> None:
+    if runs_s:
+        monkeypatch.setenv("COTERIE_RUNS_S", runs_s)
+    site = PostgresSite(tmp_path)
+    site.manage("migrate")
+    site.manage("shell", "-c", SEND_THREE_KINDS)
+    site.work_until_idle()
+    for task, days in {"shelve_once": success_days, "shelve": 7, "needs_a_file": 7}.items():
+        assert site.count(RETAINED.format(task=task, days=days)) == 1, task
+
+
+@pytest.mark.exhaustive
+def test_a_worker_with_two_slots_stays_within_twelve_connections(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CONN_MAX_AGE", "600")
+    site = PostgresSite(tmp_path)
+    site.manage("migrate")
+    site.manage("shell", "-c", SEND_A_BURST)
+    counts = []
+    with site.started(*WORKER, "--concurrency=2"):
+        while site.count(UNFINISHED):
+            counts.append(site.count(SESSIONS))
+    print(f"The worker has held up to {max(counts)} connections.")
+    assert site.count("auth_group") == 400
+    assert 4 < max(counts) <= 12
+
+
+@pytest.mark.exhaustive
+def test_the_doctor_warns_before_the_connection_limit(tmp_path: Path) -> None:
+    site = PostgresSite(tmp_path)
+    site.manage("migrate")
+    with site.limited(to=40, used=10):
+        assert "few_connections" not in site.manage("coterie", "doctor", "--json", status=1)
+    with site.limited(to=40, used=30):
+        assert "of the 40 connections of the database" in site.manage("coterie", "doctor", "--json", status=1)
+
+
+@pytest.mark.exhaustive
+def test_the_grants_in_the_guide_are_enough_for_a_separate_role(tmp_path: Path) -> None:
+    guide = Path(__file__).parents[3] / "docs" / "django.md"
+    (grants,) = re.findall(r"```sql\n(GRANT.*?)```", guide.read_text(), re.DOTALL)
+    site = PostgresSite(tmp_path)
+    site.manage("migrate")
+    site.switch_to_a_new_role(grants)
+    site.manage("shell", "-c", SEND_NEW)
+    assert site.work_until_idle() == ["generated 1", "retried 1"]

@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import patch
 
 import pytest
-from celery import Celery
+from celery import Celery, chord
 
 from coterie import App
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.state import Status
+from coterie._ops.admin.logs import errors
 from coterie._ops.admin.run_changes import retry_runs
-from coterie._ops.admin.runs import list_runs, run_errors, run_overview
+from coterie._ops.admin.runs import list_runs, run_errors, run_overview, run_values
 from coterie._ops.doctor.doctor import doctor
 from coterie.celery import CeleryWorker
 from coterie.errors import RemoteError
@@ -90,3 +93,72 @@ async def test_a_retry_shows_its_error_and_continues_the_same_run() -> None:
         await retry_runs(runtime, error="ConnectionError")
         assert await worker.task("charge").handle(waiting.id).result() == "SUCCESS"
         assert [run.attempts for run in (await list_runs(runtime)).runs] == [2]
+
+
+async def test_a_failure_is_among_the_nodes_errors_but_is_not_logged_again(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with after_a_failure() as runtime:
+        (group,) = [each for each in (await errors(runtime)).groups if each.logger == "coterie.workflows"]
+    assert group.type == "PermissionError"
+    assert group.where.endswith("in log_in")
+    assert not [each for each in caplog.records if each.name == "coterie.workflows"]
+
+
+class Outage:
+    """A Celery app whose task `call` fails until `is_over`."""
+
+    def __init__(self) -> None:
+        self.is_over = False
+        celery = Celery("runs", broker="coterie://", backend="cache+memory://", set_as_current=False)
+
+        def call(**_: object) -> None:
+            if not self.is_over:
+                raise ConnectionError
+
+        self.call = celery.task(call, name="call", shared=False)
+        self.worker = CeleryWorker(App("runs"), celery)
+
+    async def fail(self, send: Any, **options: object) -> Any:
+        await asyncio.to_thread(send, **options)
+        run, *_ = await self.worker.task("call").find()
+        handle = self.worker.task("call").handle(run.id)
+        with pytest.raises(RemoteError):
+            await handle.result()
+        self.is_over = True
+        return handle
+
+
+async def test_an_operators_retry_runs_a_task_that_has_expired() -> None:
+    outage = Outage()
+    async with Cluster(outage.worker.app, nodes=1):
+        run = await outage.fail(outage.call.apply_async, expires=3600)
+        with patch("celery.worker.request.datetime") as celerys_clock:
+            celerys_clock.now.return_value = datetime.now(UTC) + timedelta(days=1)
+            await run.retry()
+            assert await run.result() == "SUCCESS"
+
+
+@pytest.mark.parametrize("is_in_chain", [False, True])
+async def test_the_retry_of_a_chords_member_is_refused(is_in_chain: bool) -> None:
+    outage = Outage()
+    member = outage.call.si()
+    if is_in_chain:
+        member |= outage.call.si()
+    async with Cluster(outage.worker.app, nodes=1) as cluster:
+        await outage.fail(chord([member], outage.call.si()).delay)
+        outcome = await retry_runs(cluster.nodes[0].runtime, task="call")
+        assert "0 runs; 1 refused" in str(outcome)
+        assert "has failed its chord" in str(outcome)
+        assert await outage.worker.task("call").find("failed")
+
+
+async def test_arguments_that_are_named_like_secrets_are_masked() -> None:
+    outage = Outage()
+    async with Cluster(outage.worker.app, nodes=1) as cluster:
+        runtime = cluster.nodes[0].runtime
+        run = await outage.fail(outage.call.delay, token="hush", hooks=[{"apiKey": "hush"}], max_tokens=99)
+        (listed,) = (await list_runs(runtime, with_arguments=True)).runs
+        for shown in (listed.arguments, (await run_values(runtime, run.path)).arguments):
+            assert "hush" not in str(shown)
+            assert "99" in str(shown)

@@ -13,6 +13,7 @@ from ..ports.store import Change, ChangeBatch
 __all__ = [
     "Announcement",
     "EventKind",
+    "ExternalWorker",
     "Member",
     "MemberEvent",
     "MemberState",
@@ -32,6 +33,14 @@ class MemberState(enum.StrEnum):
     """The member finishes the work that it has accepted, and accepts no new work."""
 
 
+class ExternalWorker(msgspec.Struct, frozen=True):
+    """The program that executes a node's external tasks, such as a Celery worker."""
+
+    name: str
+    queues: tuple[str, ...]
+    slots: int
+
+
 class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The record that describes a node to the cluster. `id` changes at each start, while `name` is stable."""
 
@@ -45,6 +54,9 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """The workflows that the node runs. Each version is listed separately: `checkout` and `checkout@2`."""
     queues: tuple[str, ...] = ()
     """The queues from which the node takes runs. Empty means all queues."""
+    threads: int = 0
+    """How many non-async tasks the node runs at a time."""
+    worker: ExternalWorker | None = None
     units: tuple[str, ...] = ()
     """The names of the partitioned work in which the node takes part. See `Groups`."""
     versions: tuple[tuple[str, int], ...] = ()
@@ -77,6 +89,19 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
     def __hash__(self) -> int:
         return hash(self.id)
+
+    @property
+    def label(self) -> str:
+        """The name by which operators know this node, such as `celery@web-1` for a Celery worker's."""
+        if self.worker is None:
+            return self.name
+        return self.worker.name
+
+    def serves(self, queue: str) -> bool:
+        """Return whether the node takes runs from a queue. `default` stands for the runs without one."""
+        if not self.queues or queue in self.queues:
+            return True
+        return self.worker is not None and queue in self.worker.queues
 
 
 class Announcement(Generic[T]):

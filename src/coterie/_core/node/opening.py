@@ -53,6 +53,10 @@ async def open_runtime(
     refuse_lost_context()
     if ports is None:
         app.presence.check_engine()
+    if node:
+        app.presence.discover()
+    else:
+        app.presence.before_connect()
     config = configured(app, config)
     if ports is None:
         require_engine(app, config)

@@ -10,6 +10,7 @@ import codecs
 import dataclasses
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -26,6 +27,7 @@ from ..kernel.settings.config import (
     check_lines,
     options_of,
 )
+from ..ports.logins import LOGIN_SOURCES, login_of_url
 from ..ranges import check_known
 from .default_engine import with_default_engine
 from .extensions import Extensible, Extension
@@ -180,9 +182,17 @@ def _read_setting(option: Option, file: Path) -> str:
     """Return all lines of a key or a token, or the first line of a URL."""
     lines = read_secret(option.name, file=file)
     if option.url:
+        LOGIN_SOURCES[lines[0]] = partial(_current_login, option, file)
         return lines[0]
     check_lines(f"{option.name} from the file {file}", lines)
     return "\n".join(lines)
+
+
+def _current_login(option: Option, file: Path) -> dict[str, str]:
+    try:
+        return login_of_url(read_secret(option.name, file=file)[0])
+    except InvalidConfiguration:  # The file is being replaced, or was removed after the start.
+        return {}
 
 
 def _parsed(option: Option, value: object, source: str) -> object:

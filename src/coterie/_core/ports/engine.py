@@ -22,6 +22,7 @@ __all__ = [
     "EngineDescriptor",
     "Guarantees",
     "HasClock",
+    "HasConnectionPool",
     "HasLifelines",
     "HasSequences",
     "Lifeline",
@@ -131,6 +132,15 @@ class HasLifelines(Protocol):
 
     def lifeline(self, app: str, node_id: str) -> Lifeline:
         """Return the lifeline of a node. It does no I/O until it is used."""
+        ...
+
+
+@runtime_checkable
+class HasConnectionPool(Protocol):
+    """An engine whose connections count against a limit that it may share with the application."""
+
+    def limit_connections(self, tasks: int) -> None:
+        """Open no more connections than a node needs that runs this many tasks at a time."""
         ...
 
 

@@ -24,6 +24,7 @@ __all__ = [
     "BeingInserted",
     "Claim",
     "ClaimResult",
+    "ConnectionLimit",
     "ErrorGroup",
     "HasRunTable",
     "JournalPut",
@@ -149,6 +150,8 @@ class RowFilter(NamedTuple):
     queues: Sequence[str]
     error_type: str
     error_text: str
+    fingerprint: str
+    excluded_fingerprints: Sequence[str]
     arguments: Mapping[str, str]
     attributes: Mapping[str, str]
     since: float
@@ -159,18 +162,22 @@ class RowFilter(NamedTuple):
 
 
 class ErrorGroup(msgspec.Struct):
-    """The runs of a task that have the same status, and the same type of error."""
+    """The runs of a task that have the same status, the same type of error, and similar messages."""
 
     task: str
     status: str
     error: str
     """The name of the error's class."""
+    fingerprint: str
+    """See `fingerprints.py`. Empty for the group of all rarer messages."""
     count: int
     message: str
     """One of the messages."""
     has_other_messages: bool
     latest: float
     """When the last of the runs has ended or, if they are open, was started."""
+    selector: str = ""
+    """The `error` of a filter that selects the group. Only `run_errors` sets it."""
 
 
 class RunRow(NamedTuple):
@@ -219,6 +226,14 @@ class Tally(NamedTuple):
 
     inputs: int
     failed: int
+
+
+class ConnectionLimit(NamedTuple):
+    """How many of the connections that `owner`, such as `the role shop`, may have are in use."""
+
+    used: int
+    limit: int
+    owner: str
 
 
 class OldTransaction(NamedTuple):
@@ -303,6 +318,10 @@ class RunTable(Protocol):
         """Count the matching rows by task, or else by queue, and by status."""
         ...
 
+    async def count_by_time(self, wanted: RowFilter, step_s: int) -> list[tuple[int, str, int]]:
+        """Count the matching rows, which must have ended, by `ended // step_s` and status."""
+        ...
+
     async def count_roughly(self, app: str, status: str, *, exact_below: int) -> dict[str, int]:
         """Count the rows with a status by task. Greater counts are estimated from a sample."""
         ...
@@ -321,6 +340,10 @@ class RunTable(Protocol):
 
     async def open_transactions(self) -> set[str]:
         """Return the ids of the other transactions that are open in the engine's database."""
+        ...
+
+    async def connections(self) -> ConnectionLimit | None:
+        """Return the connection limit that is closest to being reached, if there is any."""
         ...
 
     async def oldest_transaction(self) -> OldTransaction | None:

@@ -12,6 +12,8 @@ from ..storage.retention import Retention
 from . import transitions
 from .causes import Cause
 from .client import Runs
+from .external_pool import ExternalPool
+from .ready_queues import EXTERNAL
 from .state import RunRecord, Status
 
 __all__ = ["has_timed_out", "retention_of", "time_out"]
@@ -44,6 +46,9 @@ def retention_of(runs: Runs, run: RunRecord) -> Retention:
     A run that did not succeed is retained for at least `runs_s`, because a person may still need it.
     """
     keep_s = run.request.keep_s
+    external = runs.runtime.bindings.get(ExternalPool)
+    if external is not None and run.status is Status.DONE and run.routing.pool == EXTERNAL:
+        keep_s = external.keep_s(run.path)
     if keep_s is None:
         return runs.retention
     if run.status is not Status.DONE and keep_s <= runs.runtime.config.runs_s:

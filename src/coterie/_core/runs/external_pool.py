@@ -15,6 +15,10 @@ class ExternalPool:
         self.queues: Collection[str] | None = queues
         """The queues from which the pool takes tasks. None stands for all that the node serves."""
         self.on_change: Callable[[], None] = lambda: None
+        self.silent_s: Callable[[], float] = lambda: 0.0
+        """Returns the seconds since the other program last showed a sign of life."""
+        self.keep_s: Callable[[str], float | None] = lambda _path: None
+        """Returns how long a successful run of this pool is retained, or None for the node's default."""
 
     def update(self, size: int, queues: Collection[str]) -> None:
         """Change the limits. Runs that the node has already claimed are not affected."""

@@ -14,6 +14,7 @@ from typing import NamedTuple, TypedDict
 import msgspec
 
 from ..errors import InvalidArgument
+from ..ports.fingerprints import fingerprint_of
 from ..storage.names import unquoted
 from .columns import arguments_as_json, class_name, error_of
 from .options import check_attributes
@@ -23,6 +24,7 @@ from .state import RunRecord, Status
 __all__ = ["Cursor", "Filter", "RunFilter", "is_empty", "parse_filter"]
 
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)([smhd])")
+_FINGERPRINTS = re.compile(r"[0-9a-f]{8}|(-[0-9a-f]{8})+")
 _INDEX = re.compile(r"-?[0-9]{1,9}")
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _MAX_ARGUMENTS = 20
@@ -41,6 +43,7 @@ class RunFilter(TypedDict, total=False):
     """`Type`, `Type: text` or `: text`: the name of the error's class, and a part of its message.
 
     The name may be qualified, as in `User.DoesNotExist` or `builtins.ConnectionError`.
+    `Type@1f0c9a2e` selects one group of `coterie runs count`, and `Type@-1f0c9a2e` all but that one.
     """
     arguments: Mapping[str, object]
     """Strings, numbers, booleans or UUIDs by name, compared as text. `order.customer` is a nested field."""
@@ -95,6 +98,8 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     queue: str = ""
     error_type: str = ""
     error_text: str = ""
+    fingerprint: str = ""
+    excluded_fingerprints: tuple[str, ...] = ()
     arguments: Mapping[str, str] = {}
     attributes: Mapping[str, str] = {}
     since: float = -math.inf
@@ -135,6 +140,10 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
             return True
         error = error_of(run)
         if error is None or self.error_text not in error.message:
+            return False
+        if self.fingerprint and fingerprint_of(error.message) != self.fingerprint:
+            return False
+        if self.excluded_fingerprints and fingerprint_of(error.message) in self.excluded_fingerprints:
             return False
         return not self.error_type or f".builtins.{error.type_name}".endswith(f".{self.error_type}")
 
@@ -182,7 +191,8 @@ def parse_filter(given: RunFilter, *, now: float, after: str = "") -> Filter:
     task, at, version = _checked_text("task", given.get("task", "")).partition("@")
     if at and not (task and version.isdecimal() and len(version) < 10):
         raise InvalidArgument(f"{given.get('task')!r} is no version of a task", hint="write checkout@2")
-    error_type, error_text = _parse_error(_checked_text("error", given.get("error", "")))
+    error_type, fingerprints, error_text = _parse_error(_checked_text("error", given.get("error", "")))
+    fingerprint, *excluded = fingerprints.split("-")
     attributes = given.get("attributes") or {}
     check_attributes(attributes)
     statuses = _parse_statuses(given.get("status") or tuple(Status))
@@ -195,6 +205,8 @@ def parse_filter(given: RunFilter, *, now: float, after: str = "") -> Filter:
         queue=_checked_text("queue", given.get("queue", "")),
         error_type=error_type,
         error_text=error_text,
+        fingerprint=fingerprint,
+        excluded_fingerprints=tuple(excluded),
         arguments=_parse_arguments(given.get("arguments") or {}),
         attributes=attributes,
         since=_parse_time(given.get("since"), now, default=-math.inf),
@@ -220,16 +232,22 @@ def _parse_statuses(given: object) -> tuple[Status, ...]:
     return tuple(status for status in Status if status in names)
 
 
-def _parse_error(error: str) -> tuple[str, str]:
+def _parse_error(error: str) -> tuple[str, str, str]:
     type_name, _, text = error.partition(":")
-    type_name = class_name(type_name.strip())
+    type_name, at, fingerprints = type_name.strip().partition("@")
+    if at and not (type_name and _FINGERPRINTS.fullmatch(fingerprints)):
+        raise InvalidArgument(
+            f"{error!r:.60} is not a group of errors, such as KeyError@1f0c9a2e",
+            hint='to search the messages, begin with a colon: ": ada@example.com"',
+        )
+    type_name = class_name(type_name)
     text = text.strip()
     if " " in type_name or (error and not type_name and not text):
         raise InvalidArgument(
             f"{error!r:.60} does not begin with the type of an error",
             hint='write "KeyError", or with a part of the message "KeyError: vat", or for any type ": vat"',
         )
-    return type_name, text
+    return type_name, fingerprints, text
 
 
 def _parse_arguments(given: object) -> dict[str, str]:

@@ -112,9 +112,7 @@ class ReadyQueue(NamedTuple):
             return False
         if workflow and workflow not in node.workflows:
             return False
-        if not node.queues or self.need in {Need.CODE, Need.ANY_NODE}:
-            return True
-        return served_as(self.queue) in node.queues
+        return self.need in {Need.CODE, Need.ANY_NODE} or node.serves(served_as(self.queue))
 
 
 class _Group(NamedTuple):

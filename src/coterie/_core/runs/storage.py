@@ -117,6 +117,10 @@ class RunStorage(Protocol):
         """Count the queued and the running runs exactly, by queue."""
         ...
 
+    async def count_by_time(self, wanted: Filter, step_s: int) -> Counter[tuple[int, Status]]:
+        """Count the matching runs, which must have ended, by `ended // step_s` and status."""
+        ...
+
     async def errors(self, wanted: Filter) -> list[ErrorGroup]:
         """Group the matching runs that have an error, in no particular order."""
         ...

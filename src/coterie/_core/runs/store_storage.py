@@ -24,6 +24,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from ..cluster.clock import ClusterClock
 from ..cluster.timers import timer_key
+from ..ports.fingerprints import MAX_FINGERPRINTS, fingerprint_of
 from ..ports.run_table import ErrorGroup, Tally, is_run_key
 from ..ports.store import ABSENT, Check, Commit, Entry, Put, Store
 from ..storage.names import quoted
@@ -70,6 +71,15 @@ def first_segment(key: str, prefix: str) -> str:
 def after_all_under(prefix: str, segment: str) -> str:
     """Return the start key of a scan that skips all keys under `<prefix><segment>/`."""
     return f"{prefix}{segment}0"  # "0" sorts right after "/".
+
+
+def _merge_into(groups: dict[tuple[str, ...], ErrorGroup], new: ErrorGroup) -> None:
+    group = groups.setdefault((new.task, new.status, new.error, new.fingerprint), new)
+    if group is not new:
+        group.count += new.count
+        group.has_other_messages |= new.message != group.message
+        group.message = min(group.message, new.message)
+        group.latest = max(group.latest, new.latest)
 
 
 class StoreStorage:
@@ -315,20 +325,30 @@ class StoreStorage:
             counts.update((run.routing.queue, run.status) for run in runs)
         return counts
 
+    async def count_by_time(self, wanted: Filter, step_s: int) -> Counter[tuple[int, Status]]:
+        counts: Counter[tuple[int, Status]] = Counter()
+        async for runs in self._matches(wanted):
+            counts.update((int(run.outcome.ended // step_s), run.status) for run in runs)
+        return counts
+
     async def errors(self, wanted: Filter) -> list[ErrorGroup]:
-        groups: dict[tuple[str, str, str], ErrorGroup] = {}
+        groups: dict[tuple[str, ...], ErrorGroup] = {}
         async for runs in self._matches(wanted):
             for run in runs:
                 error = error_of(run)
                 if error is None:
                     continue
-                key = (run.name, run.status.value, error.type_name)
-                group = groups.setdefault(key, ErrorGroup(*key, 0, error.message, False, 0))
-                group.count += 1
-                group.has_other_messages |= error.message != group.message
-                group.message = min(group.message, error.message)
-                group.latest = max(group.latest, run.outcome.ended or run.request.created)
-        return list(groups.values())
+                key = (run.name, run.status.value, error.type_name, fingerprint_of(error.message))
+                time = run.outcome.ended or run.request.created
+                _merge_into(groups, ErrorGroup(*key, 1, error.message, False, time))
+        ranks: Counter[tuple[str, ...]] = Counter()
+        bounded: dict[tuple[str, ...], ErrorGroup] = {}
+        for group in sorted(groups.values(), key=lambda group: (-group.count, group.message)):
+            ranks[group.task, group.status, group.error] += 1
+            if ranks[group.task, group.status, group.error] > MAX_FINGERPRINTS:
+                group.fingerprint = ""
+            _merge_into(bounded, group)
+        return list(bounded.values())
 
     async def successes(self, latest: int) -> dict[str, Successes]:
         counts: Counter[str] = Counter()

@@ -100,6 +100,8 @@ class TableStorage:
             queues=queues,
             error_type=wanted.error_type,
             error_text=wanted.error_text,
+            fingerprint=wanted.fingerprint,
+            excluded_fingerprints=wanted.excluded_fingerprints,
             arguments=wanted.arguments,
             attributes=wanted.attributes,
             since=wanted.since,
@@ -126,6 +128,10 @@ class TableStorage:
         conditions = self._conditions(Filter(statuses=(Status.QUEUED, Status.RUNNING)))
         rows = await self.table.count(conditions, by_queue=True)
         return Counter({(queue, Status(status)): count for queue, status, count in rows})
+
+    async def count_by_time(self, wanted: Filter, step_s: int) -> Counter[tuple[int, Status]]:
+        rows = await self.table.count_by_time(self._conditions(wanted), step_s)
+        return Counter({(step, Status(status)): count for step, status, count in rows})
 
     async def errors(self, wanted: Filter) -> list[ErrorGroup]:
         return await self.table.errors(self._conditions(wanted))

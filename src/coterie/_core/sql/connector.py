@@ -195,7 +195,7 @@ class DriverErrorKind(enum.Enum):
 
 _BY_CODE: dict[object, DriverErrorKind] = {
     **dict.fromkeys(("40001", "40P01", 1205, 1213, 1020, "SQLITE_BUSY"), DriverErrorKind.CONTENTION),
-    **dict.fromkeys(("25006", "25P03", "53300", "57P01", "57P02", "57P03"), DriverErrorKind.AWAY),
+    **dict.fromkeys(("25006", "25P03", "53300", "57P01", "57P02", "57P03", "57P05"), DriverErrorKind.AWAY),
     **dict.fromkeys((1053, 1290, 1836, 1927, 2002, 2003, 2006, 2013, 2055, 4031), DriverErrorKind.AWAY),
     **dict.fromkeys(("42P01", 1146), DriverErrorKind.NO_TABLE),
 }

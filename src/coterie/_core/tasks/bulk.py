@@ -21,11 +21,12 @@ from ..runs.control import cancel, delete
 from ..runs.filters import Cursor, Filter, RunFilter
 from ..runs.search import checked_filter
 from ..runs.state import ENDED, PENDING, UNFINISHED, RunRecord, Status
-from .recovery import retry
+from .recovery import check_retry, retry
 
 __all__ = ["CANCEL", "DELETE", "BulkChange", "ChangedRuns", "Refusal", "RunChange", "in_place", "retrying"]
 
 _CONCURRENCY = 50
+_MAX_NOTES = 3
 
 
 @dataclass(frozen=True)
@@ -40,6 +41,8 @@ class RunChange:
     """Changes a run. Returns the path to report, or an empty string if nothing has changed."""
     applies_to: Callable[[RunRecord], bool] | None = None
     """A further condition on the runs that a filter has found."""
+    notes: Callable[[Runs], Awaitable[list[str]]] | None = None
+    """Returns what the operator should know about the changes so far."""
 
     def select(self, runs: Runs, given: RunFilter, after: str = "") -> Filter:
         """Return the filter for this change."""
@@ -81,8 +84,36 @@ def retrying(*, restart: bool, accept_changes: bool) -> RunChange:
     statuses: tuple[Status, ...] = (Status.RETRYING, Status.PARKED, Status.FAILED)
     if accept_changes:  # A run that has a removed field waits for a node that knows it.
         statuses = (*PENDING, Status.PARKED, Status.FAILED)
-    act = partial(retry, restart=restart, accept_changes=accept_changes)
-    return RunChange(description, statuses, in_place(act))
+    parents: set[str] = set()
+
+    async def act(runs: Runs, path: str) -> bool:
+        parent = (await runs.find(path)).run.request.parent
+        has_changed = await retry(runs, path, restart=restart, accept_changes=accept_changes)
+        if has_changed and parent is not None:
+            parents.add(parent.path)
+        return has_changed
+
+    return RunChange(description, statuses, in_place(act), notes=partial(_notes_on_parents, parents))
+
+
+async def _notes_on_parents(parents: set[str], runs: Runs) -> list[str]:
+    """Say which parents of retried children remain failed, because a child's success does not revive them."""
+    notes: list[str] = []
+    for path in sorted(parents):
+        parent = await runs.get(path)
+        if parent is None or parent.run.status is not Status.FAILED:
+            continue
+        if len(notes) == _MAX_NOTES:
+            return [*notes, "More parents stay failed as well."]
+        try:
+            await check_retry(runs, path)
+        except Conflict as refusal:
+            notes.append(f"The parent {path} stays failed: {refusal.message}.")
+        else:
+            notes.append(
+                f"The parent {path} stays failed. Retry it too, and it uses its child's new outcome."
+            )
+    return notes
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -103,6 +134,8 @@ class ChangedRuns(msgspec.Struct):
     refused: dict[str, Refusal] = {}
     after: str = ""
     """The cursor from which the action can continue. Empty once it has visited all runs."""
+    notes: list[str] = []
+    """Sentences about consequences, such as a retried child's parent that stays failed."""
 
     @property
     def total(self) -> int:
@@ -117,6 +150,8 @@ class ChangedRuns(msgspec.Struct):
             text += f"; {len(self.left):,} unchanged"
         if self.refused:
             text += f"; {len(self.refused):,} refused: {next(iter(self.refused.values())).message}"
+        if self.notes:
+            text += f". {' '.join(self.notes).removesuffix('.')}"
         return text
 
 
@@ -141,9 +176,18 @@ class BulkChange:
         unique = list(dict.fromkeys(paths))
         for first in range(0, len(unique), _CONCURRENCY):
             await self._apply(unique[first : first + _CONCURRENCY])
+        await self._add_notes()
 
     async def apply_to_matches(self, wanted: Filter, *, limit: int | None = None) -> None:
         """Change the matching runs, or the first `limit` of them."""
+        await self._apply_to_pages(wanted, limit)
+        await self._add_notes()
+
+    async def _add_notes(self) -> None:
+        if self._change.notes is not None:
+            self.outcome.notes = await self._change.notes(self._runs)
+
+    async def _apply_to_pages(self, wanted: Filter, limit: int | None) -> None:
         async with aclosing(self._runs.storage.find(wanted)) as pages:
             async for page in pages:
                 runs = list(filter(self._change.applies_to, page))

@@ -16,6 +16,7 @@ from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel.declarations import Declarations
 from ..ports.context import CURRENT, RunInfo
 from ..runs.options import MAX_ATTRIBUTES, check_attributes
+from ..runs.ready_queues import EXTERNAL
 from ..runs.starting import Start
 
 __all__ = ["ContextDeclarations", "with_context", "with_inherited_context"]
@@ -125,6 +126,8 @@ def _supplied(function: _Supplier, names: tuple[str, ...]) -> dict[str, str]:
 
 def with_context(presence: Presence, start: Start) -> Start:
     """Add the attributes of `App.start_attributes` to a start. Raises what a hook raises."""
+    if start.workflow.pool != EXTERNAL:
+        presence.discover()  # A hook may be in a module that this process has yet to import.
     if not presence.attribute_hooks:
         return start
     thread = waiting_thread()

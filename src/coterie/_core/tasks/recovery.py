@@ -40,6 +40,7 @@ from ..runs.journal import (
     ordered_records,
     read_detail,
 )
+from ..runs.ready_queues import EXTERNAL
 from ..runs.state import LATEST, RunRecord, Status, StoredRun, encode
 from ..runs.step_archives import child_in
 from ..storage.commits import erase, joined
@@ -179,10 +180,10 @@ class _Recovery:
         failed = _failed_positions(records)
         _check_nothing_undone(run, records, failed)
         if run.outcome.retry_risk:
-            raise Conflict(
-                f"the run {run.path} {run.outcome.retry_risk}",
-                hint="check its steps. `fork` from the failed step then reuses the results before that step",
-            )
+            hint = "check its steps. `fork` from the failed step then reuses the results before that step"
+            if run.routing.pool == EXTERNAL:
+                hint = "send the work again from your application"
+            raise Conflict(f"the run {run.path} {run.outcome.retry_risk}", hint=hint)
         arguments = await self.runs.payloads(run.path).read(run.request.arguments)
         arguments = self._checked_arguments(run, arguments)
         records |= {position: _without_unknown_class(records[position]) for position in failed}

@@ -163,6 +163,10 @@ class Task(Workflow[P, R]):
             is_on_the_loop=self.pool == ASYNC,
         )
 
+    def retry_risk(self, arguments: bytes) -> str:
+        """Return the `RunOutcome.retry_risk` of a failed run with these arguments."""
+        return ""
+
     async def notify_cancelled(self, run: RunRecord, arguments: bytes) -> None:
         """Tell the program that executes an external task that its run ends as cancelled. May be repeated."""
 

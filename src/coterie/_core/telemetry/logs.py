@@ -10,6 +10,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 
@@ -25,10 +26,12 @@ __all__ = [
     "LogSwitch",
     "add_context",
     "conceal",
+    "count_error",
     "describe_error",
     "exception_of",
     "logged_as",
     "mark_logged",
+    "mask_secrets",
     "origin",
     "parse_levels",
     "redact",
@@ -42,6 +45,12 @@ MAX_EXAMPLES = 10
 """How many trace ids, and how many request ids, a group keeps."""
 
 _LEVELS = ("debug", "info", "warning", "error", "critical")
+_FRAME = re.compile(r'^ +File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
+_PACKAGE = f"{Path(__file__).parents[2]}/"
+_SECRET_NAME = re.compile(
+    r"(password|passwd|passphrase|secret|token|authorization|credentials?|(api|access|private|secret).?key)\d?$",
+    re.IGNORECASE,
+)
 _MIN_SECRET = 6
 """Shorter secrets are not masked: they occur in logs by chance, so masking them would reveal them."""
 _secrets: set[str] = set()
@@ -85,6 +94,21 @@ def redact(text: str, limit: int = 100_000) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
+def mask_secrets(value: object) -> object:
+    """Return a copy of plain data without the values of keys such as `password` or `reset_token`."""
+    if isinstance(value, list):
+        return [mask_secrets(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    masked: dict[object, object] = {}
+    for name, item in value.items():
+        if _SECRET_NAME.search(str(name)):
+            masked[name] = "(secret)"
+        else:
+            masked[name] = mask_secrets(item)
+    return masked
+
+
 def _masked(url: re.Match[str]) -> str:
     """Mask the credentials and options of a URL that was found in a string. Trailing punctuation is kept."""
     bare = url[0].rstrip("'\"`),.:;>")
@@ -124,6 +148,12 @@ def logged_as(error: BaseException) -> str | None:
     return getattr(error.__cause__ if isinstance(error, RemoteError) else error, "_coterie_logged", None)
 
 
+def count_error(logger: logging.Logger, text: str, error: BaseException) -> None:
+    """Add an error to the node's `ErrorGroups` without writing a log line."""
+    details = (type(error), error, error.__traceback__)
+    logger.makeRecord(logger.name, logging.ERROR, "", 0, "%s", (text,), details)  # See `_RecordFactory`.
+
+
 def exception_of(record: logging.LogRecord) -> BaseException | None:
     """Return the exception that was logged with `record`, if any."""
     return record.exc_info[1] if record.exc_info else None
@@ -153,7 +183,15 @@ def origin(record: logging.LogRecord) -> tuple[str, str, str]:
     kind = "" if error is None else type(error).__qualname__
     if isinstance(error, RemoteError):  # Otherwise all errors of worker processes would form one group.
         kind = error.type_name or kind
+        where = _innermost_own_frame(error.remote_traceback or "") or where
     return f"{zlib.crc32(f'{kind} {where}'.encode()):08x}", kind, where
+
+
+def _innermost_own_frame(formatted_traceback: str) -> str:
+    for path, line, function in reversed(_FRAME.findall(formatted_traceback)):
+        if "/lib/python" not in path and not path.startswith(_PACKAGE):
+            return f"{Path(path).stem}:{line} in {function}"
+    return ""
 
 
 class ErrorGroup(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,7 +15,7 @@ from ..runs.exceptions import MustPark
 from ..runs.ready_queues import EXTERNAL
 from ..runs.state import RunRecord, Status
 from ..tasks.declarations import FailureHooks
-from ..telemetry.logs import logged_as, redact
+from ..telemetry.logs import count_error, logged_as, redact
 
 __all__ = ["format_error", "report_failure"]
 
@@ -43,7 +43,7 @@ async def report_failure(
     async def report() -> None:
         CURRENT.set(Call(runtime.name, runtime.bindings, metadata=Metadata(run.request.context)))
         if run.routing.pool == EXTERNAL and run.status is not Status.PARKED:
-            _log.debug("%s", text)  # The program that has executed the task has logged its error.
+            count_error(_log, text, error)  # The program that has executed the task has logged its error.
         elif logged_as(error) is None:
             _log.error("%s", text, exc_info=error)
         else:

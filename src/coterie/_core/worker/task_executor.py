@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from ..replay.commands import StepCall
 from ..runs import transitions
 from ..runs.causes import Cause
 from ..runs.ending import end_run
@@ -34,7 +33,8 @@ class TaskExecutor:
         if cancellation is not None:
             await self._end_cancelled(cancellation)
             return
-        call = await self._only_step()
+        arguments = await self._arguments()
+        call = self._task.step_of(arguments)
         with runs.operations.begin("play", self._task.name) as operation:
             record = self._writer.records.get(TASK_STEP)
             if record is None:
@@ -44,7 +44,9 @@ class TaskExecutor:
                 operation.result = runs.errors.from_failure(detail.cause.failure)
         attempts = self._writer.run.progress.generation + detail.attempts
         if detail.cause is not None:
-            await self._owned.fail(self._owned.as_outcome(detail.cause), [TASK_STEP], attempts=attempts)
+            cause = self._owned.as_outcome(detail.cause)
+            risk = self._task.retry_risk(arguments)
+            await self._owned.fail(cause, [TASK_STEP], attempts=attempts, retry_risk=risk)
             return
         success = partial(
             transitions.succeed,
@@ -59,19 +61,17 @@ class TaskExecutor:
         progress = self._writer.run.progress
         failed = []
         if progress.began:
-            call = await self._only_step()
+            call = self._task.step_of(await self._arguments())
             with self._owned.runs.operations.begin("play", self._task.name):
                 record = await self.steps.interrupt(call, may_have_started=True)
             if read_detail(record.detail).cause is not None:
                 failed.append(TASK_STEP)
         if self._task.pool == EXTERNAL:
-            run = self._writer.run
-            await self._task.notify_cancelled(run, await self._writer.read_payload(run.request.arguments))
+            await self._task.notify_cancelled(self._writer.run, await self._arguments())
         risk = ""
         if failed and self._task.pool == THREADS:
             risk = "was cancelled on a thread, which cannot be stopped, so it may have finished its work"
         await self._owned.fail(cause, failed, attempts=progress.attempts, retry_risk=risk)
 
-    async def _only_step(self) -> StepCall:
-        arguments = await self._writer.read_payload(self._writer.run.request.arguments)
-        return self._task.step_of(arguments)
+    async def _arguments(self) -> bytes:
+        return await self._writer.read_payload(self._writer.run.request.arguments)

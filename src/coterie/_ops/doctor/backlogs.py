@@ -11,7 +11,7 @@ from coterie._core.errors import CorruptData, InvalidArgument, NotFound
 from coterie._core.replay.definition import Definitions
 from coterie._core.runs.client import Runs
 from coterie._core.runs.controls import Controls
-from coterie._core.runs.queues import Queue
+from coterie._core.runs.queues import TICKS
 from coterie._core.runs.ready_queues import ASYNC, EXTERNAL, THREADS, WORKERS, Need, ReadyQueue
 from coterie._core.runs.search import due_runs
 from coterie._core.runs.state import PENDING, RunRecord
@@ -43,10 +43,12 @@ class Backlog(NamedTuple):
 
 async def backlogs(runs: Runs, controls: Controls, now: float, limit: int) -> list[Backlog]:
     """Return the backlogs among the first `limit` runs of each queue, each pool and the overdue timers."""
-    names = [*runs.runtime.app.declared(Queue), ASYNC, EXTERNAL, THREADS, WORKERS]
+    ready_queues = await runs.storage.ready_queues()
+    queues = {ready.queue for ready in ready_queues} - {"", TICKS.name}
+    names = [*sorted(queues), ASYNC, EXTERNAL, THREADS, WORKERS]
     responses = await PACE.ask_all(runs.runtime, names)
     found = await _summarize(runs, controls, "", await due_runs(runs, now, limit), [], now=now)
-    for ready in await runs.storage.ready_queues():
+    for ready in ready_queues:
         name = ready.encode()
         if name in names:
             paces = [response[names.index(name)] for response in responses.answered.values()]

@@ -119,8 +119,7 @@ CHECKS = DoctorChecks({
     ),
     "runs_failing": DoctorCheck(
         "warning", "workflows", "coterie runs list TARGET --status=failed --task={name}",
-        "The app does not declare this error. These runs are undone, and stay failed until you correct the "
-        "cause and retry them.",
+        "These runs stay failed until you correct the cause and retry them.",
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
         failures=("workflow", "runs of"), logger="coterie.workflows",
     ),
@@ -171,6 +170,10 @@ CHECKS = DoctorChecks({
         "Calls go to the other nodes. If it is dead or paused, they take over its work, by default "
         "within 30 s.",
     ),
+    "worker_silent": DoctorCheck(
+        "warning", "workflows", "celery worker",
+        "Its main process hangs, so the tasks that it has taken wait. Kill it, and start it again.",
+    ),
     "node_not_ready": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
         "Load balancers send it no requests.",
@@ -199,8 +202,8 @@ CHECKS = DoctorChecks({
         "Its runs wait until you resume it.",
     ),
     "queue_unserved": DoctorCheck(
-        "warning", "workflows", "coterie run TARGET --queues={queue}",
-        "They wait until a node serves their queue. Each running node was started with --queues for others.",
+        "warning", "workflows", "coterie run TARGET --queues=QUEUE",
+        "These runs wait until you start a worker for their queue.",
     ),
     "runs_not_taken": DoctorCheck(
         "warning", "workflows", "coterie runs show TARGET {0}",
@@ -227,8 +230,8 @@ CHECKS = DoctorChecks({
     ),
     "backlog_growing": DoctorCheck(
         "warning", "workflows", "coterie queues TARGET",
-        "Each new run waits longer than the one before. Raise the limits of the queue, add nodes, or start "
-        "fewer runs.",
+        "Each new run waits longer than the one before. Raise the limits of the queue, add workers, or "
+        "start fewer runs.",
         causes=_WAITING,
     ),
     "outbox_stalled": DoctorCheck(
@@ -274,6 +277,12 @@ CHECKS = DoctorChecks({
         "warning", "engine", "coterie data copy TARGET postgresql://HOST/DATABASE",
         "Scans, watches and lease expiry get slower with each key. Move to PostgreSQL: stop the nodes, "
         "and copy the data.",
+    ),
+    "few_connections": DoctorCheck(
+        "warning", "engine", "coterie config TARGET",
+        "At the limit, web requests and tasks fail to connect. Lower the workers' concurrency, raise the "
+        "limit, or add a pooler. docs/scale.md gives the connections of each kind of process.",
+        causes=("engine_full",),
     ),
     "old_transaction": DoctorCheck(
         "warning", "engine", "coterie doctor TARGET",

@@ -11,14 +11,13 @@ from typing import get_args
 
 import msgspec
 
-from coterie._core.cluster.members import MemberState
+from coterie._core.cluster.members import ExternalWorker, MemberState
 from coterie._core.cluster.membership import Member
 from coterie._core.locks.inspection import LockQueueState, deadlocks
 from coterie._core.node.status import NodeFacts
 from coterie._core.ports import Durability, StoreGuarantees
-from coterie._core.ports.run_table import OldTransaction
+from coterie._core.ports.run_table import ConnectionLimit, OldTransaction
 from coterie._core.runs.controls import Controls
-from coterie._core.runs.queues import served_as
 from coterie._core.runs.ready_queues import ASYNC
 from coterie._core.runs.state import RunRecord
 from coterie._core.schedules.inspection import ScheduleState
@@ -28,6 +27,7 @@ from coterie._core.telemetry.failures import RECENT_S, Failing
 from coterie._core.telemetry.logs import ErrorGroup
 
 from ..admin.text import counted, listed, span
+from ..admin.workers import UnservedQueue, has_silent_worker, serves_queue_of, with_queues
 from ..reports.health import DEATHS_S, Health
 from .backlogs import Backlog
 from .checks import CAUSES, CHECKS, DoctorChecks, Finding, Urgency
@@ -41,6 +41,8 @@ _MAX_CLOCK_SKEW_S = 1.0
 _MIXED_VERSIONS_S = 86400.0
 _LOCK_HELD_S = 3600.0
 _OLD_TRANSACTION_S = 3600.0
+_FEW_CONNECTIONS_LEFT = 0.8
+"""The share of a connection limit at which the doctor warns."""
 _REPEAT_THRESHOLD = 3
 """This many deaths of a node are a crash loop, and this many absences are flapping."""
 _MAX_ALIKE = 5
@@ -78,6 +80,9 @@ class Facts:
     outgrown: StoreGuarantees | None = None
     """The Store's guarantees, if the Store has more keys than its `max_keys`."""
     oldest_transaction: OldTransaction | None = None
+    connections: ConnectionLimit | None = None
+    worker_command: str = ""
+    """The `celery worker` command, if that starts the app's nodes."""
     nodes: dict[Member, NodeFacts] = field(default_factory=dict)
     silent: dict[Member, str] = field(default_factory=dict)
     health: dict[Member, Health] = field(default_factory=dict)
@@ -91,8 +96,7 @@ class Facts:
     parked: list[RunRecord] = field(default_factory=list)
     failed_runs: list[Failing] = field(default_factory=list)
     controls: Controls = field(default_factory=Controls)
-    unserved: list[RunRecord] = field(default_factory=list)
-    """Runs that are due, in a queue that no node serves."""
+    unserved: list[UnservedQueue] = field(default_factory=list)
     backlogs: list[Backlog] = field(default_factory=list)
     outboxes: dict[str, tuple[list[StuckRow], str | None]] = field(default_factory=dict)
     """For each database: the outbox rows that cannot be applied, and the subject of a stalled row."""
@@ -182,7 +186,7 @@ def _ended_ago_s(cause: Finding, facts: Facts) -> float:
     if cause.check in {"crash_loop", "node_dead", "node_restarted"}:
         return min(death.ago_s for each in health for death in each.deaths if death.name in cause.subjects)
     if cause.check in {"link_flapping", "node_flapping"}:
-        ids = {member.id for member in facts.members if member.name in cause.subjects}
+        ids = {member.id for member in facts.members if {member.name, member.label} & {*cause.subjects}}
         noticed = ([*each.silences, *((death.id, death.ago_s) for death in each.deaths)] for each in health)
         ages = ([ago_s for id_, ago_s in each if id_ in ids] for each in noticed)
         # Use the median, because an observer that is cut off right now suspects the node again.
@@ -243,7 +247,7 @@ def _slowness(facts: Facts) -> Iterator[Finding]:
 
 
 def _engine(facts: Facts) -> Iterator[Finding]:
-    cut = {m.name: health.probe.engine for m, health in facts.health.items() if health.probe.engine}
+    cut = {m.label: health.probe.engine for m, health in facts.health.items() if health.probe.engine}
     if facts.unreachable:
         yield finding("engine_unreachable", f"This machine cannot reach the engine: {facts.unreachable}")
     elif cut:
@@ -252,7 +256,7 @@ def _engine(facts: Facts) -> Iterator[Finding]:
     elif facts.unwritable:
         summary = f"The engine takes no writes: {facts.unwritable.rstrip('.')}"
         yield finding("engine_unreachable", f"{summary}. Its disk may be full, or a table locked")
-    if away := {m.name: health.absence for m, health in facts.health.items() if health.absence}:
+    if away := {m.label: health.absence for m, health in facts.health.items() if health.absence}:
         longest = max(away.values(), key=lambda each: each.lasted_s)
         when = f"for at least {span(longest.lasted_s)}, until {span(longest.ago_s)} ago"
         yield finding(
@@ -269,6 +273,10 @@ def _engine(facts: Facts) -> Iterator[Finding]:
     if oldest is not None and oldest.age_s > _OLD_TRANSACTION_S:
         summary = f"A transaction that began {span(oldest.age_s)} ago holds back vacuum: {oldest.description}"
         yield finding("old_transaction", summary)
+    connections = facts.connections
+    if connections is not None and connections.used >= _FEW_CONNECTIONS_LEFT * connections.limit:
+        used, limit, owner = connections
+        yield finding("few_connections", f"{used} of the {limit} connections of {owner} are in use")
     for engine, durability in facts.engines.items():
         if durability < Durability.POWER_LOSS:
             loses = "a crash" if durability is Durability.NONE else "a power loss"
@@ -277,9 +285,9 @@ def _engine(facts: Facts) -> Iterator[Finding]:
 
 
 def _nodes(facts: Facts) -> Iterator[Finding]:
-    silent = {m.name: why for m, why in facts.silent.items() if m.state is not MemberState.DRAINING}
+    silent = {m.label: why for m, why in facts.silent.items() if m.state is not MemberState.DRAINING}
     if not facts.members and not facts.unreachable:
-        yield finding("no_nodes", "No node is running")
+        yield _no_nodes(facts)
     elif silent:
         summary = f"There is no answer from {listed(silent)}: {silent[min(silent)]}"
         yield finding("node_silent" if facts.nodes else "all_silent", summary, *silent)
@@ -297,9 +305,36 @@ def _nodes(facts: Facts) -> Iterator[Finding]:
             yield finding("node_suspected", f"{name} answers, but is suspected by {listed(doubters)}", name)
 
 
+def _no_nodes(facts: Facts) -> Finding:
+    if not facts.worker_command:
+        return finding("no_nodes", "No node is running")
+    return msgspec.structs.replace(finding("no_nodes", "No worker is running"), command=facts.worker_command)
+
+
+def _workers(facts: Facts) -> Iterator[Finding]:
+    for member, health in facts.health.items():
+        if has_silent_worker(member, health):
+            summary = f"The worker {member.label} was last heard {span(health.worker_silent_s)} ago"
+            yield _for_worker(finding("worker_silent", summary, member.label), member.worker, facts)
+    for each in facts.unserved:
+        waiting = f"{counted(each.waiting, 'run')} such as {each.examples[0]}"
+        summary = f"No worker serves the queue {each.queue}, with {waiting}"
+        yield msgspec.structs.replace(
+            finding("queue_unserved", summary, *each.examples), command=each.command
+        )
+
+
+def _for_worker(found: Finding, worker: ExternalWorker | None, facts: Facts) -> Finding:
+    """If a finding is about a Celery worker, advise the command that starts that worker again."""
+    if worker is None or not facts.worker_command:
+        return found
+    return msgspec.structs.replace(found, command=with_queues(facts.worker_command, worker.queues))
+
+
 def _deaths(facts: Facts) -> Iterator[Finding]:
     deaths = {death.id: death for health in facts.health.values() for death in health.deaths}.values()
-    running = {member.name for member in facts.members}
+    workers = {death.name: death.worker for death in deaths}
+    running = {member.label for member in facts.members}
     alive = {death.name for death in deaths if facts.alive & {death.id, death.name}}
     flapping = {each.subjects[0]: each for each in _flapping(facts)}
     yield from flapping.values() or _flapping_links(facts)
@@ -316,9 +351,8 @@ def _deaths(facts: Facts) -> Iterator[Finding]:
                 "engine_unreachable", f"{name} lost its lease {ago} ago, but is still running", name
             )
         else:
-            yield finding(
-                "node_dead", f"{name} died or lost its lease {ago} ago, and is not back", name, name=name
-            )
+            summary = f"{name} died or lost its lease {ago} ago, and is not back"
+            yield _for_worker(finding("node_dead", summary, name, name=name), workers[name], facts)
 
 
 def _flapping(facts: Facts) -> Iterator[Finding]:
@@ -331,12 +365,12 @@ def _flapping(facts: Facts) -> Iterator[Finding]:
         lost |= Counter(death.id for death in health.deaths if death.ago_s < RECENT_S)
     for member in facts.members:
         if lost[member.id] >= _REPEAT_THRESHOLD:
-            summary = f"{member.name} has lost its lease {lost[member.id]} times within {span(RECENT_S)}"
-            yield finding("node_flapping", summary, member.name)
+            summary = f"{member.label} has lost its lease {lost[member.id]} times within {span(RECENT_S)}"
+            yield finding("node_flapping", summary, member.label)
         # Require a majority, because a node that is cut off suspects all other nodes.
         elif 2 * len(doubters[member.id]) > len(facts.health):
             summary = f"Repeatedly, {member.name} has not answered {listed(doubters[member.id])}"
-            yield finding("node_flapping", summary, member.name)
+            yield finding("node_flapping", summary, member.label)
 
 
 def _flapping_links(facts: Facts) -> Iterator[Finding]:
@@ -441,10 +475,6 @@ def _workflows(facts: Facts) -> Iterator[Finding]:
         many = f"{at_least(count, 'run')} are parked, among them {first.path}"
         summary = f"{many if count > 1 else f'The run {first.path} is parked'}: {first.outcome.error}"
         yield finding("parked_workflows", summary, *(run.path for run in parked))
-    for queue in sorted({served_as(run.routing.queue) for run in facts.unserved}):
-        paths = [run.path for run in facts.unserved if served_as(run.routing.queue) == queue]
-        summary = f"No node serves the queue {queue}, with {at_least(len(paths), 'run')} such as {paths[0]}"
-        yield finding("queue_unserved", summary, *paths, queue=queue)
 
 
 def _pauses(facts: Facts) -> Iterator[Finding]:
@@ -459,7 +489,7 @@ def _backlogs(facts: Facts) -> Iterator[Finding]:
     for queue, run, count, waited_s, still_s, begun, arrived, unknown_field in sorted(
         facts.backlogs, key=lambda each: -each.waited_s
     ):
-        serving = [m for m in facts.members if not m.queues or served_as(run.routing.queue) in m.queues]
+        serving = [member for member in facts.members if serves_queue_of(member, run)]
         waiting = f"{run.path} has waited for {span(waited_s)}, as the first of {at_least(count, 'run')}"
         if facts.members and not serving:
             continue  # The check `queue_unserved` reports this case.
@@ -521,7 +551,7 @@ def _logs(facts: Facts) -> Iterator[Finding]:
 
 _RULES: tuple[Callable[[Facts], Iterable[Finding]], ...] = (
     *(_outcomes, _pauses, _backlogs, _engine_blockers, _slowness),
-    *(_engine, _nodes, _deaths, _clocks, _versions, _security),
+    *(_engine, _nodes, _workers, _deaths, _clocks, _versions, _security),
     *(_locks, _schedules, _workflows, _outboxes, _logs),
 )
 

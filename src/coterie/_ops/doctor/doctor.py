@@ -20,9 +20,8 @@ from coterie._core.node.extensions import Extension, extensions_of
 from coterie._core.node.status import FACTS
 from coterie._core.runs.client import Runs
 from coterie._core.runs.filters import Filter
-from coterie._core.runs.queues import DEFAULT, served_as
 from coterie._core.runs.search import find_runs
-from coterie._core.runs.state import PENDING, Status
+from coterie._core.runs.state import Status
 from coterie._core.runs.table_storage import TableStorage
 from coterie._core.schedules import Schedule, Schedules
 from coterie._core.schedules.inspection import schedule_states
@@ -32,6 +31,7 @@ from coterie._core.telemetry.failures import RECENT_S, Failing
 
 from ..admin.logs import errors
 from ..admin.registry import query
+from ..admin.workers import unserved_queues
 from ..reports.health import HEALTH
 from .backlogs import backlogs
 from .checks import Finding
@@ -70,6 +70,7 @@ async def gather(runtime: Runtime) -> Facts:
     facts = Facts(
         ports.clock.time(), members_of(runtime), {each.engine: each.durability for each in guarantees}
     )
+    facts.worker_command = runtime.app.presence.worker_command()
 
     async def read(what: str, work: Awaitable[None]) -> None:
         try:
@@ -93,7 +94,7 @@ async def gather(runtime: Runtime) -> Facts:
         nodes_and_extensions(),
         _try_to_write(runtime, facts),
         read("the size of the Store", _size(runtime, facts)),
-        read("open transactions", _oldest_transaction(runtime, facts)),
+        read("the sessions of the database", _sessions(runtime, facts)),
         read("locks and schedules", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
         read("failed runs", _failed_runs(runtime, facts)),
@@ -146,10 +147,11 @@ async def _size(runtime: Runtime, facts: Facts) -> None:
         facts.outgrown = store.guarantees
 
 
-async def _oldest_transaction(runtime: Runtime, facts: Facts) -> None:
+async def _sessions(runtime: Runtime, facts: Facts) -> None:
     runs = runtime.bindings.get(Runs)
     if runs is not None and isinstance(runs.storage, TableStorage):
         facts.oldest_transaction = await runs.storage.table.oldest_transaction()
+        facts.connections = await runs.storage.table.connections()
 
 
 async def _nodes(runtime: Runtime, facts: Facts) -> None:
@@ -182,15 +184,8 @@ async def _workflows(runtime: Runtime, facts: Facts) -> None:
         facts.parked = await find_runs(runs, Filter(statuses=(Status.PARKED,)), limit=MAX_COUNTED)
         facts.controls = await runs.controls.read()
         facts.backlogs = await backlogs(runs, facts.controls, facts.now, MAX_COUNTED)
-        queues = {DEFAULT, *map(served_as, runs.queues)}
-        unserved = queues.difference(*(member.queues or queues for member in facts.members))
-        if unserved and facts.members:
-            facts.unserved = await find_runs(
-                runs,
-                Filter(statuses=PENDING),
-                limit=MAX_COUNTED,
-                may=lambda run: served_as(run.routing.queue) in unserved and run.wait.wake_at <= facts.now,
-            )
+        if facts.members:
+            facts.unserved = await unserved_queues(runs, facts.members)
 
 
 async def _failed_runs(runtime: Runtime, facts: Facts) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 
 import msgspec
 
-from coterie._core.cluster.members import EventKind, MemberEvent, MemberState
+from coterie._core.cluster.members import EventKind, ExternalWorker, MemberEvent, MemberState
 from coterie._core.cluster.membership import Member, MembershipBlock
 from coterie._core.cluster.membership.absence import Absence
 from coterie._core.cluster.node_requests import PING, NodeRequest, is_on_foreign_loopback
@@ -17,6 +17,7 @@ from coterie._core.concurrency.background import Background, wait_at_most
 from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Block, Runtime
 from coterie._core.ports.store import RemembersFailure
+from coterie._core.runs.external_pool import ExternalPool
 from coterie._core.telemetry.failures import RECENT_S, Failing
 from coterie._core.telemetry.log_output import LogHandler
 
@@ -45,6 +46,7 @@ class Death(msgspec.Struct, frozen=True):
     name: str
     ago_s: float
     address: str = ""
+    worker: ExternalWorker | None = None
 
 
 class Probe(msgspec.Struct, frozen=True):
@@ -74,6 +76,8 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """The node's recent long suspicions, each as the suspected node's id and how many seconds ago."""
     dropped_lines: int
     """The total number of log lines that the node has dropped, or 0 if it has dropped none recently."""
+    worker_silent_s: float = 0.0
+    """The seconds since the node last heard from its `ExternalWorker`."""
 
 
 HEALTH = NodeRequest[float, Health]("health")
@@ -138,6 +142,7 @@ class HealthBlock(Block):
             self._awaited.set()
             await asyncio.wait({self._probing}, timeout=wait_s)
         stores: list[object] = [engine.store for engine in self.runtime.ports.engines]
+        external = self.runtime.bindings.get(ExternalPool) or ExternalPool()
         return Health(
             received=received,
             sent=self._clock.time(),
@@ -148,10 +153,13 @@ class HealthBlock(Block):
             ),
             failing=self.runtime.failures.current(),
             deaths=[
-                Death(m.id, m.name, now - at, m.address) for m, at in self._deaths if now - at < DEATHS_S
+                Death(m.id, m.label, now - at, m.address, m.worker)
+                for m, at in self._deaths
+                if now - at < DEATHS_S
             ],
             silences=[(id_, now - at) for id_, at in self._silences if now - at < RECENT_S],
             dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
+            worker_silent_s=external.silent_s(),
         )
 
     def _peers(self) -> list[Member]:

@@ -8,7 +8,7 @@ ROOT_URLCONF = "store.urls"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 DATABASES = {
     "default": {
-        "ENGINE": "django.db.backends.postgresql",
+        "ENGINE": os.environ.get("DATABASE_BACKEND", "django.db.backends.postgresql"),
         "HOST": os.environ["DATABASE_HOST"],
         "PORT": os.environ["DATABASE_PORT"],
         "NAME": "coterie",

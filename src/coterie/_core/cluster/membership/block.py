@@ -114,6 +114,7 @@ class MembershipBlock(Block):
             announced=runtime.announced,
             workflows=runtime.workflows,
             queues=runtime.config.queue_names,
+            threads=runtime.config.threads,
             units=runtime.units,
             versions=tuple(runtime.versions.items()),
             state=MemberState.SERVING,
@@ -162,7 +163,9 @@ class MembershipBlock(Block):
         return () if self.runtime.works_offline and self.membership.me else self._problems()
 
     def _problems(self) -> Iterable[str]:
-        if not self.membership.joined:
+        if self.membership.refusal:
+            yield self.membership.refusal
+        elif not self.membership.joined:
             yield "the node is not in the cluster: it has not renewed its lease in time"
         elif not self.membership.fresh:
             yield "the view of the cluster is not up to date: the store does not answer"

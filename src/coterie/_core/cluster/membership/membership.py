@@ -19,7 +19,15 @@ from contextlib import suppress
 import msgspec
 
 from ...concurrency.background import Background, wait_at_most
-from ...errors import AlreadyExists, Conflict, CoterieError, LeaseLost, NotFound, Unavailable
+from ...errors import (
+    AlreadyExists,
+    Conflict,
+    CoterieError,
+    LeaseLost,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+)
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.store import ABSENT, ChangeBatch, Check, Commit, Put, Store, version_of
@@ -84,6 +92,8 @@ class Membership:
         self.me: Member | None = None
         self.fresh: bool = False
         """Whether the view is currently in sync with the Store."""
+        self.refusal: str = ""
+        """Why the engine currently denies this node access, as after a change of its password."""
         self._marks = marks
         self.leases_lost: int = 0
         self.absences: EngineOutages = EngineOutages()
@@ -268,8 +278,12 @@ class Membership:
         await self._claim_name(member, lease)
         record = Put(self._prefix + member.id, _encode(member), lease.id)
         await self._store.commit(Commit((record, *self._marks), (self._tombstones + member.id,)))
-        self._on_renewal(True)
+        self._record_contact()
         return lease
+
+    def _record_contact(self) -> None:
+        self.refusal = ""
+        self._on_renewal(True)
 
     async def _claim_name(self, member: Member, lease: StoreLease) -> None:
         """Claim the member's name for the duration of `lease`. Raises `AlreadyExists` if it is taken."""
@@ -294,7 +308,10 @@ class Membership:
             _log.error("%s", error.message)
             self._lease = None
             self._on_replaced(error)
-        except CoterieError:
+        except CoterieError as error:
+            if isinstance(error, PermissionDenied) and not self.refusal:
+                self.refusal = error.message
+                _log.error("this node runs nothing until it can log in again: %s", error)
             self._on_renewal(False)
             raise
 
@@ -312,7 +329,7 @@ class Membership:
             try:
                 with self.absences.watching():
                     await lease.renew()
-                self._on_renewal(True)
+                self._record_contact()
                 if self.fresh and self.view.members.get(self.me.id) != self.me:
                     await self._restore(lease)
                     await self._claim_name(self.me, lease)

@@ -91,6 +91,10 @@ class Presence:
 
         See `load`.
         """
+        self.discover: Callable[[], None] = lambda: None
+        """Imports the modules with declarations that a framework finds by convention. Idempotent."""
+        self.before_connect: Callable[[], None] = lambda: None
+        """Called before a client connects, which is the last moment for declarations."""
         self.check_engine: Callable[[], None] = lambda: None
         """Raises while this app must not access a configured engine, as in the tests of a Django project."""
         self.is_in_transaction: Callable[[], bool] = lambda: False
@@ -99,6 +103,8 @@ class Presence:
         """How the app was named on the command line, for `suggest`."""
         self.launcher: str = ""
         """The words before `coterie` that make a target needless, such as `python manage.py`."""
+        self.worker_command: Callable[[], str] = lambda: ""
+        """Returns the `celery worker` command, if that starts this app's nodes instead of `coterie run`."""
         self._lock = threading.Lock()
         self._connection = ExitStack()
         self._users = 0
@@ -106,6 +112,7 @@ class Presence:
 
     def load(self) -> None:
         """Call the `loaders`. The command line does so; a web server does not."""
+        self.discover()
         for load in self.loaders:
             load()
 
@@ -178,6 +185,8 @@ class Presence:
     @contextmanager
     def use(self) -> Generator[Call, None, None]:
         """Yield the call under which a thread that belongs to no node can use the app."""
+        if not (self.tested or self.running):
+            self.before_connect()  # Declarations take the lock, and imports may query a database.
         with self._lock:
             if Presence.barred is not None:
                 raise Presence.barred()

@@ -8,6 +8,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from ...errors import InvalidConfiguration
 from ...ports.engine import mask_url
+from ...ports.logins import LOGIN_SOURCES, LoginSource
 from ...ranges import StringPattern, Timeout, check_fields
 from ..common.urls import as_fields, split_url
 from .dsn import asyncpg_dsn
@@ -27,6 +28,8 @@ class PostgresConfig:
 
     dsn: str = field(repr=False)
     """The URL for asyncpg: credentials, hosts, database, and options such as `sslmode` and `sslrootcert`."""
+    login_source: LoginSource | None = field(default=None, repr=False, compare=False)
+    """Supplies the credentials for each new connection, in place of those in `dsn`."""
     schema: _Schema = "coterie"
     """The schema with the engine's tables and functions. The engine creates it if it is missing."""
     operation_timeout_s: Timeout = 10.0
@@ -69,7 +72,7 @@ class PostgresConfig:
         query = parse_qsl(parts.query, keep_blank_values=True)
         own = {name: value for name, value in query if name in _ENGINE_OPTIONS}
         rest = {name: value for name, value in query if name not in _ENGINE_OPTIONS}
-        return cls(dsn=asyncpg_dsn(parts, rest), **as_fields(cls, own))
+        return cls(dsn=asyncpg_dsn(parts, rest), login_source=LOGIN_SOURCES.get(url), **as_fields(cls, own))
 
     @property
     def address(self) -> str:

@@ -9,13 +9,14 @@ up after a process that has died.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
 import asyncpg
 
 from ...concurrency.forks import keep_transport_from_children
+from ...concurrency.threads import run_in_own_thread
 from ...errors import CoterieError, InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 from .config import PostgresConfig
 
@@ -75,7 +76,8 @@ async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
     locked = ""
     with connect_errors(config):
         async with asyncio.timeout_at(deadline):
-            connection = await asyncpg.connect(timeout=None, **connect_options(config))
+            login = await _current_login(config)
+            connection = await asyncpg.connect(timeout=None, **connect_options(config), **login)
             try:
                 await set_up(connection)
                 with suppress(asyncpg.InsufficientPrivilegeError):  # Some hosts hide the activity views.
@@ -85,6 +87,18 @@ async def connect(config: PostgresConfig, deadline: float) -> tuple[Any, str]:
                 connection.terminate()
                 raise
     return connection, locked
+
+
+async def _current_login(config: PostgresConfig) -> Mapping[str, str]:
+    if config.login_source is None:
+        return {}
+    try:
+        return await run_in_own_thread(config.login_source)
+    except Exception as error:
+        raise Unavailable(
+            f"cannot get the credentials for {config.server_name}: {text_of(error)}",
+            outcome=Outcome.NOT_APPLIED,
+        ) from error
 
 
 async def set_up(connection: Any) -> None:
@@ -136,16 +150,16 @@ def connect_errors(config: PostgresConfig) -> Iterator[None]:
     """Convert connection errors to `Unavailable`, `PermissionDenied` or `InvalidConfiguration`."""
     try:
         yield
-    except (asyncpg.InvalidPasswordError, asyncpg.InvalidAuthorizationSpecificationError) as error:
-        raise PermissionDenied(
-            f"{config.server_name} refuses the login: {error}",
-            hint="look at the user and the password of the URL, and at pg_hba.conf",
-        ) from error
     except asyncpg.InvalidCatalogNameError as error:
         raise InvalidConfiguration(
             f"{config.server_name}: {error}", hint="create it, or name another in the URL"
         ) from error
     except asyncpg.PostgresError as error:
+        if _is_refused_login(error):
+            raise PermissionDenied(
+                f"{config.server_name} refuses the login: {error}",
+                hint="look at the user and the password of the URL, and at pg_hba.conf",
+            ) from error
         if isinstance(error, asyncpg.UndefinedObjectError) or "unsupported startup parameter" in str(error):
             raise InvalidConfiguration(
                 f"{config.server_name} refuses a connection option: {error}",
@@ -160,6 +174,12 @@ def connect_errors(config: PostgresConfig) -> Iterator[None]:
             hint="is it running, and is the URL right?",
             outcome=Outcome.NOT_APPLIED,
         ) from error
+
+
+def _is_refused_login(error: asyncpg.PostgresError) -> bool:
+    if isinstance(error, asyncpg.InvalidAuthorizationSpecificationError):
+        return True
+    return "authentication failed" in str(error)  # PgBouncer gives all of its errors the same SQLSTATE.
 
 
 def error_of(error: asyncpg.PostgresError, config: PostgresConfig, outcome: Outcome) -> CoterieError:

@@ -21,16 +21,11 @@ from .lifeline import SessionLifeline
 from .log import PostgresLog
 from .poller import Poller
 from .pool import IDLE_CONNECTIONS, MAX_CONNECTIONS
-from .run_table import PostgresRunTable
+from .run_table import ALLOWED_CONNECTIONS, PostgresRunTable
 from .schema import check_sequences, inspect, prepare
 from .store import PostgresStore
 
 __all__ = ["PostgresEngine", "describe", "open_engine"]
-
-_ALLOWED = """
-SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
-  - coalesce(current_setting('reserved_connections', true)::int, 0)
-"""
 
 
 class PostgresEngine:
@@ -62,6 +57,10 @@ class PostgresEngine:
     def lifeline(self, app: str, node_id: str) -> SessionLifeline:
         """See `HasLifelines`."""
         return SessionLifeline(self.database.config, node_id)
+
+    def limit_connections(self, tasks: int) -> None:
+        """See `HasConnectionPool`."""
+        self.database.pool.limit = min(IDLE_CONNECTIONS + tasks, MAX_CONNECTIONS)
 
     def queues(self) -> Iterable[Usage]:
         """Yield the length and limit of each write queue."""
@@ -102,7 +101,7 @@ async def describe(url: str, *, entropy: Entropy) -> tuple[StoreGuarantees, Conn
     deadline = asyncio.get_running_loop().time() + database.config.operation_timeout_s
     try:
         store, _ = guarantees(await inspect(database, deadline))
-        [[allowed]] = await database.query(_ALLOWED)
+        [[allowed]] = await database.query(ALLOWED_CONNECTIONS)
     finally:
         await database.close()
     # Each node has one connection outside its pool, for its lifeline.

@@ -53,6 +53,7 @@ class ConnectionPool:
         """
         self._locked = ""
         self._locked_until = 0.0
+        self.limit: int = MAX_CONNECTIONS
         self.closed: bool = False
         self.connects: int = 0
         """The number of connections that have been opened."""
@@ -150,7 +151,7 @@ class ConnectionPool:
             self._growing = self._loop.create_task(self._keep_growing(), name="connecting to PostgreSQL")
 
     async def _keep_growing(self) -> None:
-        while self._waiting and self._count() < MAX_CONNECTIONS:
+        while self._waiting and self._count() < self.limit:
             if self._count() >= IDLE_CONNECTIONS:
                 await asyncio.sleep(_GROW_DELAY_S)
                 if not self._waiting:

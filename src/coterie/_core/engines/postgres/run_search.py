@@ -12,6 +12,7 @@ import math
 
 import msgspec
 
+from ...ports.fingerprints import COMPARED_CHARS, HTTP_STATUS, ID, MAX_FINGERPRINTS, STATUS_CODE
 from ...ports.run_table import RowFilter
 
 __all__ = ["COUNT_UP_TO", "LATEST", "SAMPLE", "Search"]
@@ -20,6 +21,11 @@ _HAS_ERROR_TYPE = "right('.builtins.' || error_type, length({0}::text) + 1) = '.
 _HAS_ARGUMENT = (
     "arguments #>> {0}::text[] = {1} AND jsonb_typeof(arguments #> {0}) NOT IN ('array', 'object')"
 )
+_START = f'left(error_message COLLATE "C", {COMPARED_CHARS})'
+# Looking for the code first takes a third of the time.
+_PATTERN = f"""concat(regexp_replace({_START}, '{ID}', '*', 'g'),
+  CASE WHEN {_START} ~ '{STATUS_CODE}' THEN substring({_START}, $re${HTTP_STATUS}$re$) END)"""
+_HASH = "left(encode(sha256(convert_to({}, 'UTF8')), 'hex'), 8)"
 
 # The pairs of a status in $2 and a task that have runs. This skips from one to the next in the index.
 _PAIRS = """
@@ -67,6 +73,10 @@ class Search:
             self._add(_HAS_ERROR_TYPE, wanted.error_type)
         if wanted.error_text:
             self._add("strpos(error_message, {}) > 0", wanted.error_text)
+        if wanted.fingerprint:
+            self._add(_HASH.format(_PATTERN) + " = {}", wanted.fingerprint)
+        if wanted.excluded_fingerprints:
+            self._add(_HASH.format(_PATTERN) + " <> ALL ({}::text[])", list(wanted.excluded_fingerprints))
         for name, text in wanted.arguments.items():
             self._add(_HAS_ARGUMENT, name.split("."), text)
         if wanted.attributes:
@@ -126,10 +136,26 @@ class Search:
         """Return the statement that counts the rows by queue and status."""
         return f"SELECT coalesce(queue, ''), status, count(*) {self._matches} GROUP BY queue, status"
 
+    def count_by_time(self, step_s: int) -> str:
+        """Return the statement that counts the rows by `ended // step_s` and status."""
+        return f"SELECT floor(ended / {step_s:d})::bigint, status, count(*) {self._matches} GROUP BY 1, 2"
+
     def errors(self) -> str:
-        """Return the statement for the rows of `ErrorGroup`."""
+        """Return the statement for the rows of `ErrorGroup`. It reads each distinct message only once."""
         return f"""
-        SELECT task, status, error_type, count(*), min(error_message COLLATE "C"),
-          min(error_message COLLATE "C") <> max(error_message COLLATE "C"), max(coalesce(ended, created))
-        {self._matches} AND error_type IS NOT NULL GROUP BY 1, 2, 3
+        WITH messages AS (
+          SELECT task, status, error_type, error_message COLLATE "C", count(*) AS runs,
+            max(coalesce(ended, created)) AS latest
+          {self._matches} AND error_type IS NOT NULL GROUP BY 1, 2, 3, 4),
+        patterns AS (
+          SELECT task, status, error_type, {_PATTERN} AS pattern, sum(runs) AS runs,
+            min(error_message) AS message, count(*) AS messages, max(latest) AS latest
+          FROM messages GROUP BY 1, 2, 3, 4),
+        ranked AS (
+          SELECT *, row_number() OVER (PARTITION BY task, status, error_type ORDER BY runs DESC, message)
+          FROM patterns)
+        SELECT task, status, error_type,
+          CASE WHEN row_number <= {MAX_FINGERPRINTS} THEN {_HASH.format("pattern")} ELSE '' END,
+          sum(runs)::bigint, min(message), sum(messages) > 1, max(latest)
+        FROM ranked GROUP BY 1, 2, 3, 4
         """

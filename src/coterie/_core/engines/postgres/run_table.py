@@ -15,6 +15,7 @@ from ...errors import CoterieError, Outcome
 from ...ports.run_table import (
     Claim,
     ClaimResult,
+    ConnectionLimit,
     ErrorGroup,
     OldTransaction,
     OwnedRow,
@@ -35,7 +36,7 @@ from .run_search import COUNT_UP_TO, LATEST, SAMPLE, Search
 from .scripts import in_schema
 from .store import PostgresStore
 
-__all__ = ["PostgresRunTable"]
+__all__ = ["ALLOWED_CONNECTIONS", "PostgresRunTable"]
 
 _CLAIMED = """
 SELECT key, record, version, lease FROM coterie.run_rows WHERE app = $1 AND owner = $2 AND note = $3
@@ -74,6 +75,22 @@ SELECT virtualxid FROM pg_locks JOIN pg_stat_activity USING (pid)
 WHERE locktype = 'virtualxid' AND datname = current_database() AND usename IS NOT NULL
   AND pid <> pg_backend_pid()
 """
+ALLOWED_CONNECTIONS = """
+SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+  - coalesce(current_setting('reserved_connections', true)::int, 0)
+"""
+_CLOSEST_CONNECTION_LIMIT = f"""
+WITH sessions AS (SELECT datid, usesysid FROM pg_stat_activity WHERE datid > 0 AND usesysid > 0)
+SELECT * FROM (
+  SELECT (SELECT count(*) FROM sessions) AS used, ({ALLOWED_CONNECTIONS}) AS allowed, 'the server'
+  UNION ALL
+  SELECT (SELECT count(*) FROM sessions WHERE datid = oid), datconnlimit, 'the database ' || datname
+  FROM pg_database WHERE datname = current_database()
+  UNION ALL
+  SELECT (SELECT count(*) FROM sessions WHERE usesysid = oid), rolconnlimit, 'the role ' || rolname
+  FROM pg_roles WHERE rolname = session_user
+) AS limits WHERE allowed > 0 ORDER BY used::float8 / allowed DESC LIMIT 1
+"""  # noqa: S608 - constants
 _OLDEST_TRANSACTION = """
 SELECT description, date_part('epoch', now() - began) FROM (
   SELECT format('process %s of the user %s (%s)', pid, usename,
@@ -176,6 +193,10 @@ class PostgresRunTable:
             return await self._search(search.count_by_queue(), *search.values)
         return await self._search(search.count(), *search.values)
 
+    async def count_by_time(self, wanted: RowFilter, step_s: int) -> list[tuple[int, str, int]]:
+        search = Search(wanted)
+        return await self._search(search.count_by_time(step_s), *search.values)
+
     async def count_roughly(self, app: str, status: str, *, exact_below: int) -> dict[str, int]:
         counts = dict(await self._search(COUNT_UP_TO, app, [status], exact_below))
         if exact_below in counts.values():
@@ -203,6 +224,10 @@ class PostgresRunTable:
 
     async def open_transactions(self) -> set[str]:
         return {id_ for (id_,) in await self._database.query(_OPEN_TRANSACTIONS)}
+
+    async def connections(self) -> ConnectionLimit:
+        [row] = await self._database.query(_CLOSEST_CONNECTION_LIMIT)
+        return ConnectionLimit(*row)
 
     async def oldest_transaction(self) -> OldTransaction | None:
         rows = await self._database.query(_OLDEST_TRANSACTION)

@@ -8,7 +8,7 @@ from celery import shared_task, signals
 from django.contrib.auth.models import Group
 from django.db import transaction
 
-from coterie.django import db
+from coterie.django import app, db
 
 
 def add_book(title):
@@ -19,6 +19,12 @@ def add_book(title):
 @shared_task
 def shelve(title):
     add_book(title)
+
+
+@app.task
+def shelve_natively(title: str) -> None:
+    add_book(title)
+    time.sleep(0.05)
 
 
 @shared_task(coterie_transactional=False)
@@ -69,6 +75,14 @@ def remind(loan, customer):
 
 
 @shared_task
+def charge(order):
+    if order < 249:
+        raise OSError(f"503 service unavailable for order {order}")
+    if order < 261:
+        raise OSError("402 card declined")
+
+
+@shared_task
 def needs_a_file(name):
     add_book(Path(name).read_text())
 
@@ -77,10 +91,6 @@ def needs_a_file(name):
 def wait_for_file(name):
     while not Path(name).exists():
         time.sleep(0.05)
-
-
-if os.environ.get("SEND_ON_IMPORT"):
-    shelve.delay("on import")
 
 
 @signals.celeryd_init.connect

@@ -29,6 +29,7 @@ if django.VERSION >= (5, 1):
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db", "OPTIONS": _OPTIONS}}
 if os.environ.get("WITH_POSTGRES"):
     DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}}
+    DATABASES["default"]["CONN_MAX_AGE"] = int(os.environ.get("CONN_MAX_AGE", "0"))
     DATABASES["archive"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "archive.db"}
     CELERY_BEAT_SCHEDULE = {"tick": {"task": "library.tasks.shelve", "schedule": 0.5, "args": ["tick"]}}
 USE_TZ = True

@@ -1,0 +1,172 @@
+"""Admin queries on the processes that run tasks, and on the queues that none of them serves."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Literal
+
+import msgspec
+
+from coterie._core.cluster.members import ExternalWorker, Member, MemberState, members_of
+from coterie._core.errors import CorruptData, NotFound
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.runs.client import Runs
+from coterie._core.runs.queues import DEFAULT, served_as
+from coterie._core.runs.ready_queues import EXTERNAL, Need, ReadyQueue
+from coterie._core.runs.state import RunRecord, Status
+
+from ..reports.health import HEALTH, Death, Health
+from .registry import query
+
+__all__ = [
+    "UnservedQueue",
+    "WorkerList",
+    "WorkerSummary",
+    "has_silent_worker",
+    "list_workers",
+    "serves_queue_of",
+    "unserved_queues",
+    "with_queues",
+]
+
+_SILENT_S = 30.0
+"""A Celery worker reports to its node every second. After this long without a report, it hangs."""
+_FRONT = 100
+"""How many runs at the front of a queue are examined."""
+
+
+class WorkerSummary(msgspec.Struct, frozen=True):
+    """A Celery worker, or a node that runs tasks without one."""
+
+    name: str
+    kind: Literal["celery", "node"]
+    queues: list[str]
+    """The queues that it serves. For a node, an empty list means all."""
+    slots: int
+    heard_s: float | None
+    """The seconds since it was last heard. None if it does not answer, but its lease has yet to expire."""
+    is_silent: bool
+
+
+class UnservedQueue(msgspec.Struct, frozen=True):
+    """A queue with waiting runs that no worker takes, and the command that starts such a worker."""
+
+    queue: str
+    waiting: int
+    command: str
+    examples: tuple[str, ...] = ()
+
+
+class WorkerList(msgspec.Struct, frozen=True):
+    """The workers of an app, and the queues that lack one."""
+
+    workers: list[WorkerSummary]
+    unserved: list[UnservedQueue]
+
+
+@query("doctor")
+async def list_workers(runtime: Runtime) -> WorkerList:
+    """Return the workers, including the Celery workers that have recently died and not returned."""
+    runs = runtime.bindings.get(Runs)
+    if runs is None:
+        return WorkerList([], [])
+    members = [member for member in members_of(runtime) if member.workflows]
+    responses, unserved = await asyncio.gather(
+        HEALTH.ask_all(runtime, 0.0, members=members), unserved_queues(runs, members)
+    )
+    workers = [_summary_of(member, responses.answered.get(member)) for member in members]
+    deaths = [death for health in responses.answered.values() for death in health.deaths]
+    workers += _dead_workers(deaths, members)
+    return WorkerList(sorted(workers, key=lambda worker: worker.name), unserved)
+
+
+def _summary_of(member: Member, health: Health | None) -> WorkerSummary:
+    heard_s = None
+    is_silent = member.state is not MemberState.DRAINING
+    if health is not None:
+        heard_s = health.worker_silent_s
+        is_silent = has_silent_worker(member, health)
+    if member.worker is None:
+        return WorkerSummary(member.name, "node", list(member.queues), member.threads, heard_s, is_silent)
+    return _celery_summary(member.worker, heard_s, is_silent=is_silent)
+
+
+def _celery_summary(worker: ExternalWorker, heard_s: float | None, *, is_silent: bool) -> WorkerSummary:
+    return WorkerSummary(worker.name, "celery", list(worker.queues), worker.slots, heard_s, is_silent)
+
+
+def _dead_workers(deaths: Iterable[Death], members: Sequence[Member]) -> list[WorkerSummary]:
+    listed = {member.label for member in members}
+    dead = []
+    for death in sorted(deaths, key=lambda death: death.ago_s):
+        if death.worker is not None and death.name not in listed:
+            listed.add(death.name)
+            dead.append(_celery_summary(death.worker, death.ago_s, is_silent=True))
+    return dead
+
+
+def has_silent_worker(member: Member, health: Health) -> bool:
+    """Return whether a node's Celery worker hangs. One that is shutting down sends no reports."""
+    return member.state is MemberState.SERVING and health.worker_silent_s > _SILENT_S
+
+
+def serves_queue_of(member: Member, run: RunRecord) -> bool:
+    """Return whether a node takes runs of this kind, native or Celery's, from the queue of `run`."""
+    queue = served_as(run.routing.queue)
+    if run.routing.pool != EXTERNAL:
+        return member.serves(queue)
+    if member.worker is not None:
+        return queue in member.worker.queues
+    return run.workflow in member.workflows  # Test clusters and release 0.3 announce no worker.
+
+
+async def unserved_queues(runs: Runs, members: Sequence[Member]) -> list[UnservedQueue]:
+    """Return the queues whose first runs include some that none of `members` would take."""
+    stranded = defaultdict[str, list[RunRecord]](list)
+    for ready in await runs.storage.ready_queues():
+        if ready.need not in {Need.ROOM, Need.SLOT}:
+            continue
+        for run in await _first_of_each_task(runs, ready):
+            if not any(serves_queue_of(member, run) for member in members):
+                stranded[served_as(ready.queue)].append(run)
+    if not stranded:
+        return []
+    waiting = Counter[str]()
+    for (queue, status), count in (await runs.storage.count_by_queue()).items():
+        if status is Status.QUEUED:
+            waiting[served_as(queue)] += count
+    return [
+        UnservedQueue(queue, waiting[queue], _command_for(runs, first[0]), tuple(run.path for run in first))
+        for queue, first in sorted(stranded.items())
+    ]
+
+
+async def _first_of_each_task(runs: Runs, ready: ReadyQueue) -> list[RunRecord]:
+    paths: dict[str, str] = {}
+    for queued in await runs.storage.queued(ready, _FRONT):
+        paths.setdefault(queued.path.partition("/")[0], queued.path)
+    first = []
+    for path in paths.values():
+        with suppress(NotFound, CorruptData):
+            first.append(await runs.read(path))
+    return first
+
+
+def _command_for(runs: Runs, run: RunRecord) -> str:
+    """Return a command that starts a worker for `run`."""
+    queue = served_as(run.routing.queue)
+    command = runs.runtime.app.presence.worker_command()
+    if not command:
+        return f"coterie run TARGET --queues={shlex.quote(queue)}"
+    if queue == DEFAULT and run.routing.pool != EXTERNAL:
+        return command
+    return with_queues(command, [queue])
+
+
+def with_queues(worker_command: str, queues: Iterable[str]) -> str:
+    """Return a `celery worker` command with the option that selects `queues`."""
+    return f"{worker_command} -Q {shlex.quote(','.join(queues))}"

@@ -1,0 +1,14 @@
+"""Records the managers that keep Coterie's tables out of `dumpdata`. It runs no SQL."""
+
+from django.db import migrations, models
+
+__all__ = ["Migration"]
+
+
+class Migration(migrations.Migration):
+    dependencies = (("coterie", "0004_run_permissions"),)
+
+    operations = tuple(
+        migrations.AlterModelManagers(name, [("dumped", models.Manager())])
+        for name in ("engine", "outbox", "run", "schedule", "step")
+    )
