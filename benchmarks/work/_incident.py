@@ -80,11 +80,12 @@ async def store_runs(url: str, count: int, *, of: int) -> None:
 
 # Only the id changes in the record. The searches read the columns.
 _COPY = SQL("""
-INSERT INTO coterie.run_rows (id, key, record, created, ended, sort_at, arguments, {unchanged})
+INSERT INTO coterie.run_rows (id, key, record, created, ended, sort_at, arguments, error_message, {unchanged})
 SELECT new_id, replace(key, id, new_id),
   overlay(record PLACING new_id::bytea FROM position(id::bytea IN record)),
   created + %(later_s)s, ended + %(later_s)s, sort_at + %(later_s)s,
-  arguments || jsonb_build_object('customer', (arguments ->> 'customer')::int + %(first)s), {unchanged}
+  arguments || jsonb_build_object('customer', (arguments ->> 'customer')::int + %(first)s),
+  replace(error_message, 'address', 'address ' || new_id), {unchanged}
 FROM originals, md5(id || %(first)s::text) AS new_id
 """)
 
@@ -95,7 +96,7 @@ def copy_rows(postgres: Postgres, total: int) -> None:
     sql.execute("ALTER TABLE coterie.run_rows SET (autovacuum_enabled = off)")
     sql.execute("CREATE TEMPORARY TABLE originals AS TABLE coterie.run_rows")
     columns = {column.name for column in sql.execute("TABLE originals LIMIT 0").description or ()}
-    columns -= {"id", "key", "record", "created", "ended", "sort_at", "arguments"}
+    columns -= {"id", "key", "record", "created", "ended", "sort_at", "arguments", "error_message"}
     copy = _COPY.format(unchanged=SQL(", ").join(map(Identifier, columns)))
     with sql.transaction():
         for first in range(ORIGINALS, total, ORIGINALS):

@@ -2,9 +2,10 @@
 
     python -m benchmarks.work.run_search [--quick] [--json]
 
-PostgreSQL has a million runs of 30 tasks, and SQLite 50,000. A tenth has failed, in three ways. `--quick` has
-a tenth of the runs. Each search is repeated eight times, because PostgreSQL may switch to a generic plan at
-the sixth. `plain SQL` is the obvious statement on the same table, without decoding any run.
+PostgreSQL has a million runs of 30 tasks, and SQLite 50,000. A tenth has failed, in three ways, of which one
+has an id in each message on PostgreSQL. `--quick` has a tenth of the runs. Each search is repeated eight
+times, because PostgreSQL may switch to a generic plan at the sixth. `plain SQL` is the obvious statement on
+the same table, without decoding any run.
 
 A pause is timed until an idle node knows of it. Behind the pooler, that node polls at its longest interval.
 """
@@ -27,10 +28,12 @@ from lab.servers.pooler import Pooler
 from coterie import Node, NodeConfig
 from coterie._core.concurrency.background import wait_at_most
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.ports.fingerprints import fingerprint_of
 from coterie._core.runs.client import Runs
 from coterie._core.runs.filters import Cursor
 from coterie._ops.admin.queues import list_queues, pause_queue, resume_queue
-from coterie._ops.admin.runs import list_runs, run_errors, run_overview
+from coterie._ops.admin.runs import count_runs, list_runs, run_chart, run_errors, run_overview, suggest_filter
+from coterie._ops.admin.workers import list_workers
 
 from .._harness import Goal, Row, Sample, compare, figure, main, start_node
 from ._incident import ORIGINALS, SPAN_S, app, copy_rows, relay, relayed, store_runs
@@ -41,7 +44,7 @@ __all__ = ["TITLE", "run"]
 TITLE = "Finding and counting runs, and pausing a queue"
 
 _ROUNDS = 8
-_CONSOLE_QUERIES = ("run_overview", "run_errors", "list_queues", "list_runs", "count_runs")
+_CONSOLE_QUERIES = ("run_overview", "run_chart", "run_errors", "list_queues", "list_runs", "count_runs")
 # As in `console/live.js`.
 _POLL_S = 2
 _PAUSE_FACTOR = 4
@@ -57,18 +60,36 @@ class Search(NamedTuple):
 
 async def overview(runtime: Runtime) -> None:
     """Load the figures that the console shows above the runs."""
-    await asyncio.gather(run_overview(runtime), run_errors(runtime), list_queues(runtime))
+    await asyncio.gather(
+        run_overview(runtime),
+        run_errors(runtime),
+        run_chart(runtime),
+        list_queues(runtime),
+        list_workers(runtime),
+    )
+
+
+async def open_group(runtime: Runtime) -> None:
+    """Load what follows the filter, for one group of errors."""
+    error = f"OSError@{fingerprint_of('the mail server is busy')}"
+    for query in (list_runs, count_runs, run_errors, run_chart):
+        await query(runtime, task="task7", error=error)
 
 
 def searches() -> dict[str, Search]:
     """Return the searches by their titles."""
     page = "SELECT record FROM coterie.run_rows WHERE {} ORDER BY created DESC LIMIT 100".format
+    chart = "SELECT count(*) FROM coterie.run_rows WHERE ended > {} GROUP BY status, floor(ended / {})".format
     now = time.time()
     early = now - 0.9 * SPAN_S
     return {
         "overview": Search(
             overview, "SELECT count(*) FROM coterie.run_rows GROUP BY task, status, error_type"
         ),
+        "chart of a day": Search(run_chart, chart(now - 86400, 1800)),
+        "chart of all runs": Search(partial(run_chart, since="7d"), chart(now - SPAN_S, 10800)),
+        "one group": Search(open_group, page("task = 'task7' AND error_type = 'OSError'")),
+        "suggestion": Search(partial(suggest_filter, error="busy"), page("error_message LIKE '%busy%'")),
         "first page": Search(list_runs, page("true")),
         "by task": Search(partial(list_runs, task="task7"), page("task = 'task7'")),
         "by error": Search(partial(list_runs, error="KeyError"), page("error_type LIKE '%KeyError'")),

@@ -39,6 +39,7 @@ __all__ = ["act"]
 T = TypeVar("T")
 
 _CHUNK = 200
+_MAX_NOTES = 5
 _ON_QUEUES = {"pause": pause_queue, "resume": resume_queue}
 _ON_RUNS: dict[str, Callable[..., Awaitable[ChangedRuns]]] = {
     "retry": retry_runs,
@@ -61,6 +62,7 @@ class _Progress(msgspec.Struct):
     unchanged: int = 0
     refused: int = 0
     refusal: str = ""
+    notes: list[str] = []
     after: str = ""
     times: dict[str, str] = {}
     """See `Trail.times`."""
@@ -107,6 +109,8 @@ def _change_one(request: HttpRequest, action: str, run: str) -> None:
         messages.success(request, _DONE[action])
     else:
         messages.warning(request, f"The run has changed meanwhile, so there was nothing to {action}.")
+    for note in outcome.notes:
+        messages.warning(request, note)
 
 
 def _bulk_page(request: HttpRequest, action: str, paths: Paths) -> Page:
@@ -170,6 +174,7 @@ def _change_chunk(request: HttpRequest, action: str, selection: dict[str, Any], 
     progress.refused += len(outcome.refused)
     for refusal in outcome.refused.values():
         progress.refusal = redact(refusal.message)
+    progress.notes = list(dict.fromkeys(progress.notes + outcome.notes))[:_MAX_NOTES]
     progress.after = outcome.after
     if outcome.after:
         return "working"

@@ -20,15 +20,20 @@ from coterie._core.runs.queues import served_as
 from coterie._core.runs.state import ENDED, PENDING, Status
 from coterie._ops.admin.queues import QueueList, QueueSummary, describe_limits, list_queues
 from coterie._ops.admin.runs import (
+    RunChart,
     RunOverview,
     count_runs,
     list_runs,
+    run_chart,
     run_errors,
     run_overview,
     run_values,
     show_run,
+    suggest_filter,
 )
 from coterie._ops.admin.schedules import schedules
+from coterie._ops.admin.text import span
+from coterie._ops.admin.workers import list_workers
 from coterie.errors import InvalidArgument, NotFound
 
 from .project import app
@@ -125,6 +130,7 @@ def runs_page(request: HttpRequest) -> Page:
     conditions = conditions_of(request)
     overview = ask(run_overview)
     queues = ask(list_queues)
+    workers = ask(list_workers)
     statuses = [status for status in Status if overview.counts[status]]
     context: dict[str, Any] = {
         "conditions": conditions,
@@ -133,6 +139,8 @@ def runs_page(request: HttpRequest) -> Page:
         "tasks": _task_rows(overview, statuses),
         "all_paused": queues.all_paused,
         "paused": [each.queue for each in queues.queues if each.paused],
+        "workers": workers.workers,
+        "unserved": [(each, app.presence.suggest(each.command)) for each in workers.unserved],
         "may_pause": may(request, "pause"),
         "shows_arguments": may(request, "read arguments"),
         "actions": [action for action in ("retry", "cancel", "delete") if may(request, action)],
@@ -201,19 +209,32 @@ def _matches(request: HttpRequest, conditions: dict[str, str], overview: RunOver
     else:
         total = sum(overview.counts.values())
         is_estimate = overview.done_is_estimate
-    _, colon, text = conditions.get("error", "").partition(":")
+    meant = {} if total else ask(suggest_filter, **wanted)
     groups = []
-    for group in ask(run_errors, **wanted):
-        own = {"task": group.task, **conditions, "status": group.status, "error": group.error + colon + text}
+    for group in ask(run_errors, **wanted) if total else ():
+        own = {"task": group.task, **conditions, "status": group.status, "error": group.selector}
         groups.append(_for_template(group) | {"query": urlencode(own)})
     return {
         "runs": [_for_template(each) for each in found.runs],
         "total": total,
         "is_estimate": is_estimate,
         "groups": groups,
+        "chart": _chart(ask(run_chart, **wanted)) if total else None,
+        "meant": meant,
+        "meant_query": urlencode(conditions | meant),
         "query": urlencode(conditions),
         "after": after,
         "older": found.after,
+    }
+
+
+def _chart(chart: RunChart) -> dict[str, object]:
+    return {
+        "bars": [_for_template(bar) | {"total": bar.done + bar.failed} for bar in chart.bars],
+        "step": span(chart.step_s),
+        "peak": max((bar.done + bar.failed for bar in chart.bars), default=0),
+        "done": sum(bar.done for bar in chart.bars),
+        "failed": sum(bar.failed for bar in chart.bars),
     }
 
 

@@ -37,6 +37,13 @@ clerk.user_permissions.add(Permission.objects.get(codename="change_run"))
 for loan in range(int(os.environ["LOANS"])):
     remind.apply_async([loan, loan % 100], task_id=f"loan-{loan}")
 """
+CHARGES = """
+from library.tasks import charge
+
+for order in range(300):
+    charge.delay(order)
+charge.apply_async([300], queue="gpu")
+"""
 RUNS = "/admin/coterie/run/"
 
 
@@ -101,12 +108,39 @@ def test_an_operator_works_through_an_incident_in_the_admin_without_a_node(
         page.goto(f"{RUNS}?error=KeyError")
         page.get_by_label("Select library.tasks.remind/").first.check()
         choose(page, "delete", "1 run?")
-        expect(page.get_by_role("status")).to_have_text("Finished. Deleted 1 of 1.")
+        expect(page.get_by_role("status")).to_have_text("Finished. Deleted 1 of 1. 0 refused.")
         assert count(page, "status=failed") == loans * 2 // 10 - 1
         page.goto(f"{RUNS}?since=yesterday")
         expect(page.locator(".errornote")).to_contain_text("is no time")
         page.goto("/admin/")
         expect(page.locator("#recent-actions-module")).to_contain_text("runs delete count=1")
+
+
+@pytest.mark.exhaustive
+def test_an_outage_is_retried_without_the_declined_cards(tmp_path: Path) -> None:
+    site = Site(tmp_path, LOANS="0")
+    site.manage("migrate")
+    with served(site) as url, chromium() as browser:
+        with site.started(*WORKER):
+            site.manage("shell", "-c", INCIDENT + CHARGES)
+            page = open_runs(browser, url, "root")
+            wait_until(lambda: count(page, "status=failed,done") == 300)
+            wait_until(lambda: page.reload() and page.get_by_text("The queue gpu has no worker").count())
+            expect(page.locator("#workers")).to_contain_text("celery@")
+            expect(page.locator("#chart")).to_contain_text("261 failed")
+            expect(page.locator("#errors button")).to_have_text(["Retry 249", "Retry 12"])
+            screenshot(page, "admin-outage")
+        page.goto(f"{RUNS}?task=charge&error=503")
+        screenshot(page, "admin-suggestion")
+        page.get_by_role("link", name="task “library.tasks.charge” and error “: 503”").click()
+        expect(page.locator("#chart")).to_contain_text("249 failed")
+        page.goto(RUNS)
+        page.get_by_role("button", name="Retry 249").click()
+        page.get_by_role("button", name="Yes").click()
+        expect(page.get_by_role("status")).to_have_text("Finished. Retried 249 of 249. 0 refused.")
+        assert count(page, "status=failed") == count(page, "error=:402") == 12
+        page.goto("/admin/coterie/schedule/")
+        expect(page.locator("#content")).to_contain_text("Celery beat")
 
 
 def count(page: Page, query: str) -> int:
@@ -154,7 +188,7 @@ def retry_one_group(page: Page, size: int) -> None:
 
     page.goto(f"{RUNS}?since=2h")
     page.get_by_role("link", name="ConnectionError").click()
-    page.wait_for_url("**error=ConnectionError")
+    page.wait_for_url("**error=ConnectionError%40*")
     page.get_by_label("Select all runs on this page").check()
     page.get_by_role("link", name=f"Select all {size:,} runs").click()
     page.route(re.compile("ConnectionError"), lose_second_chunk)
@@ -163,4 +197,4 @@ def retry_one_group(page: Page, size: int) -> None:
     screenshot(page, "admin-interrupted")
     assert count(page, "status=queued") == 200
     page.get_by_role("button", name="Continue").click()
-    expect(page.get_by_role("status")).to_have_text(f"Finished. Retried {size:,} of {size:,}.")
+    expect(page.get_by_role("status")).to_have_text(f"Finished. Retried {size:,} of {size:,}. 0 refused.")

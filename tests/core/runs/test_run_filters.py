@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -15,12 +16,14 @@ from seeds import SEED, few_or_all
 from virtual import on_cluster
 
 from coterie import App
+from coterie._core.ports.fingerprints import fingerprint_of
+from coterie._core.ports.run_table import ErrorGroup
 from coterie._core.ports.store import ABSENT
 from coterie._core.ports.wire import to_failure
 from coterie._core.runs import transitions
 from coterie._core.runs.causes import Cause
 from coterie._core.runs.state import Routing, RunRecord, RunRequest
-from coterie._ops.admin.runs import run_errors
+from coterie._ops.admin.runs import run_chart, run_errors, suggest_filter
 from coterie.errors import InvalidArgument
 
 app = App("shop")
@@ -158,6 +161,21 @@ def generate_filters(random: Random, combinations: int) -> list[dict[str, Any]]:
     return [{}, *filters]
 
 
+async def store(model: list[Run]) -> None:
+    runs = send.runs()
+    commits = [runs.storage.change(None, ABSENT, run.record()) for run in model]
+    await asyncio.gather(*map(runs.store.commit, commits))
+
+
+async def store_failures(messages: list[str]) -> None:
+    await store(
+        [
+            Run("shop.tasks.charge", 1, str(number), "failed", "payments", 100, "ada", 0, OSError(text))
+            for number, text in enumerate(messages)
+        ]
+    )
+
+
 async def in_pages(given: dict[str, Any], limit: int) -> list[str]:
     found = await app.runs(**given).find(limit=limit)
     page = found
@@ -174,23 +192,55 @@ async def test_pages_counts_and_error_groups_agree_with_a_model(engine_url: str,
     model = [generate_run(random, number) for number in range(72)]
     model.sort(key=lambda run: (run.created, f"{run.record().path}/"), reverse=True)
     async with app.connect(engine_url) as connection:
-        runs = send.runs()
-        commits = [runs.storage.change(None, ABSENT, run.record()) for run in model]
-        await asyncio.gather(*map(runs.store.commit, commits))
+        await store(model)
         for given in generate_filters(random, combinations):
             expected = [run for run in model if all(run.matches(*each) for each in given.items())]
             assert await in_pages(given, 1 + len(expected) // 3) == [run.id for run in expected], given
             assert await app.runs(**given).count() == len(expected), given
             groups = await run_errors(connection.runtime, **given)
             sizes = Counter((run.task, run.status, run.error_type) for run in expected if run.error_type)
-            assert {(group.task, group.status, group.error): group.count for group in groups} == sizes, given
-            for group in groups:
-                key = (group.task, group.status, group.error)
+            for key, size in sizes.items():
+                own = [group for group in groups if (group.task, group.status, group.error) == key]
                 members = [run for run in expected if (run.task, run.status, run.error_type) == key]
-                messages = {str(run.error) for run in members}
-                assert group.message in messages
-                assert group.has_other_messages == (len(messages) > 1)
-                assert group.latest == max(run.time for run in members)
+                assert sum(group.count for group in own) == size, given
+                assert {group.message for group in own} <= {str(run.error) for run in members}
+                assert max(group.latest for group in own) == max(run.time for run in members)
+            assert sum(group.count for group in groups) == sizes.total(), given
+            window: dict[str, Any] = {"since": "1970-01-01T00:01:10", "until": "1970-01-01T00:02"}
+            bars = (await run_chart(connection.runtime, **window | given)).bars
+            for status in ("done", "failed"):
+                ended = Counter(int(run.time) for run in expected if run.status == status)
+                assert Counter({bar.at: getattr(bar, status) for bar in bars}) == ended, given
+
+
+async def test_error_groups_separate_messages_but_not_ids(engine_url: str) -> None:
+    async def groups_of(error: str) -> list[ErrorGroup]:
+        groups = await run_errors(connection.runtime, error=error)
+        for group in groups:
+            assert await app.runs(error=group.selector).count() == group.count
+        return groups
+
+    messages = [f"HTTP 503 für order {id_}\n" for id_ in (7, 402, 503, "ab-3f", "ada@example.com")]
+    messages += ["HTTP 502 für order 7\n"] * 4 + ["402 card declined"] * 3 + [""] * 2
+    messages += [f"no user {name}" for name in "abcdefgä"]
+    async with app.connect(engine_url) as connection:
+        await store_failures(messages)
+        rest, *common = await groups_of("")
+        assert [group.count for group in (rest, *common)] == [7, 5, 4, 3, 2, 1]
+        assert [group.has_other_messages for group in common] == [True, False, False, False, False]
+        assert all(group.fingerprint == fingerprint_of(group.message) for group in common)
+        assert [group.count for group in await groups_of(rest.selector)] == [2, 1, 1, 1, 1, 1]
+        assert [group.count for group in await groups_of(": order 7")] == [4, 1]
+
+
+async def test_a_filter_that_matches_nothing_gets_a_suggestion() -> None:
+    async with app.connect("memory://") as connection:
+        await store_failures(["503 busy"])
+        suggest = partial(suggest_filter, connection.runtime)
+        assert await suggest(task="charge", error="503") == {"task": "shop.tasks.charge", "error": ": 503"}
+        assert await suggest(queue="paymnets") == {"queue": "payments"}
+        assert await suggest(error="OsEror: busy") == {"error": "OSError: busy"}
+        assert await suggest(task="charge", error="404") == {}
 
 
 @on_cluster(app)
@@ -201,6 +251,7 @@ async def test_a_filter_that_makes_no_sense_is_refused() -> None:
         {"status": "lost"},
         {"status": 1},
         {"error": "no such customer"},
+        {"error": "OSError@"},
         {"arguments": {"value": [1]}},
         {"arguments": {str(number): 1 for number in range(21)}},
         {"since": "yesterday"},

@@ -55,7 +55,8 @@ def audit_lines(caplog: pytest.LogCaptureFixture) -> list[tuple[str, str]]:
 
 async def test_an_observer_cannot_search_count_or_preview_by_arguments() -> None:
     async with console("coterie-observer") as (_, api):
-        for name in ("list_runs", "count_runs", "run_errors", "retry_runs/preview", "delete_runs/preview"):
+        queries = ("list_runs", "count_runs", "run_errors", "run_chart", "suggest_filter")
+        for name in (*queries, "retry_runs/preview", "delete_runs/preview"):
             await api(name, task="bill")
             assert (await api.post(name, **CUSTOMER)).status_code == 403
 

@@ -122,7 +122,7 @@ def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
 
     Path("mended").touch()
     assert "cannot continue" not in run("show", target, "buy/13"), "it plays the body in this program"
-    retried = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}, "after": ""}
+    retried = {"changed": ["buy/13"], "left": ["buy/5"], "refused": {}, "after": "", "notes": []}
     assert run("retry", target, "buy/13", "buy/5", "--json") == {"retry": retried}
     assert "has undone its step 'charge'" in run("retry", target, "buy/500", fails=1)
     shown = run("show", target, "buy/500")
@@ -147,6 +147,8 @@ def test_failures_are_counted_and_arguments_are_shown_on_request(run: Run) -> No
     counts = run("count", target, "--json")["counts"]
     assert (counts["failed"], counts["done"]) == (2, 1)
     assert f"coterie runs list {target} --task buy --status failed --error Declined" in run("count", target)
+    for words in (["list"], ["count"], ["retry", "--yes"]):
+        assert "--task buy" in run(*words, target, "--task", "buyy")
     assert "cents=" not in run(target, "--status", "failed")
     assert "cents=500" in run(target, "--status", "failed", "--show-arguments")
     run("fork", target, "buy/500")  # No node takes it.
@@ -334,8 +336,8 @@ async def test_the_note_of_a_run_says_why_it_is_waiting() -> None:
             await asyncio.sleep(0.002)
         owner = runs.nodes[0].id
         assert await note(Status.RUNNING, owner=owner) == ""
-        assert await note(Status.RUNNING, owner=owner, began=now - 300) == "no step has ended for 5 min"
-        assert "its node old is gone" in await note(Status.RUNNING, owner="x", node="old")
+        assert await note(Status.RUNNING, owner=owner, began=now - 300) == "has not finished a step for 5 min"
+        assert "has lost its node old" in await note(Status.RUNNING, owner="x", node="old")
         assert await note(Status.WAITING) == ""
         assert (
             await note(Status.QUEUED, workflow="buy@2")

@@ -412,6 +412,30 @@ def test_an_operator_works_through_an_incident(page: Page, tmp_path: Path) -> No
         control_a_queue(page, shop)
 
 
+@pytest.mark.exhaustive
+def test_an_outage_is_retried_without_the_declined_cards(page: Page, tmp_path: Path) -> None:
+    with running_shop(tmp_path, 1, "--queues=default", program="payments.py") as shop:
+        shop.shell("python shop.py")
+        page.set_viewport_size({"width": 1280, "height": 1200})
+        page.goto(f"{shop.url()}/console/#workflows")
+        chart = panel(page, "Done and failed")
+        expect(chart).to_contain_text("261 failed")
+        expect(panel(page, "Errors").get_by_role("button")).to_have_text(["Retry 249", "Retry 12"])
+        expect(panel(page, "Workers")).to_contain_text("shop-1")
+        expect(panel(page, "Missing workers")).to_contain_text("The queue gpu has no worker")
+        screenshot(page, "console-outage")
+        page.get_by_label("Error", exact=True).press_sequentially("503\n")
+        page.get_by_role("link", name="error “: 503”").click()
+        expect(chart).to_contain_text("249 failed")
+        page.get_by_role("link", name="Clear the filter").click()
+        expect(chart).to_contain_text("261 failed")
+        (tmp_path / "mended").touch()
+        button(page, "Retry 249").click()
+        button(page, "Retry 249 runs").click()
+        expect(page.get_by_text("Retried 249 runs; 0 refused.")).to_be_visible()
+        assert shop.ask("count_runs", status=["failed"], error=": 402")["total"] == 12
+
+
 def find_one_customer(page: Page, orders: int) -> None:
     runs = panel(page, "Runs")
     newest = runs.locator(".pick").first.inner_text()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -24,7 +25,7 @@ from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.updates import Update
 
 from .registry import PROGRESS, TRAIL, Cli, Trail, action
-from .runs import After, FilterOptions, Paths, filter_in, runs_of
+from .runs import After, FilterOptions, Paths, filter_in, runs_of, suggest_filter
 from .text import counted
 from .values import Json
 
@@ -126,6 +127,10 @@ async def _change_runs(runtime: Runtime, change: RunChange, paths: Paths, option
     finally:
         trail.count = len(outcome.changed)
         trail.after = outcome.after
+    if wanted is not None and not outcome.total and not options.get("after"):
+        given: dict[str, Any] = {**filter_in(options), "status": wanted.statuses}
+        for name, text in (await suggest_filter(runtime, **given)).items():
+            outcome.notes.append(f"Did you mean --{name} {shlex.quote(text)}?")
     return outcome
 
 

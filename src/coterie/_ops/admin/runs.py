@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from statistics import median
 from typing import Annotated, Any, TypedDict, Unpack, cast
@@ -11,7 +12,7 @@ from typing import Annotated, Any, TypedDict, Unpack, cast
 import msgspec
 
 from coterie._core.effects import TRIES, StepRecord, read_tries
-from coterie._core.errors import Conflict, CoterieError, NotFound
+from coterie._core.errors import Conflict, CoterieError, NotFound, most_similar
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.run_table import ErrorGroup
 from coterie._core.replay.compatibility import Replayed, replay
@@ -36,7 +37,7 @@ from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.recovery import check_retry
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.task import Task
-from coterie._core.telemetry.logs import redact
+from coterie._core.telemetry.logs import mask_secrets, redact
 
 from .registry import Cli, Columns, query
 from .text import moment, span
@@ -47,6 +48,7 @@ __all__ = [
     "After",
     "FilterOptions",
     "Paths",
+    "RunChart",
     "RunCounts",
     "RunDetail",
     "RunList",
@@ -59,12 +61,14 @@ __all__ = [
     "filter_in",
     "list_runs",
     "notes_of",
+    "run_chart",
     "run_errors",
     "run_output",
     "run_overview",
     "run_values",
     "runs_of",
     "show_run",
+    "suggest_filter",
 ]
 
 _MAX_REMOTE_RUNS = 200
@@ -75,6 +79,11 @@ _BAR_WIDTH = 20
 _TIMED_RUNS = 20
 _MAX_ERROR_GROUPS = 200
 _WITH_ERRORS = (Status.FAILED, Status.PARKED, Status.RETRYING)
+_SAMPLED_RUNS = 500
+"""How many of the latest runs are read for the names of queues and errors to suggest."""
+_DAY_S = 86400
+_MAX_BARS = 60
+_BAR_STEPS_S = (1, 10, 30, 60, 120, 300, 600, 1800, 3600, 3 * 3600, 6 * 3600, 12 * 3600)
 _MAX_BATCHES = 10_000
 _MAX_OUTPUT = 8000
 """How many characters of an output are shown."""
@@ -150,6 +159,21 @@ class RunCounts(msgspec.Struct, frozen=True):
 
     total: int
     tasks: dict[str, dict[Status, int]]
+
+
+class ChartBar(msgspec.Struct, frozen=True):
+    """How many runs ended in the interval that begins `at`, in seconds since 1970."""
+
+    at: int
+    done: int
+    failed: int
+
+
+class RunChart(msgspec.Struct, frozen=True):
+    """Consecutive intervals of `step_s`, the oldest first. There are none if all would be empty."""
+
+    step_s: int
+    bars: list[ChartBar]
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -301,7 +325,7 @@ async def count_runs(runtime: Runtime, **options: Unpack[FilterOptions]) -> RunC
 async def run_errors(runtime: Runtime, **options: Unpack[FilterOptions]) -> list[ErrorGroup]:
     """Return the 200 largest groups among the matching runs that have failed, are parked or are retrying.
 
-    The same filter with the `task`, `status` and `error` of a group selects exactly its runs.
+    The same filter with the `task`, `status` and `selector` of a group selects exactly its runs.
     """
     if not definitions_of(runtime.app):
         return []
@@ -309,12 +333,83 @@ async def run_errors(runtime: Runtime, **options: Unpack[FilterOptions]) -> list
     wanted = checked_filter(runs, filter_in(options))
     statuses = tuple(status for status in wanted.statuses if status in _WITH_ERRORS)
     groups = await runs.storage.errors(msgspec.structs.replace(wanted, statuses=statuses))
-    groups.sort(key=lambda group: (-group.count, group.task, group.status, group.error))
+    groups.sort(key=lambda group: (-group.count, group.task, group.status, group.error, group.message))
     qualified = {(each.task, each.error.rpartition(".")[2]) for each in groups if "." in each.error}
     for group in groups:
         if (group.task, group.error) in qualified and group.status == Status.FAILED:
             group.error = f"builtins.{group.error}"  # The bare name would select the other class too.
+    for group in groups[:_MAX_ERROR_GROUPS]:
+        group.selector = _selector(group, groups, wanted)
     return groups[:_MAX_ERROR_GROUPS]
+
+
+def _selector(group: ErrorGroup, groups: list[ErrorGroup], wanted: Filter) -> str:
+    selector = f"{group.error}@{group.fingerprint}"
+    if not group.fingerprint:
+        key = (group.task, group.status, group.error)
+        siblings = [each.fingerprint for each in groups if (each.task, each.status, each.error) == key]
+        selector += "".join(f"-{each}" for each in (*wanted.excluded_fingerprints, *siblings) if each)
+    return f"{selector}: {wanted.error_text}" if wanted.error_text else selector
+
+
+@query("runs count")
+async def run_chart(runtime: Runtime, **options: Unpack[FilterOptions]) -> RunChart:
+    """Count the matching runs that are done or have failed, by their end. Without `since`, for one day."""
+    if not definitions_of(runtime.app):
+        return RunChart(_DAY_S, [])
+    runs = runs_of(runtime)
+    wanted = checked_filter(runs, filter_in(options))
+    until = max(0, min(wanted.until, await runs.clock.now()))
+    since = max(0, wanted.since if options.get("since") else until - _DAY_S)
+    least_s = (until - since) / _MAX_BARS
+    step_s = next((each for each in _BAR_STEPS_S if each >= least_s), _DAY_S * math.ceil(least_s / _DAY_S))
+    statuses = tuple(status for status in wanted.statuses if status in {Status.DONE, Status.FAILED})
+    wanted = msgspec.structs.replace(wanted, statuses=statuses, since=since)
+    counts = await runs.storage.count_by_time(wanted, step_s)
+    bars = [
+        ChartBar(step * step_s, counts[step, Status.DONE], counts[step, Status.FAILED])
+        for step in range(int(since // step_s), int(until // step_s) + 1)
+    ]
+    return RunChart(step_s, bars if any(bar.done or bar.failed for bar in bars) else [])
+
+
+@query("runs list")
+async def suggest_filter(runtime: Runtime, **options: Unpack[FilterOptions]) -> dict[str, str]:
+    """For a filter that matches nothing, return a similar `task`, `queue` or `error` that finds runs."""
+    if not definitions_of(runtime.app):
+        return {}
+    runs = runs_of(runtime)
+    wanted = checked_filter(runs, filter_in(options))
+    changes = {}
+    if wanted.task:
+        tasks = {each.task for each in (await run_overview(runtime)).tasks}
+        if task := _meant(wanted.task, tasks):
+            changes["task"] = options["task"].replace(wanted.task, task, 1)
+    if wanted.queue:
+        # Celery's queues are not declared, and so are known only from their runs.
+        used = [run.routing.queue for run in await find_runs(runs, Filter(), limit=_SAMPLED_RUNS)]
+        used += [name for name, _ in await runs.storage.count_by_queue()]
+        if queue := _meant(wanted.queue, {served_as(name) for name in ("", *runs.queues, *used)}):
+            changes["queue"] = queue
+    candidates = [changes] if changes else []
+    if wanted.error_type and not wanted.fingerprint and not wanted.excluded_fingerprints:
+        latest = await find_runs(runs, Filter(statuses=_WITH_ERRORS), limit=_SAMPLED_RUNS)
+        types = {each.type_name for each in map(error_of, latest) if each}
+        if error := _meant(wanted.error_type, types):
+            candidates.append(changes | {"error": options["error"].replace(wanted.error_type, error, 1)})
+        candidates.append(changes | {"error": f": {options['error']}"})
+    for candidate in candidates:
+        if await find_runs(runs, checked_filter(runs, filter_in({**options, **candidate})), limit=1):
+            return candidate
+    return {}
+
+
+def _meant(name: str, known: Collection[str]) -> str | None:
+    """Return the known name that an unknown one abbreviates or misspells."""
+    if name in known:
+        return None
+    spellings = {form.lower(): each for each in sorted(known) for form in (each, each.rpartition(".")[2])}
+    return spellings.get(most_similar(name.lower(), spellings) or "")
 
 
 @query("runs list")
@@ -547,7 +642,7 @@ async def notes_of(runs: Runs, records: list[RunRecord]) -> dict[str, str]:
         ended = await asyncio.gather(*(last_step_at(runs, run) for run in part))
         for run, at in zip(part, ended, strict=True):
             if now - at > _SLOW_S and not notes[run.path]:
-                notes[run.path] = f"no step has ended for {span(now - at)}"
+                notes[run.path] = f"has not finished a step for {span(now - at)}"
     return notes
 
 
@@ -569,7 +664,7 @@ def _note(runs: Runs, run: RunRecord, controls: Controls) -> str:
         return run.outcome.describe_unread()
     if run.status is Status.RUNNING:
         is_gone = all(node.id != run.ownership.owner for node in runs.nodes)
-        return f"its node {run.ownership.node} is gone: another will take over" if is_gone else ""
+        return f"has lost its node {run.ownership.node}: another will take over" if is_gone else ""
     if run.status is Status.QUEUED and run.needs_slot:
         return f"waits for a slot in the queue {run.routing.queue!r}"
     if run.wait.signals:
@@ -690,7 +785,7 @@ def _json(value: object) -> str:
 
 
 def _plain_arguments(encoded: bytes) -> Any:
-    return msgspec.to_builtins(visible_arguments(encoded), str_keys=True)
+    return mask_secrets(msgspec.to_builtins(visible_arguments(encoded), str_keys=True))
 
 
 def _plain(encoded: bytes) -> object:

@@ -39,6 +39,7 @@ from ..admin.runs import (
     run_values,
     runs_of,
     show_run,
+    suggest_filter,
 )
 from ..admin.text import counted
 from ..admin.values import CliLimit
@@ -117,12 +118,22 @@ def list_page(
         print_json(page)
         return
     print_rows((_row(run, with_arguments=with_arguments) for run in page.runs), "There are no such runs.")
+    if not page.runs and not after:
+        _print_suggestion(program, list_runs, options)
     if page.after:
         rest = {**options, "with_arguments": with_arguments, "limit": limit, "after": page.after}
         echo(f"There are more than {limit:,}. For the next page:")
         echo(f"  {program.suggest(list_runs, **rest)}")
     for line in _what_to_do(program, page.runs, has_nodes=has_nodes):
         echo(line)
+
+
+def _print_suggestion(program: CliProgram, query: object, options: FilterOptions) -> None:
+    """Print the command that was probably meant by a filter that matches nothing."""
+    meant = program.run(lambda runtime: suggest_filter(runtime, **options))
+    if meant:
+        echo("Did you mean:")
+        echo(f"  {program.suggest(query, **{**options, **meant})}")
 
 
 def _what_to_do(program: CliProgram, runs: list[RunSummary], *, has_nodes: bool) -> Iterator[str]:
@@ -172,6 +183,8 @@ def count(program: CliProgram, **options: Unpack[FilterOptions]) -> None:
     else:
         print_rows(_count_rows(found.tasks))
         echo(f"{counted(found.total, 'run')} in all.")
+        if not found.total:
+            _print_suggestion(program, count_runs, options)
     if groups:
         _print_errors(program, groups, options)
 
@@ -197,15 +210,11 @@ def _print_errors(program: CliProgram, groups: list[ErrorGroup], options: Filter
     if len(groups) > _MAX_NAMED:
         echo("There are more groups: narrow the filter, or add --json.")
     largest = groups[0]
-    error = largest.error
-    text = options.get("error", "").partition(":")[2]
-    if text:
-        error += f":{text}"
     wanted = {
         **options,
         "task": options.get("task") or largest.task,
         "status": largest.status,
-        "error": error,
+        "error": largest.selector,
     }
     echo("To list the largest group, and to retry it once the cause is fixed:")
     echo(f"  {program.suggest(list_runs, **wanted)}")
@@ -217,8 +226,9 @@ def _error_row(group: ErrorGroup) -> OutputRow:
     if len(message) > _MAX_MESSAGE:
         message = f"{message[:_MAX_MESSAGE]}…"
     if group.has_other_messages:
-        message += " (and others)"
-    return pick(group, "count task status error latest") | {"message": message}
+        message += " (and similar)" if group.fingerprint else " (and other messages)"
+    error = group.selector if group.fingerprint else group.error
+    return pick(group, "count task status error latest") | {"error": error, "message": message}
 
 
 @command("runs show")
@@ -312,6 +322,10 @@ def _print_changed(done: str, outcome: ChangedRuns, given: SimpleNamespace) -> N
             advise(error.hint, err=True)
     if len(outcome.refused) > _MAX_NAMED:
         echo(f"... and {len(outcome.refused) - _MAX_NAMED:,} more were refused", err=True)
+    for note in outcome.notes:
+        echo(visible(note))
+    if outcome.total > 1:
+        echo(f"{counted(len(outcome.changed), 'run')} changed, {len(outcome.refused):,} refused.")
 
 
 cancel: Generated = view(changes.cancel_runs)(partial(_print_changed, "is being undone"))

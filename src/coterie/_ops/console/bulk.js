@@ -14,6 +14,7 @@ import { button, command, facts, loaded, meter, problem, prose, remark, row, wit
 
 const CHUNK = 200;
 const MAX_REFUSALS = 5;
+const MAX_NOTES = 5;
 /** @type {Record<string, number>} */
 const UNITS_S = { s: 1, m: 60, h: 3600, d: 86400 };
 const VERBS = /** @type {const} */ ({
@@ -52,6 +53,8 @@ class BulkAction {
   refused = 0;
   /** @type {[string, string][]} */
   refusals = [];
+  /** @type {string[]} */
+  notes = [];
 
   /** @param {keyof typeof VERBS} verb @param {ForkRunsArguments} selection */
   constructor(verb, selection) {
@@ -94,11 +97,12 @@ class BulkAction {
       this.refused += 1;
       if (this.refused <= MAX_REFUSALS) this.refusals.push([path, message]);
     }
+    this.notes = [...new Set([...this.notes, ...result.notes])].slice(0, MAX_NOTES);
     return result.after;
   }
 
   report() {
-    if (this.state === "stopped" || this.refused) return openDialog(this.draw);
+    if (this.state === "stopped" || this.refused || this.notes.length) return openDialog(this.draw);
     announce(this.summary());
     if (!isOpen(this.draw)) return;
     closeDialog();
@@ -110,7 +114,7 @@ class BulkAction {
       `${VERBS[this.verb].done} ${this.inDoubt ? "at least " : ""}${count(this.changed, "run")}`,
     ];
     if (this.unchanged) parts.push(`${number(this.unchanged)} unchanged`);
-    if (this.refused) parts.push(`${number(this.refused)} refused`);
+    parts.push(`${number(this.refused)} refused`);
     return `${parts.join("; ")}.`;
   }
 
@@ -153,6 +157,7 @@ class BulkAction {
       meter(this.changed + this.unchanged + this.refused, this.total),
       h("p", { role: "status" }, this.state === "stopped" && "Interrupted. ", this.summary()),
       this.refused > 0 && facts(Object.fromEntries(this.refusals)),
+      this.notes.map((note) => remark(prose(note))),
       this.error && problem(this.error),
       this.error?.outcome === "unknown" &&
         remark(

@@ -1,11 +1,12 @@
 // The figures of the stored runs: how many each task has, how long they take, and why they fail.
 
 import { bulkButton } from "./bulk.js";
+import { h } from "./dom.js";
 import { capitalize, count, duration, moment, number, sum } from "./format.js";
 import { live } from "./live.js";
 import { address, here } from "./route.js";
 import { runBadge, runnables } from "./run.js";
-import { clamped, faint, footer, link, loaded, panel, table } from "./widgets.js";
+import { clamped, faint, footer, link, loaded, panel, row, table } from "./widgets.js";
 
 /** @import { Api, CountRunsArguments as RunFilter, RunOverview, Status, TaskFigures } from "coterie-api" */
 /** @import { Params } from "./route.js" */
@@ -63,6 +64,45 @@ export function countsPanel(only = "") {
   );
 }
 
+/** The matching runs that have ended, over time. @param {RunFilter} filter @param {boolean} smooth */
+export function chartPanel(filter, smooth) {
+  const { data } = live("run_chart", filter, { everyS: 5, smooth });
+  if (!data?.bars.length) return null;
+  const { bars, step_s } = data;
+  const peak = Math.max(...bars.map(({ done, failed }) => done + failed));
+  const shapes = bars.map(
+    ({ at, done, failed }, x) =>
+      done + failed > 0 &&
+      h(
+        "g",
+        { role: "img" },
+        h("title", {}, `${moment(at)}: ${number(done)} done, ${number(failed)} failed`),
+        h("rect.done", { x, width: 0.8, height: done + failed }),
+        h("rect.failed", { x, width: 0.8, height: failed }),
+      ),
+  );
+  /** @param {"done" | "failed"} status */
+  const legend = (status) => [
+    h("span", { class: status, "aria-hidden": true }, "■ "),
+    `${number(sum(bars, (bar) => bar[status]))} ${status}`,
+  ];
+  const scale = { viewBox: `0 0 ${bars.length} ${peak}`, preserveAspectRatio: "none" };
+  return panel(
+    "Done and failed",
+    { note: `up to ${number(peak)} in ${duration(step_s)}` },
+    h(
+      "div.padded.outcomes",
+      {},
+      h("svg", { ...scale, role: "group", "aria-label": "Runs over time" }, shapes),
+      row(
+        faint(moment(bars[0].at)),
+        h("span", {}, legend("done"), ", ", legend("failed")),
+        faint(moment(bars.at(-1)?.at)),
+      ),
+    ),
+  );
+}
+
 /** @param {RunFilter} filter */
 const errorGroups = (filter, smooth = false) =>
   live("run_errors", filter, { everyS: 5, smooth, holdWhile: "tbody:hover" }).data ?? [];
@@ -103,19 +143,22 @@ export function errorsPanel(filter, smooth) {
  * @param {(group: Params) => string} addressOf
  */
 function groupTable(groups, filter, addressOf) {
-  const text = filter.error?.match(/:.*/s)?.[0] ?? "";
   const rows = groups.map((group) => {
     const status = /** @type {Status} */ (group.status);
-    const own = { task: filter.task || group.task, status, error: group.error + text };
+    const own = { task: filter.task || group.task, status, error: group.selector };
     return { ...group, status, href: addressOf(own), selection: { ...filter, ...own, status: [status] } };
   });
   /** @param {(typeof rows)[number]} row */
-  const described = ({ href, error, message, has_other_messages }) =>
+  const described = ({ href, error, message, fingerprint, has_other_messages }) =>
     clamped(
-      [link(href, error), message && `: ${message}`, has_other_messages && faint(" and other messages")],
+      [
+        link(href, error),
+        message && `: ${message}`,
+        has_other_messages && faint(fingerprint ? " and similar" : " and other messages"),
+      ],
       message,
     );
-  return table(rows, { key: ({ task, status, error }) => `${task} ${status} ${error}` }, [
+  return table(rows, { key: ({ task, status, selector }) => `${task} ${status} ${selector}` }, [
     ["Error", described, "wrap"],
     [capitalize(runnables()), ({ task }) => task, "wrap"],
     ["Status", ({ status }) => runBadge(status), "wide"],

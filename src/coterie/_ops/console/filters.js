@@ -1,10 +1,11 @@
 // The filter by which runs are listed, counted and changed. It is kept in the address.
 
 import { h } from "./dom.js";
-import { capitalize } from "./format.js";
-import { param, setParams } from "./route.js";
+import { capitalize, list } from "./format.js";
+import { live } from "./live.js";
+import { here, param, setParams } from "./route.js";
 import { about } from "./session.js";
-import { filter, withValue } from "./widgets.js";
+import { filter, link, withValue } from "./widgets.js";
 
 /** @import { CountRunsArguments as RunFilter, Status } from "coterie-api" */
 
@@ -33,6 +34,13 @@ export function runFilter() {
     until: param("until"),
     search: param("search"),
   };
+}
+
+/** Say that the filter matches nothing, and what may have been meant. */
+export function noMatches() {
+  const meant = live("suggest_filter", runFilter(), { once: true }).data ?? {};
+  const parts = Object.entries(meant).map(([name, text]) => `${name} “${text}”`);
+  return ["No run matches.", parts.length > 0 && [" Did you mean ", link(here(meant), list(parts)), "?"]];
 }
 
 /** Parse `customer=42, country=AT`. @param {string} text */

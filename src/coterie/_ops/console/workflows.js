@@ -3,8 +3,8 @@
 import { actionButton } from "./actions.js";
 import { bulkButton, FORK_FIELDS } from "./bulk.js";
 import { h, redraw } from "./dom.js";
-import { countsPanel, errorsPanel, runOverview, total } from "./figures.js";
-import { filterFields, hasFilter, runFilter } from "./filters.js";
+import { chartPanel, countsPanel, errorsPanel, runOverview, total } from "./figures.js";
+import { filterFields, hasFilter, noMatches, runFilter } from "./filters.js";
 import { capitalize, count, duration, moment, number } from "./format.js";
 import { live } from "./live.js";
 import { address, param } from "./route.js";
@@ -30,6 +30,7 @@ import {
   table,
   tabs,
 } from "./widgets.js";
+import { workersPanel, workerWarnings } from "./workers.js";
 
 /** @import { Api, CountRunsArguments as RunFilter, RunOverview, RunList, RunSummary } from "coterie-api" */
 
@@ -62,7 +63,14 @@ export function workflows() {
   if (!isListed(filter)) listing = newListing(filter);
   return [
     loaded(runOverview(), story),
-    !param("run") && [countsPanel(filter.task), errorsPanel(filter, smooth), batchesPanel()],
+    workerWarnings(),
+    !param("run") && [
+      chartPanel(filter, smooth),
+      errorsPanel(filter, smooth),
+      countsPanel(filter.task),
+      !hasFilter() && workersPanel(),
+      batchesPanel(),
+    ],
     runsPanel(smooth),
     param("run") && runPanel(param("run")),
   ];
@@ -124,7 +132,7 @@ function story(counted) {
     [
       parked
         ? `${total(counted, "parked")} ${parked === 1 ? "run is" : "runs are"} stuck.`
-        : "No run is stuck.",
+        : "No run is parked.",
       !!failed && ` ${total(counted, "failed")} ${failed === 1 ? "has" : "have"} failed.`,
     ],
     !!parked && "A parked run keeps its progress and waits for you. ",
@@ -149,7 +157,7 @@ function runTable({ runs }) {
   /** @param {RunSummary} run */
   const given = (run) =>
     run.arguments === null ? faint("too large or unreadable") : clamped(code(run.arguments), run.arguments);
-  return table(runs, { key: ({ run }) => run, current: param("run"), empty: "No run matches." }, [
+  return table(runs, { key: ({ run }) => run, current: param("run"), empty: !runs.length && noMatches() }, [
     ["Select", ({ run }) => checkbox(run), "controls"],
     ["Run", ({ run }) => pick({ run }, run), "wrap name"],
     roomy && showsValues() && ["Arguments", given, "wrap wide"],

@@ -68,7 +68,18 @@ _QUERY_TIMEOUT_S = 15.0
 _FRESH_S = 1.0
 """How long a query's result is cached and shared between browser tabs."""
 _HEAVY = frozenset(
-    {"batches", "count_runs", "doctor", "list_queues", "list_runs", "run_errors", "run_overview"}
+    {
+        "batches",
+        "count_runs",
+        "doctor",
+        "list_queues",
+        "list_runs",
+        "list_workers",
+        "run_chart",
+        "run_errors",
+        "run_overview",
+        "suggest_filter",
+    }
 )
 """The queries whose cost grows with the number of stored runs."""
 _HEAVY_FACTOR = 30
