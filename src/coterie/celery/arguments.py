@@ -16,6 +16,8 @@ import msgspec
 from celery import signals
 from celery.utils.saferepr import saferepr
 
+from coterie._core.telemetry.logs import mask_secrets
+
 __all__ = ["describe_arguments", "is_in_chord"]
 
 _MAX_VALUE_BYTES = 1000
@@ -103,4 +105,6 @@ def _small(value: object) -> object:
             plain = msgspec.json.decode(encoded)
             msgspec.msgpack.encode(plain)  # This rejects huge integers.
             return plain
+    with suppress(RecursionError):  # Once it is text, the display cannot find the secrets in it.
+        value = mask_secrets(value)
     return saferepr(value, _MAX_REPR).encode(errors="replace").decode()

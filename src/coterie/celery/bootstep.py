@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 from collections.abc import Callable
 from typing import Any, ClassVar
 
 from celery import bootsteps, signals
-from celery.concurrency import solo
+from celery.concurrency import ALIASES, solo
 from celery.exceptions import WorkerShutdown
 from celery.platforms import EX_FAILURE, EX_OK
 from celery.utils.text import str_to_list
@@ -41,6 +42,19 @@ signals.celeryd_init.connect(lambda options, **_: _command_line.update(options),
 
 def _queues_in_option(name: str) -> list[str]:
     return [queue_name(queue) for queue in str_to_list(_command_line.get(name)) or ()]
+
+
+def _given_options(concurrency: int) -> str:
+    words = ["-c", str(concurrency)]
+    pool = getattr(_command_line.get("pool"), "__module__", "")
+    for name in ("gevent", "solo", "threads"):
+        if ALIASES[name].startswith(f"{pool}:"):
+            words += ["-P", name]
+    for flag, name in (("-Q", "queues"), ("-X", "exclude_queues")):
+        queues = str_to_list(_command_line.get(name))
+        if queues:
+            words += [flag, ",".join(queues)]
+    return shlex.join(words)
 
 
 class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -90,6 +104,7 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
             concurrency=max(1, self._pool_size()),
             queues=_queues_in_option("queues"),
             excluded_queues=_queues_in_option("exclude_queues"),
+            given=_given_options(self._pool_size()),
             is_solo=isinstance(self._consumer.pool, solo.TaskPool),
         )
 

@@ -122,7 +122,9 @@ class _Worker:
 
     def _on_demand(self, demand: Demand) -> None:
         self.pool.update(demand.slots, demand.queues)
-        worker = ExternalWorker(self.options.hostname, tuple(demand.queues), demand.pool_size)
+        worker = ExternalWorker(
+            self.options.hostname, tuple(demand.queues), demand.pool_size, self.options.given
+        )
         if worker != self._announced and not self.is_stopping.is_set():
             self._announced = worker
             self.background.run("announcing the Celery worker", self._announce)

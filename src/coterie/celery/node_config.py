@@ -24,6 +24,8 @@ class WorkerOptions(msgspec.Struct, frozen=True):
     """The value of `-Q`."""
     excluded_queues: list[str]
     """The value of `-X`."""
+    given: str
+    """The options for the pool and the queues, as an operator would type them again."""
     is_solo: bool
     """Whether the worker runs tasks on its main thread, and so does nothing else meanwhile."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -14,7 +15,9 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest
 from django.utils import timezone
 
+from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
+from coterie._core.ports.run_table import ErrorGroup
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import served_as
 from coterie._core.runs.state import ENDED, PENDING, Status
@@ -33,7 +36,7 @@ from coterie._ops.admin.runs import (
 )
 from coterie._ops.admin.schedules import schedules
 from coterie._ops.admin.text import span
-from coterie._ops.admin.workers import list_workers
+from coterie._ops.admin.workers import WorkerList, list_workers
 from coterie.errors import InvalidArgument, NotFound
 
 from .project import app
@@ -125,12 +128,42 @@ def _pairs(text: str) -> dict[str, str]:
     return pairs
 
 
+class _Figures(NamedTuple):
+    overview: RunOverview
+    queues: QueueList
+    workers: WorkerList
+    errors: list[ErrorGroup]
+    chart: RunChart
+
+
+async def _figures(runtime: Runtime, wanted: dict[str, Any], *, with_workers: bool) -> _Figures:
+    """Run the page's slow queries concurrently. Behind a pooler, workers may take a second to answer."""
+
+    async def workers() -> WorkerList:
+        if with_workers:
+            return await list_workers(runtime)
+        return WorkerList([], [])
+
+    answers = await asyncio.gather(
+        run_overview(runtime),
+        list_queues(runtime),
+        workers(),
+        run_errors(runtime, **wanted),
+        run_chart(runtime, **wanted),
+    )
+    return _Figures(*answers)
+
+
 def runs_page(request: HttpRequest) -> Page:
     """Return the figures, the filter, and a page of the matching runs."""
     conditions = conditions_of(request)
-    overview = ask(run_overview)
-    queues = ask(list_queues)
-    workers = ask(list_workers)
+    try:
+        figures = ask(
+            _figures, filter_of(conditions), with_workers=not conditions and "after" not in request.GET
+        )
+    except InvalidArgument:  # `_matches` reports the faulty filter.
+        figures = ask(_figures, {}, with_workers=False)
+    overview, queues, workers, *_ = figures
     statuses = [status for status in Status if overview.counts[status]]
     context: dict[str, Any] = {
         "conditions": conditions,
@@ -146,7 +179,7 @@ def runs_page(request: HttpRequest) -> Page:
         "actions": [action for action in ("retry", "cancel", "delete") if may(request, action)],
     }
     try:
-        context |= _matches(request, conditions, overview)
+        context |= _matches(request, conditions, figures)
     except InvalidArgument as error:
         context["problem"] = error
     context["queues"] = _queue_rows(queues, context.get("runs", []))
@@ -197,7 +230,7 @@ def _queue_row(queue: QueueSummary) -> dict[str, object]:
     return _for_template(queue) | {"limits": describe_limits(queue.in_code, queue.changed)}
 
 
-def _matches(request: HttpRequest, conditions: dict[str, str], overview: RunOverview) -> dict[str, Any]:
+def _matches(request: HttpRequest, conditions: dict[str, str], figures: _Figures) -> dict[str, Any]:
     wanted = filter_of(conditions)
     after = request.GET.get("after", "")
     found = ask(list_runs, with_arguments=may(request, "read arguments"), limit=_ROWS, after=after, **wanted)
@@ -207,11 +240,11 @@ def _matches(request: HttpRequest, conditions: dict[str, str], overview: RunOver
     elif conditions:
         total = ask(count_runs, **wanted).total
     else:
-        total = sum(overview.counts.values())
-        is_estimate = overview.done_is_estimate
+        total = sum(figures.overview.counts.values())
+        is_estimate = figures.overview.done_is_estimate
     meant = {} if total else ask(suggest_filter, **wanted)
     groups = []
-    for group in ask(run_errors, **wanted) if total else ():
+    for group in figures.errors:
         own = {"task": group.task, **conditions, "status": group.status, "error": group.selector}
         groups.append(_for_template(group) | {"query": urlencode(own)})
     return {
@@ -219,7 +252,7 @@ def _matches(request: HttpRequest, conditions: dict[str, str], overview: RunOver
         "total": total,
         "is_estimate": is_estimate,
         "groups": groups,
-        "chart": _chart(ask(run_chart, **wanted)) if total else None,
+        "chart": _chart(figures.chart),
         "meant": meant,
         "meant_query": urlencode(conditions | meant),
         "query": urlencode(conditions),

@@ -73,6 +73,7 @@ class CoterieConfig(AppConfig):
         autodiscover_modules("tasks")
         self.declare_celery_worker()
         self._has_discovered = True
+        app.presence.is_outdated = bool(app.presence.running)
 
     def ready(self) -> None:
         if app.name != app_name():

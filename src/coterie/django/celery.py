@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 from functools import cache, partial
 from typing import Any, TypeVar
 
+from celery import signals
 from celery._state import _get_active_apps
 from celery.app.utils import find_app
 from celery.result import AsyncResult, GroupResult
@@ -115,6 +116,13 @@ def _disconnect(connection: BaseDatabaseWrapper) -> None:
         connection.close_pool()  # type: ignore[attr-defined]
 
 
+def _keep_no_connections(**_: object) -> None:
+    """Turn `CONN_MAX_AGE` off for beat's thread. A dropped connection would hang django-celery-beat."""
+    for connection in connections.all():
+        connection.settings_dict = {**connection.settings_dict, "CONN_MAX_AGE": 0}
+        connection.close()
+
+
 def find_celery_app(target: str) -> Any:
     """Return the Celery app at `target`, which has the same form as for `celery -A`.
 
@@ -147,6 +155,7 @@ def _is_configured(celery: Any) -> bool:
 def declare_worker(celery: Any) -> None:
     """Make the project's Coterie app the broker of a Celery app."""
     _DjangoWorker(app, celery)
+    signals.beat_init.connect(_keep_no_connections)
     # Celery has no hook before a wait, but it creates each result from these classes of the app.
     celery.AsyncResult = celery.subclass_with_self(_AsyncResult, "AsyncResult", reverse="AsyncResult")
     celery.GroupResult = celery.subclass_with_self(_GroupResult, "GroupResult", reverse="GroupResult")

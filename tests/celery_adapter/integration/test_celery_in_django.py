@@ -53,6 +53,9 @@ others = Celery("celery_test_app"), Celery("legacy", broker={broker!r})
 django.setup()
 mysite.celery_app.control.revoke("some id")
 assert "library.tasks" not in sys.modules
+
+from library.tasks import shelve_natively
+shelve_natively.sync.start("declared after the connection")
 """
 
 

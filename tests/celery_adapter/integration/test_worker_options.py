@@ -12,6 +12,7 @@ from celery_adapter.integration.workers import imported_shop, kill, started_work
 
 from coterie._core.ports.context import current
 from coterie._core.runs.client import Runs
+from coterie._ops.admin.runs import list_runs
 from coterie._ops.admin.workers import list_workers
 from coterie._ops.doctor.doctor import doctor
 
@@ -51,6 +52,7 @@ def test_a_worker_follows_its_options_and_the_doctor_names_the_other_queues(
             "celery -A celery_shop:celery worker -Q gpu",
             "celery -A celery_shop:celery worker -Q webhooks",
         ]
+        assert "no worker serves the queue 'webhooks'" in str(ask(shop, list_runs))
         assert shop.lines("began") == ["default"] * 2
         shop.write("released")
         assert shop.count_down.sync.start(4).result() == 0, "waiting tasks do not use up the two threads"
@@ -75,12 +77,12 @@ def test_a_queue_is_served_unless_it_is_left_out_and_explicit_settings_win(
 
 @pytest.mark.exhaustive
 def test_a_worker_that_hangs_or_dies_is_reported_under_its_own_name(shop: Any) -> None:
-    restart = ["celery -A celery_shop:celery worker -Q gpu"]
+    restart = ["celery -A celery_shop:celery worker -c 2 -P threads -X gpu"]
 
     def silent() -> list[str]:
         return [each.name for each in ask(shop, list_workers).workers if each.is_silent]
 
-    with started_worker(shop, "--pool=threads"), started_worker(shop, "--queues=gpu") as worker:
+    with started_worker(shop), started_worker(shop, "--pool=threads", "-X", "gpu") as worker:
         worker.main.send_signal(signal.SIGSTOP)
         assert until(lambda: advice(shop, "worker_silent")) == restart
         until(lambda: silent() == [worker.name])

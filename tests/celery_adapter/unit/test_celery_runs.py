@@ -157,7 +157,13 @@ async def test_arguments_that_are_named_like_secrets_are_masked() -> None:
     outage = Outage()
     async with Cluster(outage.worker.app, nodes=1) as cluster:
         runtime = cluster.nodes[0].runtime
-        run = await outage.fail(outage.call.delay, token="hush", hooks=[{"apiKey": "hush"}], max_tokens=99)
+        run = await outage.fail(
+            outage.call.delay,
+            token="hush",
+            max_tokens=99,
+            hooks=[{"apiKey": "hush"}],
+            form={"password2": "hush", "text": "x" * 2000},
+        )
         (listed,) = (await list_runs(runtime, with_arguments=True)).runs
         for shown in (listed.arguments, (await run_values(runtime, run.path)).arguments):
             assert "hush" not in str(shown)

@@ -39,6 +39,8 @@ class ExternalWorker(msgspec.Struct, frozen=True):
     name: str
     queues: tuple[str, ...]
     slots: int
+    options: str
+    """The command-line options that start a worker like this one, quoted for a shell."""
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):

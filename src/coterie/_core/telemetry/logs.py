@@ -48,7 +48,7 @@ _LEVELS = ("debug", "info", "warning", "error", "critical")
 _FRAME = re.compile(r'^ +File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
 _PACKAGE = f"{Path(__file__).parents[2]}/"
 _SECRET_NAME = re.compile(
-    r"(password|passwd|passphrase|secret|token|authorization|credentials?|(api|access|private|secret).?key)\d?$",
+    r"pass(word|wd|phrase)|(secret|token|cookie|authorization|credentials?|(api|access|private|secret).?key)$",
     re.IGNORECASE,
 )
 _MIN_SECRET = 6
@@ -96,7 +96,7 @@ def redact(text: str, limit: int = 100_000) -> str:
 
 def mask_secrets(value: object) -> object:
     """Return a copy of plain data without the values of keys such as `password` or `reset_token`."""
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return [mask_secrets(item) for item in value]
     if not isinstance(value, dict):
         return value

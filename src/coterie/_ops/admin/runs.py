@@ -43,6 +43,7 @@ from .registry import Cli, Columns, query
 from .text import moment, span
 from .timeline import TimelineStep, steps_of
 from .values import CliLimit, Limit, shown
+from .workers import serves_queue_of
 
 __all__ = [
     "After",
@@ -665,6 +666,12 @@ def _note(runs: Runs, run: RunRecord, controls: Controls) -> str:
     if run.status is Status.RUNNING:
         is_gone = all(node.id != run.ownership.owner for node in runs.nodes)
         return f"has lost its node {run.ownership.node}: another will take over" if is_gone else ""
+    if (
+        run.status is Status.QUEUED
+        and runs.nodes
+        and not any(serves_queue_of(node, run) for node in runs.nodes)
+    ):
+        return f"waits because no worker serves the queue {served_as(run.routing.queue)!r}"
     if run.status is Status.QUEUED and run.needs_slot:
         return f"waits for a slot in the queue {run.routing.queue!r}"
     if run.wait.signals:

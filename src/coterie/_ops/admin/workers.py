@@ -30,7 +30,6 @@ __all__ = [
     "list_workers",
     "serves_queue_of",
     "unserved_queues",
-    "with_queues",
 ]
 
 _SILENT_S = 30.0
@@ -164,9 +163,4 @@ def _command_for(runs: Runs, run: RunRecord) -> str:
         return f"coterie run TARGET --queues={shlex.quote(queue)}"
     if queue == DEFAULT and run.routing.pool != EXTERNAL:
         return command
-    return with_queues(command, [queue])
-
-
-def with_queues(worker_command: str, queues: Iterable[str]) -> str:
-    """Return a `celery worker` command with the option that selects `queues`."""
-    return f"{worker_command} -Q {shlex.quote(','.join(queues))}"
+    return f"{command} -Q {shlex.quote(queue)}"

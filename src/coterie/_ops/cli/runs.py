@@ -146,7 +146,7 @@ def _what_to_do(program: CliProgram, runs: list[RunSummary], *, has_nodes: bool)
         yield f"  {program.suggest(changes.retry_runs, paths=parked[:1])}"
     if not has_nodes and any(not each.ended for each in runs):
         yield "No node is running, so no run makes progress:"
-        yield f"  {suggested('coterie run TARGET')}"
+        yield f"  {program.app.presence.worker_command() or suggested('coterie run TARGET')}"
 
 
 def _row(run: RunSummary, *, with_arguments: bool) -> OutputRow:

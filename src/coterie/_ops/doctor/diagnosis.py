@@ -27,7 +27,7 @@ from coterie._core.telemetry.failures import RECENT_S, Failing
 from coterie._core.telemetry.logs import ErrorGroup
 
 from ..admin.text import counted, listed, span
-from ..admin.workers import UnservedQueue, has_silent_worker, serves_queue_of, with_queues
+from ..admin.workers import UnservedQueue, has_silent_worker, serves_queue_of
 from ..reports.health import DEATHS_S, Health
 from .backlogs import Backlog
 from .checks import CAUSES, CHECKS, DoctorChecks, Finding, Urgency
@@ -328,7 +328,7 @@ def _for_worker(found: Finding, worker: ExternalWorker | None, facts: Facts) -> 
     """If a finding is about a Celery worker, advise the command that starts that worker again."""
     if worker is None or not facts.worker_command:
         return found
-    return msgspec.structs.replace(found, command=with_queues(facts.worker_command, worker.queues))
+    return msgspec.structs.replace(found, command=f"{facts.worker_command} {worker.options}")
 
 
 def _deaths(facts: Facts) -> Iterator[Finding]:

@@ -74,7 +74,6 @@ _HEAVY = frozenset(
         "doctor",
         "list_queues",
         "list_runs",
-        "list_workers",
         "run_chart",
         "run_errors",
         "run_overview",

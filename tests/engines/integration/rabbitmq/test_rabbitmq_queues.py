@@ -354,7 +354,7 @@ async def test_a_huge_id_of_a_queued_message_is_hashed(owner: Owner) -> None:
     app, seen = App("reader"), asyncio.Queue[int]()
     numbers = Topic(app, "numbers", int, at=owner.url, format=CloudEvents("/a", "b"), partitions=1)
     numbers.subscribe(group="audit")(seen.put)
-    await owner.send(b'{"specversion": "1.0", "data": 7}', headers={"id": "x" * 30_000})
+    await owner.send(b'{"specversion": "1.0", "type": "b", "data": 7}', headers={"id": "x" * 30_000})
     async with Cluster(app, nodes=1, lease_s=60, brokers=True):
         assert await seen.get() == 7
         async for event in numbers.read(start="earliest"):

@@ -95,6 +95,8 @@ class Presence:
         """Imports the modules with declarations that a framework finds by convention. Idempotent."""
         self.before_connect: Callable[[], None] = lambda: None
         """Called before a client connects, which is the last moment for declarations."""
+        self.is_outdated: bool = False
+        """Whether `use` should connect again, because its connection predates some declarations."""
         self.check_engine: Callable[[], None] = lambda: None
         """Raises while this app must not access a configured engine, as in the tests of a Django project."""
         self.is_in_transaction: Callable[[], bool] = lambda: False
@@ -185,13 +187,15 @@ class Presence:
     @contextmanager
     def use(self) -> Generator[Call, None, None]:
         """Yield the call under which a thread that belongs to no node can use the app."""
-        if not (self.tested or self.running):
-            self.before_connect()  # Declarations take the lock, and imports may query a database.
+        self.before_connect()  # Declarations take the lock, and imports may query a database.
         with self._lock:
             if Presence.barred is not None:
                 raise Presence.barred()
             if not self.tested:
                 self.check_engine()
+            if self.is_outdated and not self._users:
+                self.is_outdated = False
+                self._connection.close()
             if not (self.tested or self.running):
                 if self._connect is None:
                     raise NotRunning("this handle belongs to no app", hint="get it from a method of the App")

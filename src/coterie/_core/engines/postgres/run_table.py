@@ -122,7 +122,7 @@ class PostgresRunTable:
         self._database = database
         self._store = store
         self._poller = poller
-        self._searching = asyncio.Lock()
+        self._searching = asyncio.Semaphore(2)
 
     def describe_with(self, describe: Callable[[str, bytes], RunColumns]) -> None:
         self._store.describe_run = describe
@@ -213,7 +213,7 @@ class PostgresRunTable:
         return [RunRow(*row) for row in await self._search(LATEST, app, [status], per_task)]
 
     async def _search(self, statement: str, *values: object) -> list[Any]:
-        """Run one search at a time, so that slow ones leave the other connections to the node's work."""
+        """Run two searches at most, so that slow ones leave the other connections to the node's work."""
         statement = in_schema(statement, self._database.config.schema)
         async with self._searching:
             return await self._database.fetch(AdHocQuery(statement), *values)
