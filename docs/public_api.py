@@ -22,6 +22,7 @@ INTERNAL = {
     "Lease": "__init__ node_lease occupants checks fences when_lost lose end",
     "Lockable": "__init__",
     "MapValues": "*",
+    "Member": "worker label serves",
     "MountedNode": "__init__",
     "Node": "open_gateway call facts",
     "NodeStatus": "facts",
@@ -40,7 +41,8 @@ INTERNAL = {
     "StoredSchedule": "label run key first_record call_for",
     "StrongMap": "__init__ description after_edit",
     "Synchronous": "__init_subclass__ presence",
-    "Task": "__init__ check_awaited delay of as_step call inputs errors job step_of notify_cancelled",
+    "Task": "__init__ check_awaited delay of as_step call inputs errors job step_of notify_cancelled "
+    "retry_risk",
     "Transaction": "__init__ resource enlist",
     "Transactional": "__init__",
     "Workflow": "check_awaited staged to_start authorize_start digest_of result_of on_schedule runs",
@@ -65,6 +67,7 @@ INTERNAL = {
     "Subscription": "__init__ transaction",
     "Switchboard": "*",
     "TopicDefinition": "*",
+    "TypedFormat": "types",
     "Window": "seen watermark",
     # The simulator
     "Environment": "__init__ lock_waits",

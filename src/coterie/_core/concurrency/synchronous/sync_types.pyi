@@ -134,8 +134,6 @@ class BlockingTask(BlockingWorkflow[_P, _R]):
     @property
     def function(self) -> Callable[_P, Any]:
         """The undecorated function. Calling it involves no node, which suits unit tests."""
-    def retry_risk(self, arguments: bytes) -> str:
-        """Return the `RunOutcome.retry_risk` of a failed run with these arguments."""
     def local(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Call the function once on this node, on the loop, a thread or a worker process. Store nothing."""
     def map(
