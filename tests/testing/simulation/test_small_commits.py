@@ -182,14 +182,16 @@ async def test_duplicate_queue_messages_fit_into_small_commits(monkeypatch: pyte
             return [waiting.pop() for _ in waiting[:prefetch]]
 
     waiting = [QueueMessage(Record(b"%d" % number), str(number)) for number in NUMBERS * 2]
-    monkeypatch.setattr("coterie.events.block._open_external", lambda *_: Broker())
+    monkeypatch.setattr(
+        "coterie.events.external.brokers.load_reference", lambda *_: lambda *_, **__: Broker()
+    )
     app, handled = App("small"), list[int]()
 
     @Topic(app, "jobs", int, at="amqp://broker.invalid/jobs").subscribe(group="all", concurrency=100)
     async def handle(number: int) -> None:
         handled.append(number)
 
-    async with FaultyCluster(app):
+    async with FaultyCluster(app, brokers=True):
         await until(lambda: not waiting)
         await asyncio.sleep(5)
     assert sorted(handled) == NUMBERS
