@@ -94,7 +94,7 @@ def test_an_incident(caplog: pytest.LogCaptureFixture) -> None:
     run("queues pause default")
     assert "needs confirmation" in paste(overview).stderr
     assert "this finds 3 runs" in paste(overview, "--yes").stderr
-    assert audit_targets(caplog)[-1] == "billing count=3 task=bill status=failed error=KeyError"
+    assert audit_targets(caplog)[-1] == "billing count=3 task=bill status=failed error=KeyError@4ecb6d04"
     assert run("runs").stdout.count("the queue 'default' is paused") == 3
 
     deleted = run("runs delete --status failed --since 2h --limit 2 --yes")
