@@ -19,7 +19,7 @@ from coterie._core.ranges import DAY_S
 from coterie._core.system.clock import SystemClock
 from coterie.errors import CoterieError, InvalidArgument, Unavailable, Unsupported
 
-from .arguments import describe_arguments, is_in_chord
+from .arguments import describe_call
 from .bootstep import Callback, CoterieNode
 from .broker import Broker, find_broker
 from .control import AddressedCommand, broadcast, count_queued, purge
@@ -118,8 +118,7 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
         """Return a message for each queue that a task is routed to."""
         options = self.connection.client.transport_options
         priority = self._get_message_priority(message, options.get("lowest_priority_first", False))
-        in_chord = is_in_chord(message["headers"])
-        arguments = describe_arguments(self._broker.celery, message["headers"])
+        arguments, in_chord = describe_call(self._broker.celery, message["headers"])
         queues = self._queues_for(exchange, routing_key)
         return [message_of(message, queue, priority, arguments, is_in_chord=in_chord) for queue in queues]
 

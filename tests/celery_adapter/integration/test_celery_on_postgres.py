@@ -121,6 +121,15 @@ connection.cursor().execute("SET idle_session_timeout = 10")
 time.sleep(0.5)
 shelve.delay("late")
 """
+SEND_ON_A_KILLED_CONNECTION = """
+from django.db import connection
+from library.tasks import shelve
+
+shelve.delay("early")
+pid = connection.connection.info.backend_pid
+connection.copy().cursor().execute("SELECT pg_terminate_backend(%s, 5000)", [pid])
+shelve.delay("late")
+"""
 SEND_THREE_KINDS = """
 from library.tasks import needs_a_file, shelve, shelve_once
 
@@ -278,8 +287,11 @@ def test_a_chain_survives_an_outage_between_its_links(site: PostgresSite) -> Non
 
 
 @pytest.mark.exhaustive
-def test_a_sender_survives_the_servers_idle_timeout(site: PostgresSite) -> None:
-    site.manage("shell", "-c", SEND_AFTER_AN_IDLE_TIMEOUT)
+@pytest.mark.parametrize(
+    "script", [SEND_AFTER_AN_IDLE_TIMEOUT, SEND_ON_A_KILLED_CONNECTION], ids=["idle", "killed"]
+)
+def test_a_sender_survives_the_loss_of_its_connection(site: PostgresSite, script: str) -> None:
+    site.manage("shell", "-c", script)
     assert site.work_until_idle() == ["early 1", "late 1"]
 
 

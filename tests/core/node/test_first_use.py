@@ -203,3 +203,19 @@ asyncio.run(main())
 @pytest.mark.slow
 def test_a_forked_child_opens_its_own_connection() -> None:
     subprocess.run([sys.executable, "-c", FORKING], check=True, timeout=60)
+
+
+@on_sqlite
+async def test_a_connection_starts_a_task_that_was_declared_later(engine_url: str) -> None:
+    site = App("site")
+
+    @site.task
+    async def imported_early() -> None: ...
+
+    async with site.connect(engine_url):
+
+        @site.task
+        async def imported_late() -> None: ...
+
+        await imported_late.start()
+        assert len(await imported_late.find("queued")) == 1

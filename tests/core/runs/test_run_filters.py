@@ -176,6 +176,13 @@ async def store_failures(messages: list[str]) -> None:
     )
 
 
+def is_in_group(run: Run, group: ErrorGroup, groups: list[ErrorGroup]) -> bool:
+    fingerprint = fingerprint_of(str(run.error))
+    if group.fingerprint:
+        return fingerprint == group.fingerprint
+    return all(fingerprint != each.fingerprint for each in groups)
+
+
 async def in_pages(given: dict[str, Any], limit: int) -> list[str]:
     found = await app.runs(**given).find(limit=limit)
     page = found
@@ -204,6 +211,10 @@ async def test_pages_counts_and_error_groups_agree_with_a_model(engine_url: str,
                 members = [run for run in expected if (run.task, run.status, run.error_type) == key]
                 assert sum(group.count for group in own) == size, given
                 assert {group.message for group in own} <= {str(run.error) for run in members}
+                for group in own:
+                    messages = [str(run.error) for run in members if is_in_group(run, group, own)]
+                    assert group.count == len(messages)
+                    assert group.has_other_messages == (len(set(messages)) > 1)
                 assert max(group.latest for group in own) == max(run.time for run in members)
             assert sum(group.count for group in groups) == sizes.total(), given
             window: dict[str, Any] = {"since": "1970-01-01T00:01:10", "until": "1970-01-01T00:02"}
