@@ -191,14 +191,16 @@ def test_nothing_is_copied_into_a_schema_with_outdated_sequences(old: str, tmp_p
 
 
 @needs_postgres
-def test_a_patch_release_replaces_stored_procedures(postgres_url: str) -> None:
+def test_outdated_stored_procedures_are_refused_until_they_are_replaced(postgres_url: str) -> None:
     run(postgres_url, "migrate")
     current = dump(postgres_url, "--schema-only")
     execute(postgres_url, "UPDATE meta SET routines = 0; ALTER ROUTINE end_session SET work_mem = '5MB'")
-    assert run(postgres_url, "runs").returncode == 0
+    assert "coterie migrate" in run(postgres_url, "runs").stderr
     assert run(postgres_url, "migrate", "--check").returncode == 1
     run(postgres_url, "migrate")
     assert dump(postgres_url, "--schema-only") == current
+    execute(postgres_url, "UPDATE meta SET routines = routines + 1")  # A later release has migrated it.
+    assert run(postgres_url, "runs").returncode == 0
 
 
 @needs_postgres

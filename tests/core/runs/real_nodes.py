@@ -18,9 +18,11 @@ PATIENCE_S = 30
 
 
 @asynccontextmanager
-async def running(app: App, engine: str, *, nodes: int = 1, lease_s: float = 60) -> AsyncIterator[Node]:
+async def running(
+    app: App, engine: str, *, nodes: int = 1, lease_s: float = 60, **settings: Any
+) -> AsyncIterator[Node]:
     """Start nodes together, and yield the first. The app's handles act on it."""
-    config = NodeConfig(engine=engine, http="off", lease_s=lease_s)
+    config = NodeConfig(engine=engine, http="off", lease_s=lease_s, **settings)
     started = [Node(app, config) for _ in range(nodes)]
     async with AsyncExitStack() as stack:
         for node in started:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 
 import pytest
 from lab import servers as lab
@@ -60,3 +61,12 @@ async def test_a_lease_can_expire_with_more_entries_than_the_server_has_locks(ex
         while (await store.scan("held/", limit=1)).entries:
             assert expires
             await asyncio.sleep(0.1)
+
+
+async def test_a_change_of_the_members_does_not_count_as_activity(postgres_url: str) -> None:
+    async with engine_at(postgres_url) as engine, aclosing(engine.store.watch("shop/")) as watch:
+        await anext(watch)
+        for key in ("shop/member/a", "shop/map/a"):
+            await engine.store.commit(create(key))
+            assert [change.key for change in (await anext(watch)).changes] == [key]
+        assert engine.store.changes.published == 1

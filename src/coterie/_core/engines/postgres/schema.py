@@ -10,7 +10,7 @@ from ...ports.engine import format_hint
 from .config import PostgresConfig
 from .database import PostgresDatabase
 from .guarantees import DurabilitySettings
-from .scripts import FORMAT, in_schema, read_routines, read_script
+from .scripts import FORMAT, MIN_ROUTINES_REVISION, in_schema, read_routines, read_script
 
 __all__ = ["check_sequences", "inspect", "lock_key", "prepare", "wrong_format"]
 
@@ -93,9 +93,15 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
     [[made]] = await database.query("SELECT to_regclass($1) IS NOT NULL", f"{config.schema}.meta")
     if not made:
         await database.execute(_creation_script(config.schema), deadline)
-    [[found]] = await database.query("SELECT format FROM coterie.meta")
-    if found != FORMAT:
-        raise wrong_format(config, found)
+    [meta] = await database.query("SELECT * FROM coterie.meta")
+    if meta["format"] != FORMAT:
+        raise wrong_format(config, meta["format"])
+    if meta["routines"] < MIN_ROUTINES_REVISION:
+        raise CorruptData(
+            f"the stored procedures in the schema {config.schema} of {config.server_name} must have at least "
+            f"revision {MIN_ROUTINES_REVISION}, but have revision {meta['routines']}. Nothing was changed",
+            hint="run `coterie migrate TARGET` or, in Django, `manage.py migrate`; old nodes may stay up",
+        )
     [[was_restored]] = await database.query(
         f"SELECT EXISTS (SELECT {_FUTURE_CHANGES} UNION ALL SELECT {_FUTURE_MARKS})"
     )

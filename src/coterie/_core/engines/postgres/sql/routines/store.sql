@@ -175,8 +175,8 @@ BEGIN
         SELECT at, number,
           CASE kind
             WHEN coterie.kind('check') THEN coalesce(
-              (SELECT version FROM coterie.kv WHERE key = c.name),
               (SELECT version FROM coterie.run_rows WHERE key = c.name AND right(c.name, 1) = '/'),
+              (SELECT version FROM coterie.kv WHERE key = c.name),
               CASE
                 WHEN v_has_open_inserts AND w_row[array_position(w_key, c.name)] IS NOT NULL
                   AND coterie.is_key_taken(c.name) THEN -1
@@ -258,7 +258,7 @@ BEGIN
       ), logged AS (
         INSERT INTO coterie.changes (version, key, value)
         SELECT version, key, value FROM writes
-        WHERE EXISTS (SELECT FROM coterie.subscriptions WHERE starts_with(key, prefix))
+        WHERE EXISTS (SELECT FROM coterie.subscriptions WHERE prefix = ANY (coterie.scopes_of(key)))
           AND (value IS NOT NULL OR key IN (SELECT key FROM deleted))
         RETURNING key
       )
@@ -281,7 +281,7 @@ BEGIN
       ), logged AS (
         INSERT INTO coterie.changes (version, key, value)
         SELECT version, key, value FROM writes
-        WHERE EXISTS (SELECT FROM coterie.subscriptions WHERE starts_with(key, prefix))
+        WHERE EXISTS (SELECT FROM coterie.subscriptions WHERE prefix = ANY (coterie.scopes_of(key)))
           AND (value IS NOT NULL OR key IN (SELECT key FROM deleted))
         RETURNING key
       )
@@ -378,24 +378,19 @@ BEGIN
 END $body$;
 
 
--- Makes commits log their changes under a prefix, for some seconds.
-CREATE PROCEDURE coterie.subscribe(p_prefix text, p_seconds float) LANGUAGE plpgsql AS $body$
+-- Returns a key whose version is not the expected one, or else any of the keys, and the latest version. A
+-- single statement sees a state that really existed, so a commit that only checks needs no locks.
+CREATE FUNCTION coterie.check_versions(
+  p_keys text[], p_versions bigint[],
+  OUT o_key text, OUT o_found bigint, OUT o_expected bigint, OUT o_last bigint
+) LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
 BEGIN
-  IF current_setting('transaction_isolation') <> 'read committed' THEN
-    COMMIT;
-    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  END IF;
-  PERFORM coterie.configure_transaction();
-
-  UPDATE coterie.subscriptions SET ends = now() + p_seconds * interval '1 s' WHERE prefix = p_prefix;
-  IF NOT FOUND THEN
-    -- This waits for the commits that have not seen the subscription, and blocks later ones until it is
-    -- visible.
-    PERFORM pg_advisory_xact_lock(coterie.lock_id('root', ''));
-    INSERT INTO coterie.subscriptions
-      VALUES (p_prefix, pg_current_xact_id()::text::bigint, now() + p_seconds * interval '1 s')
-      ON CONFLICT DO NOTHING;
-  END IF;
+  SELECT c.key, coalesce(k.version, 0), c.version, (SELECT last_value FROM coterie.version)
+    INTO o_key, o_found, o_expected, o_last
+    FROM unnest(p_keys, p_versions) AS c (key, version)
+      LEFT JOIN LATERAL (SELECT version FROM coterie.entries WHERE key = c.key LIMIT 1) k ON true
+    ORDER BY coalesce(k.version, 0) = c.version LIMIT 1;
 END $body$;
 
 
@@ -437,7 +432,7 @@ BEGIN
         )
         INSERT INTO coterie.changes (version, key)
           SELECT v_version, key FROM (TABLE gone UNION ALL TABLE runs) AS keys
-          WHERE EXISTS (SELECT FROM coterie.subscriptions WHERE starts_with(key, prefix));
+          WHERE EXISTS (SELECT FROM coterie.subscriptions WHERE prefix = ANY (coterie.scopes_of(key)));
         RETURN;
       END IF;
       -- The lease has gained a key, whose lock must be taken in order. The error releases all locks.
