@@ -6,7 +6,9 @@ All times are virtual. Each scenario raises `AssertionError` or `TimeoutError` i
 from __future__ import annotations
 
 import asyncio
+import signal
 import socket
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -22,7 +24,7 @@ from stores import WrappedStore
 
 from coterie import App, Handle, Retry, gather, receive, sleep, step
 from coterie._core.kernel.runtime import Ports
-from coterie._core.ports.store import Commit
+from coterie._core.ports.store import Commit, Page
 from coterie._ops.admin.runs import RunDetail, show_run
 from coterie.errors import Cancelled, Conflict, Parked
 from coterie.testing.simulation import World
@@ -42,6 +44,8 @@ class Program:
         self.nodes: Counter[str] = Counter()
         self.conflicts = 0
         """How many commits of the nodes the Store has refused."""
+        self.scans: list[tuple[str, str]] = []
+        """The node and the prefix of each scan."""
         self.go = self.app.signal("go", int)
         self.run = self.app.workflow(self.play)
 
@@ -64,6 +68,14 @@ class Program:
 
     async def quick(self) -> None:
         await step(self.effect, "mail", key="only")
+
+    def render(self) -> None:
+        time.sleep(2)
+        self.effects.append("page")
+        self.nodes[socket.gethostname()] += 1
+
+    async def slow(self) -> None:
+        await step(self.render, key="only")
 
     async def hangs(self) -> None:
         await step(self.effect, "hang", undo=self.undo, key="only", interruptible=True)
@@ -110,6 +122,10 @@ class Program:
         program = self
 
         class Counting(WrappedStore):
+            async def scan(self, prefix: str, *, after: str = "", limit: int = 1000) -> Page:
+                program.scans.append((socket.gethostname(), prefix))
+                return await self.inner.scan(prefix, after=after, limit=limit)
+
             async def commit(self, commit: Commit) -> int:
                 try:
                     return await self.inner.commit(commit)
@@ -285,8 +301,29 @@ async def deployments_do_not_park_a_run_that_waits_for_its_child(
 async def sixteen_nodes_share_a_burst_without_racing_for_each_run(
     world: World, program: Program, show: Show
 ) -> None:
-    await asyncio.gather(*(program.run.options(after_s=6).start("quick") for _ in range(400)))
-    await asyncio.sleep(8)
+    await asyncio.gather(*(program.run.options(after_s=6).start("slow") for _ in range(400)))
+    await asyncio.sleep(6 + 3 * 2)  # Three rounds of steps. One node alone would need 17.
     assert len(program.effects) == 400
     assert program.conflicts < 4 * 400, (program.conflicts, program.nodes)
-    assert max(program.nodes.values()) < 200, program.nodes
+    assert max(program.nodes.values()) <= 2 * 400 / 16, program.nodes
+
+
+@on_nodes(10)
+async def only_three_nodes_react_to_a_departure(world: World, program: Program, show: Show) -> None:
+    await asyncio.sleep(5)
+    program.scans.clear()
+    world.signal("node-4")
+    await world.wait("node-4")
+    await asyncio.sleep(2)
+    readers = {node for node, prefix in program.scans if prefix.partition("/runs/own/")[2]}
+    assert len(readers - {"node-4"}) == 3, readers
+
+
+@on_nodes(8)
+async def the_last_node_rescues_the_runs_of_all_others(world: World, program: Program, show: Show) -> None:
+    runs = [await program.run.start("naps") for _ in range(30)]
+    for number in range(7):
+        world.signal(f"node-{number}", signal.SIGKILL)
+    for run in runs:
+        await run.result()
+    assert program.effects == ["mail"] * 30, program.effects

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from ownership_scenarios import SCENARIOS
-from seeds import few_or_all
+from seeds import SEED, few_or_all
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
@@ -49,6 +49,13 @@ def test_a_queue_never_exceeds_its_limit_and_starves_no_run() -> None:
 def test_run_ownership_is_transferred_safely(name: str) -> None:
     [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [UniverseRequest(seed=2)])
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
+
+
+@pytest.mark.exhaustive
+def test_sixteen_nodes_share_a_burst_in_twelve_universes() -> None:
+    target = Target(f"{OWNERSHIP}:scenario", ("sixteen_nodes_share_a_burst_without_racing_for_each_run",))
+    for result in explore_pinned(target, [UniverseRequest(seed=SEED + each) for each in range(12)], jobs=2):
+        assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ _SHARE_FOR_TASKS = 0.25
 class _TaskCapacity(Protocol):
     """The worker's count of the threads in use, by which it decides whether to claim a task."""
 
-    def has_free_thread(self) -> bool: ...
+    def free_threads(self) -> int: ...
     def acquire_thread(self) -> None: ...
     def release_thread(self) -> None: ...
 
@@ -58,10 +58,16 @@ class ThreadSlots:
             self._room_freed.clear()
             await self._room_freed.wait()
 
+    @property
+    def free(self) -> int:
+        """How many slots `acquire` could grant now."""
+        free = self.limit - self._left_to_tasks - self._used
+        if self._tasks is not None:
+            free = min(free, self._tasks.free_threads())
+        return max(0, free)
+
     def _has_room(self) -> bool:
-        if self._tasks is not None and not self._tasks.has_free_thread():
-            return False
-        return self._used < self.limit - self._left_to_tasks
+        return self.free > 0
 
     async def acquire(self) -> None:
         """Wait for a slot, and take it."""

@@ -191,9 +191,8 @@ class DeterministicLoop(_WithoutIO):
 
     # Methods for the loop's owner.
 
-    @contextmanager
-    def advance(self, to: float) -> Generator[None, None, None]:
-        """Move the clock, make this the running loop within the block, and then run until all tasks wait."""
+    def advance(self, to: float, action: Callable[[*Ts], object], *args: *Ts) -> None:
+        """Move the clock, call `action` with this as the running loop, and then run until all tasks wait."""
         self._now = max(self._now, to)
         outer, hooks = _get_running_loop(), sys.get_asyncgen_hooks()
         task = None if outer is None else asyncio.current_task(outer)
@@ -203,7 +202,7 @@ class DeterministicLoop(_WithoutIO):
         _set_running_loop(self)
         sys.set_asyncgen_hooks(self._hold_generator, None)
         try:
-            yield
+            action(*args)
             self._run_until_idle()
         finally:
             sys.set_asyncgen_hooks(*hooks)
@@ -239,27 +238,29 @@ class DeterministicLoop(_WithoutIO):
     def unload(self) -> None:
         """Close all coroutines now. The garbage collector could do so at any time, inside another run."""
         self._is_closed = True
-        if not (self.tasks or self._generators or self._closing):
+        self.last_finished = None
+        if self.tasks or self._generators or self._closing:
+            self.advance(self._now, self._unwind_all)
+
+    def _unwind_all(self) -> None:
+        ended: list[asyncio.Task[object]] = []
+        stubborn: list[asyncio.Task[object]] = []
+        for _ in range(len(self.tasks) + len(self._generators) + _MAX_NEW_TASKS):
+            is_generator = not self.tasks
+            if is_generator and not self.close_next_generator():
+                break
+            task, context = self.tasks.popitem()
+            if self._unwind(task, context, start=is_generator):
+                ended.append(task)
+            else:
+                stubborn.append(task)
+        if alive := [*stubborn, *self.tasks, *filter(_is_unfinished, self._closing)]:
+            _abandon(alive)
+            self._ready.clear()  # Any callback might resume an abandoned coroutine.
+            self._polling.clear()
             return
-        with self.advance(self._now):
-            ended: list[asyncio.Task[object]] = []
-            stubborn: list[asyncio.Task[object]] = []
-            for _ in range(len(self.tasks) + len(self._generators) + _MAX_NEW_TASKS):
-                is_generator = not self.tasks
-                if is_generator and not self.close_next_generator():
-                    break
-                task, context = self.tasks.popitem()
-                if self._unwind(task, context, start=is_generator):
-                    ended.append(task)
-                else:
-                    stubborn.append(task)
-            if alive := [*stubborn, *self.tasks, *filter(_is_unfinished, self._closing)]:
-                _abandon(alive)
-                self._ready.clear()  # Any callback might resume an abandoned coroutine.
-                self._polling.clear()
-                return
-            for task in ended:  # anyio refers to a task until the task's done callbacks have run.
-                task.cancel()
+        for task in ended:  # anyio refers to a task until the task's done callbacks have run.
+            task.cancel()
 
     def _unwind(self, task: asyncio.Task[object], context: Context, *, start: bool) -> bool:
         """Raise `Unloaded` at each `await` of a task until it ends. Return False if it does not."""

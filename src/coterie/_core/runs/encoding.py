@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import NamedTuple
 
 from ..codec import record_decoder
@@ -32,7 +33,7 @@ class _Note(NamedTuple):
 
 
 _decode_record = record_decoder(RunRecord, "a run of a workflow")
-_decode_note = record_decoder(_Note, "the claim of a run")
+_decode_note = lru_cache(maxsize=1)(record_decoder(_Note, "the claim of a run"))  # Its runs share it.
 
 
 def claim_note(*, owner: str, node: str, now: float, serial: int) -> bytes:

@@ -9,7 +9,18 @@ from ..cluster.members import Member, MemberState
 from .queues import HIGHEST, served_as
 from .state import RunRecord
 
-__all__ = ["ASYNC", "EXTERNAL", "THREADS", "WORKERS", "Need", "ReadyQueue", "pool_for", "rank_of"]
+__all__ = [
+    "ASYNC",
+    "EXTERNAL",
+    "THREADS",
+    "WORKERS",
+    "Need",
+    "ReadyQueue",
+    "is_workflow_pool",
+    "pool_for",
+    "rank_of",
+    "workflow_pool",
+]
 
 # The per-node pools in which a task may need room. These names cannot clash with a queue's name.
 ASYNC = "~async"
@@ -17,9 +28,20 @@ THREADS = "~threads"
 WORKERS = "~workers"
 EXTERNAL = "~external"
 
+_WORKFLOW = "~workflow:"
 _NO_POOL = "~"
 _CANCELLED = "~cancelled"
 _UNROUTABLE = "?"
+
+
+def workflow_pool(name: str) -> str:
+    """Return the pool of a workflow. Each has its own, so that its backlog holds up no other workflow."""
+    return _WORKFLOW + name
+
+
+def is_workflow_pool(pool: str) -> bool:
+    """Return whether `pool` is a result of `workflow_pool`. See `worker/prefetch.py` for their limits."""
+    return pool.startswith(_WORKFLOW)
 
 
 def pool_for(declared_pool: str, queue: str) -> str:
@@ -53,7 +75,7 @@ class ReadyQueue(NamedTuple):
     need: Need
     queue: str = ""
     pool: str = ""
-    """With `Need.ROOM`, the pool in which the runs need room, if they are tasks."""
+    """With `Need.ROOM`, the pool in which the runs need room, if any."""
     workflow: str = ""
     """With `Need.CODE`, the missing workflow."""
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from ..cluster.claims import Lost
 from ..ports.context import Carrier
-from ..telemetry.tracing import Attributes, Span, child_span, resumed_span
+from ..telemetry.tracing import Attributes, Span, child_span, is_tracing, resumed_span
 from .exceptions import RunSuspended
 from .state import RunRecord
 
 __all__ = ["run_span", "step_span", "trace_start"]
 
 _EXPECTED = (RunSuspended, Lost)
+_UNTRACED = Span(None)
 
 
 def _attributes(workflow: str, id_: str) -> Attributes:
@@ -25,6 +26,8 @@ def trace_start(workflow: str, id_: str) -> Carrier | None:
 
 def run_span(run: RunRecord) -> Span:
     """Start the span for the time that this node works on a run."""
+    if run.request.context is None and not is_tracing():
+        return _UNTRACED
     attributes = _attributes(run.workflow, run.id)
     return resumed_span(
         run.request.context, f"workflow {run.workflow}", "consumer", attributes, expected=_EXPECTED
@@ -33,4 +36,6 @@ def run_span(run: RunRecord) -> Span:
 
 def step_span(run: Carrier | None, name: str, attempt: int) -> Span:
     """Start the span for one attempt of a step, as a child of the span of its run."""
+    if run is None and not is_tracing():
+        return _UNTRACED
     return resumed_span(run, f"step {name}", "internal", {"coterie.attempt": attempt}, expected=_EXPECTED)

@@ -1,8 +1,9 @@
 """Rescues orphans: queues the runs whose owner has died, or is not working on them.
 
-This needs none of a run's code, so any node can do it. A node learns of most departures from membership
-events. To find the rest, it scans the owners when it starts, and then at intervals that grow with the number
-of nodes, so that the cluster as a whole scans at a constant rate.
+This needs none of a run's code, so any node can do it. Only the few owners of the maintenance job react when
+a node departs, because replacing n nodes would otherwise take n² queries. In case they miss a departure, each
+node scans the owners of runs when it starts, and then at intervals that grow with the number of nodes, so
+that the cluster as a whole scans at a constant rate.
 """
 
 from __future__ import annotations
@@ -61,10 +62,12 @@ class Rescuer:
         """The notes of the table's claims whose response was lost."""
         self._must_reconcile = False
         self._worked_at = -math.inf
+        self._search_at = 0.0
+        self._has_skipped_departures = False
 
     async def run(self) -> NoReturn:
         """Release orphans, forever."""
-        search_at = 0.0
+        self._search_at = 0.0
         reconciled_at = self._time()
         while True:
             self._woken.clear()
@@ -76,10 +79,10 @@ class Rescuer:
             if self._membership.membership.joined:
                 for owner in list(self._departed):
                     await self._release_all_of(owner)
-                if now >= search_at:
+                if now >= self._search_at:
+                    self._search_at = now + self._search_interval_s()
                     for owner in await self._storage.owners():
                         await self._release_all_of(owner)
-                    search_at = now + self._search_interval_s()
             if self._departed:
                 await wait_at_most(self._woken, _RECHECK_S)
             else:
@@ -97,8 +100,16 @@ class Rescuer:
 
     def on_member_event(self, event: MemberEvent) -> None:
         """React to a change in the cluster's membership."""
+        is_responsible = self._runs.hints.timekeeping.is_mine
         if event.kind is EventKind.LEFT and event.member.workflows:
-            self._departed[event.member.id] = None
+            if is_responsible:
+                self._departed[event.member.id] = None
+            else:
+                self._has_skipped_departures = True
+        if is_responsible and self._has_skipped_departures:  # Its predecessor may have left orphans.
+            self._has_skipped_departures = False
+            self._search_at = 0.0
+            self._woken.set()
         if self._departed:  # The event may be that this node itself has rejoined.
             self._woken.set()
 
@@ -115,7 +126,7 @@ class Rescuer:
         paths = [each.path for each in await self._storage.owned_by(owner)]
         if not paths:
             del self._departed[owner]
-        nodes = [node.id for node in self._runs.nodes]
+        nodes = self._runs.hints.timekeepers()
         for first in range(0, len(paths), PAGE):
             if not await self._membership.liveness.is_gone(owner):
                 return
