@@ -4,7 +4,7 @@
 
 A proxy makes each round trip take 100 ms, so that the protocol sets the pace, and not this machine. A task
 sleeps for ten round trips, and each node has four threads. So a node can begin at most 40 tasks in 100 round
-trips. The limit of `limited` is never reached.
+trips. The limit of `limited` is never reached. In `workflows`, the same function is a workflow's only step.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import asyncio
 import time
 from contextlib import ExitStack, aclosing
 
-from coterie import App, Node, NodeConfig
+from coterie import App, Node, NodeConfig, Workflow, step
 
 from .._harness import Goal, Row, Sample, compare, loop_factory, main
 from ._postgres import Postgres
@@ -41,12 +41,16 @@ class Backlog:
         elif kind == "limited":
             queue = self._app.queue("work", concurrency=100)
 
-        @self._app.task(queue=queue)
         def job() -> None:
             self._begun.append(time.monotonic())
             time.sleep(TASK_S)
 
-        self._job = job
+        async def with_one_step() -> None:
+            await step(job, key="only")
+
+        self._job: Workflow[[], None] = self._app.task(queue=queue)(job)
+        if kind == "workflows":
+            self._job = self._app.workflow(with_one_step)
 
     async def fill(self, tasks: int) -> None:
         """Start tasks."""
@@ -93,18 +97,21 @@ async def measure(kind: str, postgres: Postgres, sizes: list[int], seconds: floa
             paces[f"nodes: {size}"] = [pace]
             statements[f"nodes: {size}"] = [per_task]
     goal = Goal(f"nodes: {sizes[-1]}", of="nodes: 1", at_least=0.5)
+    if kind == "workflows":  # Twice the nodes must give 1.8 times the throughput.
+        goal = Goal("nodes: 2", of="nodes: 1", at_least=0.9)
     rows = compare(f"{kind}: tasks of a node", paces, unit="per 100 trips", goals=[goal])
     return rows + compare(f"{kind}: statements", statements, unit="per task")
 
 
 def run(quick: bool = False) -> list[Row]:
-    """Measure tasks without a queue, in a queue without a limit, and in one with a limit."""
+    """Measure tasks without a queue, in a queue without a limit, in one with a limit, and workflows."""
     sizes = [1, 2] if quick else [1, 4, 16]
     rows = []
     with asyncio.Runner(loop_factory=loop_factory) as runner, ExitStack() as stack:
         postgres = Postgres(runner, stack, "proxy")
         for kind in ("plain", "unlimited", "limited"):
             rows += runner.run(measure(kind, postgres, sizes, 2 if quick else 10))
+        rows += runner.run(measure("workflows", postgres, [1, 2], 4 if quick else 20))
     return rows
 
 

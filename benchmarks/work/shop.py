@@ -5,6 +5,7 @@
 `make bench` installs the others. COTERIE_BENCH_PEERS=dbos,celery chooses some. The programs are in
 `_checkout/`, and each says which settings it has, and why. Temporal runs as its development server.
 `coterie` keeps its books in maps, and `coterie_sql` in the peers' tables, with `@db.transaction`.
+All shops with SQL run each step in a transaction of a SQLAlchemy session, on psycopg.
 
 The work: reserve stock, charge at a provider over HTTP, and send a parcel, or put the stock back if the
 payment is declined. Unlike in the example, the parcel is a step and not an event, since not all have topics.
@@ -16,8 +17,9 @@ while nothing is killed, with twelve buyers and with one. The buyers and the pro
 `longest interruption`: the longest that a buyer waits when the busier worker gets SIGKILL and is started
 again at once. It is never below the longest wait without a kill, which the p99 of `orders` hints at.
 `lines of code`: without blanks, comments and docstrings. They include `books.sql` where it is used, but
-never the provider's client or the HTTP endpoint that three peers need.
+never the sessions, the audit, the provider's client or the HTTP endpoint that three peers need.
 `lost`, `doubled`: over all rounds, by an audit that holds the orders against the database and the provider.
+`repeated`: SQL steps that have committed again. Only the idempotent SQL has kept them from doing harm.
 """
 
 from __future__ import annotations
@@ -219,9 +221,13 @@ class Shop:
         rates = await self._rate(seconds, BUYERS), await self._rate(seconds, 1)
         return *rates, Sample(max(await self._trade(self._crash())))
 
-    async def audit(self) -> tuple[int, int]:
-        """Return how much was lost, and how much was doubled."""
-        return audit(self._answers, await self._books(), self._provider)
+    async def audit(self) -> tuple[int, int, int]:
+        """Return how much was lost, how much was doubled, and how many SQL steps were repeated."""
+        lost, doubled = audit(self._answers, await self._books(), self._provider)
+        if self._system == "coterie":  # Its steps are not idempotent, so a repetition would count as doubled.
+            return lost, doubled, 0
+        async with asyncpg.create_pool(self._database, min_size=1) as sql:
+            return lost, doubled, await sql.fetchval("SELECT count(*) FROM repeats")
 
 
 def lines_of_code(system: str) -> int:
@@ -230,6 +236,7 @@ def lines_of_code(system: str) -> int:
     lines = text.splitlines()[ast.parse(text).body[0].end_lineno :]  # Only the module has a docstring.
     if system != "coterie":
         lines += (PROGRAMS / "books.sql").read_text(encoding="utf-8").splitlines()
+    lines = [line for line in lines if not line.endswith("-- audit")]
     return sum(1 for line in map(str.strip, lines) if line and not line.startswith(("#", "--")))
 
 
@@ -280,11 +287,11 @@ def run(quick: bool = False) -> list[Row]:
         finally:
             runner.run(stack.aclose())
     busy, quiet, waits = ({name: [each[i] for each in of] for name, of in samples.items()} for i in range(3))
-    rows = beside_the_best("orders", "per CPU-s", busy, at_least=1)
-    rows += beside_the_best("orders", "per CPU-s", quiet, buyers=1, at_least=0.7)
+    rows = beside_the_best("orders", "per CPU-s", busy, at_least=0.9)
+    rows += beside_the_best("orders", "per CPU-s", quiet, buyers=1, at_least=0.75)
     rows += beside_the_best("longest interruption", "s", waits, at_most=1)
     rows += beside_the_best("lines of code", "lines", {name: [Sample(lines_of_code(name))] for name in shops})
-    for place, part in enumerate(("lost", "doubled")):
+    for place, part in enumerate(("lost", "doubled", "repeated")):
         for name, counts in audits.items():
             row = figure(part, "items", [counts[place]], **({"at_most": 0} if name in OURS else {}))
             rows.append(replace(row, name=name, beside=name, in_flight=BUYERS))

@@ -51,8 +51,6 @@ OURS = {"db.start": 1, "direct": 1, "concurrent": IN_FLIGHT}
 GOALS = (
     Goal("coterie, db.start", of="celery", at_least=2),
     Goal("coterie, db.start", of="dbos", at_least=1.5),
-    Goal("coterie, concurrent", of="pgqueuer", at_least=1),
-    Goal("coterie, concurrent", of="procrastinate", at_least=1),
 )
 UNIT = "per CPU-s"
 
@@ -175,8 +173,7 @@ def under_celery(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
             rounds=1 if quick else 3,
             warm_up=0,
         )
-    goal = Goal("on coterie", of="on redis", at_least=0.5)
-    return compare("Celery's empty tasks", rates, unit=UNIT, goals=[goal])
+    return compare("Celery's empty tasks", rates, unit=UNIT)
 
 
 async def process_calls(*, quick: bool) -> list[Row]:

@@ -11,33 +11,31 @@ import asyncio
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
 from typing import Any
 
-import psycopg
 import uvloop
 from celery import Celery, signals
 
 from . import ATTEMPTS, DECLINED, RETRY_S, SOLD_OUT, Order, pay_sync, ready, serve
+from .books import commit
 
 BROKER, RESULTS = os.environ["SHOP_SERVER"].split()
 app = Celery("shop", broker=BROKER, backend=RESULTS)
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_enable_remote_control=False)
-books = cache(lambda: psycopg.connect(os.environ["SHOP_DATABASE"], autocommit=True))
 threads = ThreadPoolExecutor(12)
 
 
 @app.task(name="checkout", bind=True, max_retries=None)
 def checkout(task: Any, *fields: Any) -> str:
     order = Order(*fields)
-    if books().execute("SELECT reserve(%s, %s, %s, %s)", fields).fetchone() != (True,):
+    if not commit("SELECT reserve(:id, :sku, :quantity, :amount)", order):
         return SOLD_OUT
     action = "charge" if task.request.retries < ATTEMPTS else "void"
     try:
         paid = pay_sync(action, order.id, order) and action == "charge"
     except ConnectionError as error:
         raise task.retry(countdown=RETRY_S * 2**task.request.retries) from error
-    books().execute("SELECT ship(%s)" if paid else "SELECT release(%s)", [order.id])
+    commit("SELECT ship(:id)" if paid else "SELECT release(:id)", order)
     return f"receipt-{order.id}" if paid else DECLINED
 
 

@@ -1,9 +1,8 @@
 """The checkout on Coterie, with its books in SQL: `@db.transaction`, and the same statements as on DBOS."""
 
-import os
 from dataclasses import asdict
 
-from sqlalchemy import MetaData, create_engine, make_url, text
+from sqlalchemy import MetaData, text
 from sqlalchemy.orm import Session
 
 from coterie import App, CoterieError, Retry, step, step_key
@@ -11,10 +10,9 @@ from coterie.errors import Outcome
 from coterie.services import service
 
 from . import ATTEMPTS, RETRY_S, Order, pay
+from .books import engine
 
 app = App("shop")
-url = make_url(os.environ["SHOP_DATABASE"]).set(drivername="postgresql+psycopg")
-engine = create_engine(url, pool_size=12)
 metadata = MetaData()
 db = app.sqlalchemy(engine, metadata)
 metadata.create_all(engine)

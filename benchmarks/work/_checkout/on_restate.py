@@ -5,19 +5,20 @@ port, so the kernel stands in for a load balancer at no cost. Restate sees the c
 break, so the pause before its retry decides the interruption. It is set to that of a step.
 """
 
+import asyncio
 import logging
 import os
 import socket
 from datetime import timedelta
 from typing import Any
 
-import asyncpg
 import restate
 import uvloop
 from hypercorn.asyncio import serve
 from hypercorn.config import Config
 
 from . import ATTEMPTS, DECLINED, RETRY_S, SOLD_OUT, Order, pay, ready
+from .books import commit
 
 PAUSE = timedelta(seconds=RETRY_S)
 RETRY = restate.RunOptions(max_attempts=ATTEMPTS, initial_retry_interval=PAUSE)
@@ -25,15 +26,13 @@ shop = restate.Service("Shop", invocation_retry_policy=restate.InvocationRetryPo
 
 
 async def main() -> None:
-    books = await asyncpg.create_pool(os.environ["SHOP_DATABASE"], min_size=2, max_size=12)
-
-    async def write(statement: str, *values: object) -> bool:
-        return bool(await books.fetchval(statement, *values))
+    async def write(statement: str, order: Order) -> bool:
+        return await asyncio.to_thread(commit, statement, order)
 
     @shop.handler()
     async def buy(ctx: restate.Context, request: dict[str, Any]) -> str:
         order, run, plain = Order(**request["order"]), ctx.run_typed, restate.RunOptions()
-        if not await run("reserve", write, plain, "SELECT reserve($1, $2, $3, $4)", *vars(order).values()):
+        if not await run("reserve", write, plain, "SELECT reserve(:id, :sku, :quantity, :amount)", order):
             raise restate.TerminalError(SOLD_OUT, status_code=409)
         try:
             paid = await run("charge", pay, RETRY, "charge", order.id, order)
@@ -41,9 +40,9 @@ async def main() -> None:
             paid = False
             await run("void", pay, plain, "void", order.id, order)
         if not paid:
-            await run("release", write, plain, "SELECT release($1)", order.id)
+            await run("release", write, plain, "SELECT release(:id)", order)
             raise restate.TerminalError(DECLINED, status_code=402)
-        await run("ship", write, plain, "SELECT ship($1)", order.id)
+        await run("ship", write, plain, "SELECT ship(:id)", order)
         return f"receipt-{order.id}"
 
     port = socket.create_server(("127.0.0.1", int(os.environ["SHOP_PORT"])), reuse_port=True)

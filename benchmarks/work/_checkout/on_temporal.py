@@ -6,11 +6,11 @@ timeouts, so that of a workflow task and that of the sticky queue decide the int
 from 10 s to 1 s. The server is the development server on a synced SQLite file, not a production cluster.
 """
 
+import asyncio
 import os
 from datetime import timedelta
 from functools import partial
 
-import asyncpg
 import uvloop
 from temporalio import activity, workflow
 from temporalio.client import Client
@@ -19,6 +19,7 @@ from temporalio.exceptions import FailureError, WorkflowAlreadyStartedError
 from temporalio.worker import Worker
 
 from . import ATTEMPTS, DECLINED, RETRY_S, SOLD_OUT, Order, pay, serve
+from .books import commit
 
 TIMEOUT, RETRY = timedelta(seconds=1), RetryPolicy(timedelta(seconds=RETRY_S), maximum_attempts=ATTEMPTS)
 step = partial(workflow.execute_local_activity, start_to_close_timeout=5 * TIMEOUT, retry_policy=RETRY)
@@ -40,20 +41,19 @@ class Checkout:
 
 
 async def main() -> None:
-    books = await asyncpg.create_pool(os.environ["SHOP_DATABASE"], min_size=2, max_size=12)
     client = await Client.connect(os.environ["SHOP_SERVER"])
 
     @activity.defn
     async def reserve(order: Order) -> bool:
-        return bool(await books.fetchval("SELECT reserve($1, $2, $3, $4)", *vars(order).values()))
+        return await asyncio.to_thread(commit, "SELECT reserve(:id, :sku, :quantity, :amount)", order)
 
     @activity.defn
     async def release(order: Order) -> None:
-        await books.execute("SELECT release($1)", order.id)
+        await asyncio.to_thread(commit, "SELECT release(:id)", order)
 
     @activity.defn
     async def ship(order: Order) -> None:
-        await books.execute("SELECT ship($1)", order.id)
+        await asyncio.to_thread(commit, "SELECT ship(:id)", order)
 
     @activity.defn
     async def payment(action: str, order: Order) -> bool:

@@ -1,0 +1,22 @@
+"""The SQLAlchemy sessions through which every shop with SQL reaches `books.sql`."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import asdict
+
+from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.orm import Session
+
+from . import Order
+
+__all__ = ["commit", "engine"]
+
+_URL = make_url(os.environ["SHOP_DATABASE"]).set(drivername="postgresql+psycopg")
+engine = create_engine(_URL, pool_size=12)
+
+
+def commit(statement: str, order: Order) -> bool:
+    """Run a statement in a transaction of its own, as Coterie and DBOS do for their steps."""
+    with Session(engine) as session, session.begin():
+        return bool(session.scalar(text(statement), asdict(order)))

@@ -1,0 +1,82 @@
+"""What a worker and PostgreSQL spend on a backlog of empty tasks, beside PgQueuer and bare SQL.
+
+    python -m benchmarks.work.backlog [--quick] [--json]
+
+One transaction inserts 3,000 tasks, which is not counted. Each worker then takes up to 100 at a time, and
+calls an `async` function for each. `bare SQL` is the floor: one statement ends a batch and takes the next,
+and nothing recovers from a crash. Only Coterie stores results, and fences a worker that was replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from contextlib import ExitStack
+from functools import partial
+from importlib.util import find_spec
+from tempfile import NamedTemporaryFile
+
+import sqlalchemy as sa
+from lab import servers as lab
+from sqlalchemy.orm import Session
+
+from .._harness import Goal, Row, Sample, compare, main, take_turns, worker
+from ._backlog_workers import Program
+from .tasks import cpu_time_s, read_waits, start_server
+
+__all__ = ["TITLE", "run"]
+
+TITLE = "A backlog of empty tasks"
+INSERTS = {
+    "bare SQL": """WITH new AS (INSERT INTO jobs (sent) SELECT :now FROM generate_series(1, :tasks + 0))
+        SELECT pg_notify('jobs', '')""",
+    "pgqueuer": """INSERT INTO pgqueuer (priority, entrypoint, payload, status)
+        SELECT 0, 'job', convert_to(CAST(:now AS text), 'UTF8'), 'queued'
+        FROM generate_series(1, :tasks + 0)""",
+}
+
+
+class System:
+    """A server and a worker, which run until `stack` is closed."""
+
+    def __init__(self, name: str, runner: asyncio.Runner, stack: ExitStack) -> None:
+        self._name = name
+        server = start_server(lab.start("postgres"), runner, stack)
+        self._program = Program(server.url)
+        stack.callback(self._program.engine.dispose)
+        self._waits = stack.enter_context(NamedTemporaryFile())  # noqa: SIM115 - the stack closes it
+        process, _ = stack.enter_context(worker("work._backlog_workers", name, server.url, self._waits.name))
+        self._pids = (process.pid, server.keeper_pid)
+
+    def rate(self, tasks: int) -> Sample:
+        """Return the tasks for each CPU-second."""
+        program = self._program
+        with Session(program.engine) as session, session.begin():
+            if self._name == "coterie":
+                program.db.start_many(session, program.task, [(time.time(),)] * tasks)
+            else:
+                session.execute(sa.text(INSERTS[self._name]), {"now": time.time(), "tasks": tasks})
+            before = cpu_time_s(self._pids)
+        read_waits(self._waits, tasks)
+        time.sleep(1)  # Until the last outcomes are stored.
+        return Sample(tasks / (cpu_time_s(self._pids) - before))
+
+
+def run(quick: bool = False) -> list[Row]:
+    """Measure the systems by turns."""
+    names = ["coterie", "bare SQL"]
+    goals = []
+    if find_spec("pgqueuer"):
+        names.insert(0, "pgqueuer")
+        goals.append(Goal("coterie", of="pgqueuer", at_least=0.55))
+    else:
+        sys.stderr.write("NOT MEASURED: pgqueuer. `make bench` installs it.\n")
+    with asyncio.Runner() as runner, ExitStack() as stack:
+        turns = {name: partial(System(name, runner, stack).rate, 3000) for name in names}
+        rates = take_turns(turns, rounds=1 if quick else 5)
+    return compare("a backlog", rates, in_flight=100, unit="per CPU-s", goals=goals)
+
+
+if __name__ == "__main__":
+    main(TITLE, run)
