@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections import Counter
 from collections.abc import Iterator
 
 import pytest
-from core.runs.real_nodes import eventually, results, running
+from core.runs.real_nodes import eventually, results, running, until_status
 
-from coterie import App, gather, sleep, step
+from coterie import App, gather, receive, sleep, step
 from coterie._core.ports.context import current
+from coterie.errors import CoterieError, Outcome
 
 THREADS = 4
 FOR_STEPS = 3
@@ -24,6 +26,8 @@ class Invoices:
         self.app = App("invoices")
         self.queue = self.app.queue("work")
         self.begun: list[str] = []
+        self.paid = self.app.signal("paid", int)
+        self.all_fetched = asyncio.Barrier(BACKLOG)
         self.may_end = threading.Event()
 
         def render() -> None:
@@ -32,8 +36,16 @@ class Invoices:
 
         async def ping() -> None: ...
 
+        async def fetch() -> None:
+            await self.all_fetched.wait()
+
         @self.app.workflow
-        async def invoice() -> None:
+        async def invoice(first: str = "") -> None:
+            if first == "signal":
+                await receive(self.paid)
+                return
+            if first == "fetch":
+                await step(fetch, key="data")
             await step(render, key="pdf")
 
         @self.app.workflow
@@ -69,6 +81,57 @@ async def test_a_new_node_takes_a_share_of_the_backlog(engine_url: str, invoices
             invoices.may_end.set()
             await results(*runs)
     assert len(invoices.begun) == BACKLOG
+
+
+async def test_a_signal_does_not_wait_behind_the_backlog(engine_url: str, invoices: Invoices) -> None:
+    async with running(invoices.app, engine_url, threads=THREADS):
+        waiting = await invoices.invoice.start("signal")
+        await until_status(waiting, "waiting")
+        for _ in range(BACKLOG):
+            await invoices.invoice.start()
+        await waiting.signal(invoices.paid, 1)
+        await results(waiting)
+        invoices.may_end.set()
+
+
+async def test_runs_that_pile_up_after_an_async_step_are_handed_back(
+    engine_url: str, invoices: Invoices
+) -> None:
+    async with running(invoices.app, engine_url, threads=THREADS):
+        runs = [await invoices.invoice.start("fetch") for _ in range(BACKLOG)]
+        await eventually(lambda: len(invoices.begun) == FOR_STEPS)
+        async with running(invoices.app, engine_url, threads=THREADS):
+            await eventually(lambda: len(invoices.begun) == 2 * FOR_STEPS)
+            invoices.may_end.set()
+            await results(*runs)
+    assert len(invoices.begun) == BACKLOG
+
+
+async def test_a_step_that_was_handed_back_is_known_not_to_have_begun(engine_url: str) -> None:
+    app = App("payments")
+    all_checked = asyncio.Barrier(10)
+    refunds: list[None] = []
+
+    @app.error
+    class Declined(CoterieError):
+        default_outcome = Outcome.NOT_APPLIED
+
+    async def check() -> None:
+        await all_checked.wait()
+
+    def charge() -> None:
+        raise Declined("no funds")
+
+    @app.workflow
+    async def pay() -> None:
+        await step(check, key="card")
+        await step(charge, undo=lambda: refunds.append(None), key="card")
+
+    async with running(app, engine_url, threads=1):
+        for run in [await pay.start() for _ in range(all_checked.parties)]:
+            with pytest.raises(Declined):
+                await results(run)
+    assert not refunds
 
 
 async def test_workflows_that_wait_leave_the_only_thread_to_others(engine_url: str) -> None:

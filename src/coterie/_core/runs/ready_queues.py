@@ -19,6 +19,7 @@ __all__ = [
     "is_workflow_pool",
     "pool_for",
     "rank_of",
+    "resumed_pool",
     "workflow_pool",
 ]
 
@@ -29,6 +30,7 @@ WORKERS = "~workers"
 EXTERNAL = "~external"
 
 _WORKFLOW = "~workflow:"
+_RESUMED = ":resumed"
 _NO_POOL = "~"
 _CANCELLED = "~cancelled"
 _UNROUTABLE = "?"
@@ -39,8 +41,15 @@ def workflow_pool(name: str) -> str:
     return _WORKFLOW + name
 
 
+def resumed_pool(pool: str) -> str:
+    """Return the pool for a run that has begun. A workflow's must not wait behind a backlog of new runs."""
+    if is_workflow_pool(pool):
+        return pool.removesuffix(_RESUMED) + _RESUMED
+    return pool
+
+
 def is_workflow_pool(pool: str) -> bool:
-    """Return whether `pool` is a result of `workflow_pool`. See `worker/prefetch.py` for their limits."""
+    """Return whether `pool` belongs to a workflow. See `worker/prefetch.py` for its limits."""
     return pool.startswith(_WORKFLOW)
 
 

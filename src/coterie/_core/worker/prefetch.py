@@ -6,6 +6,7 @@ node takes another run if a thread is free for it, or if the pending runs of its
 
 Runs that sleep, wait for a child or a signal, or are in an `async` step are not pending. A workflow without
 pending runs can always have one. So no run holds room that the work which it waits for would need.
+If many such runs need threads afterwards, the node hands the surplus back.
 """
 
 from __future__ import annotations
@@ -51,14 +52,22 @@ class Prefetch:
     def room(self, pool: str) -> int:
         """Return how many more runs the node should take. After a 0, `on_room` announces new room."""
         load = self._loads[pool]
-        free_threads = self._slots.free
-        ahead: float = _MAX_PENDING
-        if load.thread_s:
-            ahead = min(ahead, (free_threads + load.on_threads) * _SOON_S / load.thread_s)
-        room = max(free_threads - self._pending, max(1, int(ahead)) - load.pending, 0)
+        room = max(self._slots.free - self._pending, self._ahead(load) - load.pending, 0)
         if not room:
             self._full.add(pool)
         return room
+
+    def is_overfull(self, pool: str) -> bool:
+        """Return whether a whole round of steps is pending beyond what `room` would have admitted."""
+        load = self._loads[pool]
+        return load.pending > self._slots.limit + self._ahead(load)
+
+    def _ahead(self, load: _Load) -> int:
+        """Return how many runs may be pending although no thread is free."""
+        if not load.thread_s:
+            return _MAX_PENDING
+        soon = int((self._slots.free + load.on_threads) * _SOON_S / load.thread_s)
+        return min(max(1, soon), _MAX_PENDING)
 
     def add(self, pool: str) -> None:
         """Count a pending run or step."""
