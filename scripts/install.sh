@@ -197,6 +197,12 @@ install_celery_versions() {
   pip_install "$VENV" --no-deps --target "$place/newest" celery==5.7.0
 }
 
+# `pytest --races` uses private state of SQLAlchemy, so its tests also run on the oldest supported version.
+install_oldest_sqlalchemy() {
+  rm -rf "$VENV/oldest-sqlalchemy"
+  pip_install "$VENV" --no-deps --target "$VENV/oldest-sqlalchemy" sqlalchemy==2.0.43
+}
+
 # The frameworks that the benchmarks compare with. A benchmark leaves out a peer whose server is missing.
 install_peers() {
   pip_install "$VENV" -c constraints.txt --group peers

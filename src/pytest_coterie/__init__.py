@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import sys
 from functools import partial
-from importlib.util import find_spec
 
 import pytest
 
@@ -18,7 +17,7 @@ __all__ = ["pytest_addoption", "pytest_collection_finish", "pytest_sessionstart"
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options for races and for `@universe` tests."""
-    group = parser.getgroup("races", "races in a Django project (coterie)")
+    group = parser.getgroup("races", "races with Django or SQLAlchemy (coterie)")
     group.addoption(
         "--races",
         action="store_true",
@@ -49,8 +48,6 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     config = session.config
     if not config.getoption("races") and not config.getoption("races_kill"):
         return
-    if find_spec("django") is None:
-        raise pytest.UsageError("--races needs a Django project. For other programs, use `coterie sim`.")
     from coterie.testing.races.plugin import RacesPlugin
 
     config.pluginmanager.register(RacesPlugin(config))

@@ -1,17 +1,18 @@
-"""Finds races in a Django project, with the project's own tests as the workload.
+"""Finds races in a project with Django or SQLAlchemy, with the project's own tests as the workload.
 
 It checks one invariant: two calls at once end as they would one after the other.
 
-`hooks` intercepts the requests and eager Celery tasks of a test, and `session` decides which are worth
+`clients` intercepts the requests and eager Celery tasks of a test, and `session` decides which are worth
 trying. `search` then runs a call in several *orders*: alone, twice in a row, and with a second call that
-overtakes the first just before one of its transactions. `outcomes` compares the results, and `report` prints
-them. At such a *crossing* the first call holds no lock and no uncommitted write, so one database connection
-behaves as two do under READ COMMITTED.
+overtakes the first just before a write, a lock or a message. That point is a *crossing*. `outcomes` compares
+the results, and `report` prints them.
 
 A *trial* runs one order, in a fork of the test (`forks`, `trial`) that cannot reach the outside (`sandbox`).
 The fork sends its SQL to the test's process (`connection`), which executes it and rolls it back (`database`).
+`locks` makes that one connection behave as two do under READ COMMITTED. Only `clients` and `orms` know a
+framework.
 
-Start reading at `search`. Decision 100 explains the design. This module must not import Django.
+Start reading at `search`. Decisions 100 and 108 explain the design.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ def race(first: Callable[[], object], second: Callable[[], object] | None = None
 
         race(lambda: pay(order.pk), lambda: cancel(order.pk))
 
-    Call it in a test that may use Django's database. Without `second`, `first` races against itself. Let each
-    function load its own model instances, as separate processes would. The test then continues as if neither
-    function had run.
+    Call it in a test that may use its database, through Django or SQLAlchemy. Without `second`, `first` races
+    against itself. Let each function load its own model instances, as separate processes would. The test then
+    continues as if neither function had run.
 
     Raises `AssertionError` with a report of the harmful races, or `Unsupported` if the functions could not be
     tried: because they write nothing, hang, or reach outside the test.

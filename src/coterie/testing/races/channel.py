@@ -6,17 +6,26 @@ import copyreg
 import io
 import os
 import pickle
+import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from .outcomes import NotTried, Outcome
 
-__all__ = ["Channel", "open_channels"]
+__all__ = ["Channel", "Raised", "open_channels"]
 
 
 def _as_memoryview(data: bytes) -> memoryview:
     return memoryview(data)
+
+
+class Raised(NamedTuple):
+    """The response that a request has failed. Pickling the error alone would lose the driver's own."""
+
+    error: Exception
+    cause: BaseException | None
 
 
 class Channel:
@@ -32,10 +41,14 @@ class Channel:
         """Send a message. If the other process has died, `receive` reports that."""
         buffer = io.BytesIO()
         pickler = pickle.Pickler(buffer)
-        pickler.dispatch_table = {
+        reducers: dict[type, Callable[[Any], Any]] = {
             **copyreg.dispatch_table,
             memoryview: lambda view: (_as_memoryview, (bytes(view),)),  # The value of a `BinaryField`.
         }
+        if "psycopg2" in sys.modules:
+            binary = sys.modules["psycopg2"].Binary
+            reducers[binary] = lambda value: (bytes, (bytes(value.adapted),))
+        pickler.dispatch_table = reducers
         pickler.dump(message)
         data = buffer.getbuffer()
         with suppress(BrokenPipeError):
@@ -54,8 +67,8 @@ class Channel:
                 response = self.receive()
             except Exception as error:  # noqa: BLE001 - the project must not take it for the database's
                 self.refuse(f"it uses a value in SQL that cannot be pickled: {error}")
-        if isinstance(response, Exception):
-            raise response
+        if isinstance(response, Raised):
+            raise response.error from response.cause
         return response
 
     def refuse(self, reason: str) -> NoReturn:

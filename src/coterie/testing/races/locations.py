@@ -5,16 +5,34 @@ from __future__ import annotations
 import inspect
 import sys
 import traceback
+from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import Any, NamedTuple
-from unittest.mock import patch
+from itertools import pairwise
+from types import FrameType
+from typing import NamedTuple
 
-from asgiref.sync import SyncToAsync
+__all__ = ["AWAITED_AT", "Location", "current_location"]
 
-__all__ = ["Location", "current_location", "follow_async_code"]
-
-_FRAMEWORKS = ("celery.", "django.", "rest_framework.")
-_PLUMBING = ("asgiref.", "coterie.", "django.db.", "django.utils.")
+_FRAMEWORKS = (
+    "celery.",
+    "django.",
+    "fastapi.",
+    "flask.",
+    "ninja.",
+    "rest_framework.",
+    "starlette.",
+    "werkzeug.",
+)
+_PLUMBING = (
+    "anyio.",
+    "asgiref.",
+    "coterie.",
+    "django.db.",
+    "django.utils.",
+    "flask_sqlalchemy.",
+    "sqlalchemy.",
+    "sqlmodel.",
+)
 
 
 class Location(NamedTuple):
@@ -22,24 +40,32 @@ class Location(NamedTuple):
 
     path: str = ""
     line: int = 0
+    function: str = ""
     stack: int = 0
     """A hash that tells apart the calls of one helper from different lines."""
     middleware: str = ""
     """The middleware that has called this line, if it was not the view."""
 
 
-_AWAITED_AT: ContextVar[Location] = ContextVar("coterie.races.awaited_at")
+AWAITED_AT: ContextVar[Location] = ContextVar("coterie.races.awaited_at")
+"""Where async code has handed work to a thread, whose stack does not show that line."""
 
 
-def follow_async_code() -> None:
-    """Remember where `sync_to_async` is awaited, because the async ORM runs its SQL on another stack."""
-    call = SyncToAsync.__call__
+def _stack() -> Iterator[tuple[FrameType, int]]:
+    """Yield the frames from the inside out. SQLAlchemy's async API runs each statement in a greenlet."""
+    yield from traceback.walk_stack(inspect.currentframe())
+    if "greenlet" in sys.modules:
+        parent = sys.modules["greenlet"].getcurrent().parent
+        if parent is not None and parent.gr_frame is not None:
+            yield from traceback.walk_stack(parent.gr_frame)
 
-    async def call_from_here(adapter: Any, /, *args: object, **kwargs: object) -> object:
-        _AWAITED_AT.set(current_location())
-        return await call(adapter, *args, **kwargs)
 
-    patch.object(SyncToAsync, "__call__", call_from_here).start()
+def _only_calls_super(frame: FrameType, callee: FrameType) -> bool:
+    """Return whether a model's `save` or `delete` calls its base, where all of its callers would cross."""
+    name = frame.f_code.co_name
+    if name not in {"save", "delete"} or callee.f_code.co_name != name:
+        return False
+    return frame.f_locals.get("self") is callee.f_locals.get("self")
 
 
 def current_location() -> Location:
@@ -49,16 +75,20 @@ def current_location() -> Location:
     in_frameworks = []
     outermost = ""
     middleware = ""
-    for frame, line in traceback.walk_stack(inspect.currentframe()):
+    for (callee, _), (frame, line) in pairwise(_stack()):
         module = frame.f_globals.get("__name__", "")
         if module == "django.core.handlers.exception":  # It wraps each middleware.
+            middleware = outermost
+        if module == "flask.app" and frame.f_code.co_name == "preprocess_request":
             middleware = outermost
         if module.startswith("django.core.handlers"):
             break  # The middleware further out has only passed the request on.
         if module.startswith(_PLUMBING) or module.partition(".")[0] in sys.stdlib_module_names:
             continue
+        if _only_calls_super(frame, callee):
+            continue
         outermost = f"{module}.{frame.f_code.co_qualname.partition('.')[0]}"
-        location = Location(frame.f_code.co_filename, line)
+        location = Location(frame.f_code.co_filename, line, frame.f_code.co_name)
         if module.startswith(_FRAMEWORKS):
             in_frameworks.append(location)
         elif "-packages/" in location.path:
@@ -67,5 +97,5 @@ def current_location() -> Location:
             in_project.append(location)
     candidates = in_project or in_libraries or in_frameworks
     if not candidates:
-        return _AWAITED_AT.get(Location())
+        return AWAITED_AT.get(Location())
     return candidates[0]._replace(stack=hash(tuple(each.line for each in candidates)), middleware=middleware)

@@ -13,7 +13,7 @@ import pytest
 
 from coterie.errors import InvalidConfiguration
 
-from .hooks import intercepting
+from .clients import intercepting
 from .results import Results
 from .session import Session
 from .settings import read_settings
@@ -37,6 +37,7 @@ class RacesPlugin:
         self._config = config
         self._path: str = getattr(config, "workerinput", {}).get(_RESULTS, "")
         self._is_worker = bool(self._path)
+        self._reports = not self._is_worker and not config.getoption("collectonly")
         if not self._is_worker:
             self._path = stack.enter_context(tempfile.NamedTemporaryFile(prefix="coterie-races-")).name  # noqa: SIM115
         results = stack.enter_context(closing(Results(self._path)))
@@ -67,21 +68,19 @@ class RacesPlugin:
             terminal.write(f"\n{progress}\n", flush=True)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if (
-            not self._is_worker
-            and session.exitstatus == pytest.ExitCode.OK
-            and self._session.report().failures
-        ):
+        if self._reports and session.exitstatus == pytest.ExitCode.OK and self._session.report().verdict:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        if not self._reports:
+            return
         report = self._session.report()
         terminalreporter.section("races")
         for line in report.lines(self._command_for):
             terminalreporter.write_line(line)
-        terminalreporter.write_line(f"races: {report.summary()}", bold=True, red=bool(report.failures))
-        if report.failures:
-            terminalreporter.write_line("The run FAILS because of the harmful races.", red=True)
+        terminalreporter.write_line(f"races: {report.summary()}", bold=True, red=bool(report.verdict))
+        if report.verdict:
+            terminalreporter.write_line(report.verdict, red=True)
 
     def _command_for(self, test: str) -> str:
         """Return the command that repeats `test` with this run's options, which may choose the database."""

@@ -22,7 +22,7 @@ from django.test.utils import get_runner
 
 from coterie.errors import InvalidConfiguration
 
-from .hooks import intercepting
+from .clients import intercepting
 from .results import Results
 from .session import Session
 from .settings import read_settings
@@ -51,7 +51,7 @@ class RaceRunner(_ProjectRunner):
         parser.add_argument("--races-kill", action="store_true", help="Also kill requests between commits.")
 
     def run_tests(self, test_labels: list[str], *args: Any, **options: Any) -> int:
-        """Run the tests and print the races. Return the number of failed tests and harmful findings."""
+        """Run the tests and print the races. Return the number of failed tests, plus 1 if races fail."""
         try:
             settings = read_settings(Path.cwd())
         except InvalidConfiguration as error:
@@ -65,7 +65,9 @@ class RaceRunner(_ProjectRunner):
                 failures = super().run_tests(test_labels, *args, **options)
             report = session.report()
         print("", *report.lines(partial(_command_for, test_labels)), f"races: {report.summary()}", sep="\n")
-        return failures + report.failures
+        if report.verdict:
+            print(report.verdict)
+        return failures + bool(report.verdict)
 
 
 def _following_tests(session: Session) -> AbstractContextManager[object]:

@@ -12,6 +12,7 @@ import shutil
 import stat
 import sys
 import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -39,24 +40,41 @@ _FILE_EVENTS: dict[str, list[tuple[int, int | None]]] = {
     "sqlite3.connect": [(0, None)],
 }
 """For each path that an event changes, the positions of the path and of its `dir_fd` among the arguments."""
+_DRIVERS_IN_C = (
+    "MySQLdb.connections.Connection",
+    "psycopg.AsyncConnection.connect",
+    "psycopg.Connection.connect",
+    "psycopg.connect",
+    "psycopg2._connect",
+)
+"""Where database drivers connect without an audit event. What a trial wrote through them would stay."""
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 
 class Sandbox:
     """Permanently bars this process from the network, subprocesses, and changing non-temporary files.
 
-    `root` is the project's folder.
+    `root` is the project's folder. The folders in `uploads` count as temporary, unless they contain it.
     """
 
-    def __init__(self, channel: Channel, root: Path) -> None:
+    def __init__(self, channel: Channel, root: Path, uploads: Sequence[Path]) -> None:
         self._channel = channel
         self._root = root.resolve()
         self._temporary = {Path(each).resolve() for each in (tempfile.gettempdir(), "/tmp")}  # noqa: S108
+        self._temporary.update(
+            each for each in map(Path.resolve, uploads) if not self._root.is_relative_to(each)
+        )
         self._tripwire = self._replace_descriptors()
         sys.dont_write_bytecode = True
         sys.addaudithook(self._audit)
         # `multiprocessing` calls this function, which raises no audit event.
         patch.object(_posixsubprocess, "fork_exec", lambda *_: self._audit("os.fork", ())).start()
+        for connect in _DRIVERS_IN_C:
+            if connect.partition(".")[0] in sys.modules:
+                patch(connect, self._refuse_driver).start()
+
+    def _refuse_driver(self, *_: object, **__: object) -> None:
+        self._channel.refuse("it connects to a database without Django or SQLAlchemy")
 
     def _replace_descriptors(self) -> _socket.socket:
         """Cut off the inherited files and sockets. Return a socket that receives what is sent to them."""

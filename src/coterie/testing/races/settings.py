@@ -31,7 +31,7 @@ class Settings:
 
     def accepts(self, title: str) -> bool:
         """Return whether a finding is known, and does not fail the run."""
-        return any(fnmatchcase(title, pattern) for pattern in self.accepted)
+        return title in self.accepted or any(fnmatchcase(title, pattern) for pattern in self.accepted)
 
     def ignores(self, table: str) -> bool:
         """Return whether differences in a table do not count."""

@@ -63,7 +63,7 @@ async def test_a_late_commit_ends_by_itself_and_a_read_in_time_outlives_its_canc
     async with served(pooled=False) as (url, locker), engine_at(url, timeout_s=300) as patient:
         async with engine_at(url, timeout_s=300) as leaving:
             await leaving.store.commit(create("before"))
-            await locker.execute("LOCK coterie.kv")
+            await locker.execute("LOCK coterie.kv, coterie.epoch")
             while not await waiting(locker):  # Polls wait, too, and only a new connection ends them.
                 await asyncio.sleep(0.01)
             late = asyncio.create_task(leaving.store.commit(create("late")))

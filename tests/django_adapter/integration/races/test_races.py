@@ -18,6 +18,11 @@ import servers
 pytestmark = pytest.mark.slow
 
 HARMFUL = {
+    "sent before the commit: POST shop.views.faulty_early_task",
+    "done twice: POST shop.views.faulty_webhook",
+    "wrong value: POST /take (faulty_ninja)",
+    "wrong value: POST shop.views.faulty_after_an_insert",
+    "wrong value: POST shop.views.faulty_upload",
     "fails from then on: POST shop.views.faulty_signup",
     "done twice: POST shop.views.faulty_api",
     "done twice: POST shop.views.faulty_mail",
@@ -69,14 +74,18 @@ def site(tmp_path: Path) -> Site:
 
 
 def titles(output: str) -> set[str]:
-    return set(re.findall(r"^\w[\w ]+: (?:[A-Z]+|task|middleware) .*", output, re.MULTILINE))
+    return set(re.findall(r"^\w[\w ]+: (?:[A-Z]+|task|middleware) [^,]*", output, re.MULTILINE))
 
 
 def check_whole_report(output: str) -> None:
     assert titles(output) == HARMFUL, output
     assert "cured" not in output.replace("cured_task", "")
-    assert "  fails once: POST shop.views.harmless_signup" in output
-    assert "  both succeed: POST shop.views.harmless_unless_it_charges" in output
+    assert "  fails once: POST shop.views.warned_signup" in output
+    assert "  both succeed: POST shop.views.warned_unless_it_charges" in output
+    assert "  both succeed: POST shop.views.warned_form" in output
+    assert "faulty_upload, where take_one() updates shop_order" in output  # And not in `Order.save`.
+    assert output.count("\ndone twice: POST shop.views.faulty_payment") == 1
+    assert output.count("\ndone twice: POST shop.views.faulty_webhook") == 2
     for way, reason in REFUSED.items():
         assert f"POST shop.views.escapes_by_{way}: {reason}" in output
 
@@ -98,6 +107,7 @@ def test_on_postgres_each_fault_is_found_and_no_cure_is_reported(site: Site) -> 
 def test_djangos_runner_finds_the_same_in_a_sqlite_file(site: Site) -> None:
     site.database["TEST"] = {"NAME": "test.db"}
     check_whole_report(site.run(f"{RUNNER} shop.checks -k Views -k Traces -k Functions", status=1))
+    assert [each.name for each in (site.folder / "media").iterdir()] == ["scan.txt"]
 
 
 @pytest.mark.exhaustive
@@ -118,10 +128,20 @@ def test_the_report_shows_both_calls_and_a_command_that_repeats_it(site: Site) -
     assert titles(site.run(command, status=1)) == titles(output)
 
 
-def test_accepted_ignored_and_harmless_findings_do_not_fail_the_run(site: Site) -> None:
-    site.configure('accept = ["done twice: POST shop.views.faulty_mail"]\nignore-tables = ["shop_pay*"]')
-    output = site.run(f"{PYTEST} -k 'faulty_mail or faulty_payment or harmless'", status=0)
-    assert "0 harmful, 2 harmless and 1 accepted" in output
+def test_accepted_and_ignored_findings_and_warnings_do_not_fail_the_run(site: Site) -> None:
+    site.configure('accept = ["done twice: POST shop.views.faulty_mail, *"]\nignore-tables = ["shop_pay*"]')
+    output = site.run(f"{PYTEST} -k 'faulty_mail or faulty_payment or warned'", status=0)
+    assert "0 harmful, 3 warnings and 1 accepted" in output
+
+
+@pytest.mark.exhaustive
+def test_the_printed_baseline_lets_only_new_races_fail(site: Site) -> None:
+    output = site.run(f"{PYTEST} -k 'faulty_payment or many_operations'", status=1)
+    (baseline,) = re.findall(r"accept = \[.*?\n  \]", output, re.DOTALL)
+    site.configure(baseline)
+    site.run(f"{PYTEST} -k many_operations", status=0)
+    site.configure(re.sub(".*shop_subscriber.*", "", baseline))
+    assert "1 harmful" in site.run(f"{PYTEST} -k many_operations", status=1)
 
 
 @pytest.mark.exhaustive

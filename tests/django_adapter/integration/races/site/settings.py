@@ -10,3 +10,4 @@ DATABASES = {"default": json.loads(os.environ["DATABASE"])}
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 ROOT_URLCONF = "shop.views"
 USE_TZ = True
+MEDIA_ROOT = "media"

@@ -33,6 +33,8 @@ _SHOWN = 20
 _FEW = 4
 _LATE_S = 0.1
 """A write that took longer than this to reach the engine is reported as late, whatever its key."""
+_SELECT = re.compile(r"(\[\d+\] )?[\s(]*select\b", re.IGNORECASE)
+"""A query, after the number of its connection. Queries would crowd the writes out of a report."""
 _END_OF_KEY = "\0"
 """A terminator for keys and table names, so that `startswith` can test both exact reads and scans."""
 
@@ -69,7 +71,7 @@ class RecentWrites:
         """Record a write or an SQL statement. One from the checking host counts as an invariant's read."""
         if host == self._checking_host:
             self._read.update(each + _END_OF_KEY for each in subjects)
-        elif self._world.trace.recording:
+        elif self._world.trace.recording and not _SELECT.match(text):
             self._kept.append(Write(self._world.time, host, subjects, text, place, is_late))
 
     def read(self, host: str, subject: str, *, is_prefix: bool = False) -> None:

@@ -3,11 +3,15 @@
 import os
 import socket
 import tempfile
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from django.contrib.auth.models import User
 from django.test import TestCase, TransactionTestCase
+from ninja.testing import TestClient
 from rest_framework.test import APIClient
 
 from coterie.errors import Unsupported
@@ -50,22 +54,25 @@ class Views(WithOrder):
         assert Path("escaped").read_text() == "subprocess\nfile\n"
         assert views.SOCKETS[1].recv(100) == b"x"
 
-    def test_many_calls(self):
-        os.environ["CALLS"] = self.enterContext(tempfile.TemporaryDirectory())
-        for _ in range(100):
-            self.client.post("/counts_its_calls")
-        assert len(list(Path(os.environ["CALLS"]).iterdir())) < 130
+    def test_one_view_with_many_operations(self):
+        for event in ["ping"] * 13 + ["paid", "joined"]:
+            self.client.post("/webhook", {"event": event})
+
+    def test_ninja(self):
+        TestClient(views.router).post("/take")
+        assert Order.objects.get().stock == 9
 
 
 def posting_to(name):
     def test(self):
-        assert self.client.post(f"/{name}").status_code == 200
+        with patch.object(views.cured_task, "delay") if "early" in name else nullcontext():
+            assert self.client.post(f"/{name}").status_code == (302 if "form" in name else 200)
 
     return test
 
 
 for name in views.FUNCTIONS:
-    if name.startswith(("faulty", "cured", "harmless")):
+    if name.startswith(("faulty", "cured", "warned")):
         setattr(Views, f"test_{name}", posting_to(name))
 
 
@@ -93,7 +100,18 @@ class Functions(WithOrder):
 
     def test_only_one_function_may_win(self):
         with pytest.raises(AssertionError, match="both succeed"):
-            race(lambda: views.harmless_unless_it_charges() == 200)
+            race(lambda: views.warned_unless_it_charges() == 200)
+
+    def test_json_is_compared(self):
+        with pytest.raises(AssertionError, match="details of row"):
+            race(partial(views.annotate, "gift"), partial(views.annotate, "urgent"))
+
+    def test_a_lock_of_another_row_hides_no_race(self):
+        Subscriber.objects.bulk_create(Subscriber(handle=each) for each in "ab")
+        race(partial(views.redeem, "a", Order.objects))
+        race(*(partial(views.redeem, each, Order.objects.select_for_update()) for each in "ab"))
+        with pytest.raises(AssertionError, match="mail sent: 2, but 1"):
+            race(*(partial(views.redeem, each, Order.objects) for each in "ab"))
 
     def test_either_serial_order_is_right(self):
         race(views.cured_payment, views.cured_mail)

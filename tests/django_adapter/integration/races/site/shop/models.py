@@ -8,6 +8,9 @@ class Order(models.Model):
     details = models.JSONField(default=dict)
     scan = models.BinaryField(default=b"%s\0")
 
+    def save(self, *args, **kwargs):
+        super().save(*args, **kwargs)
+
 
 class Payment(models.Model):
     order = models.ForeignKey(Order, models.CASCADE)

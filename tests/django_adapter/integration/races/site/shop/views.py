@@ -11,11 +11,14 @@ from pathlib import Path
 from celery import Celery
 from django.contrib.auth.models import User
 from django.core.cache import cache
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
 from django.core.mail import send_mail
 from django.db import connection, transaction
 from django.db.models import F
 from django.http import HttpResponse
 from django.urls import path
+from ninja import Router
 from rest_framework.decorators import api_view
 
 from .models import Order, Payment, Subscriber
@@ -107,13 +110,13 @@ def cured_signup():
 
 
 @view
-def harmless_signup():
+def warned_signup():
     if not Subscriber.objects.filter(handle="ada").exists():
         Subscriber.objects.create(handle="ada")
 
 
 @view
-def harmless_unless_it_charges():
+def warned_unless_it_charges():
     if Order.objects.get().is_paid:
         return 409
     Order.objects.update(is_paid=True)
@@ -147,6 +150,68 @@ def cured_by_the_cache():
 @view
 def cured_but_random():
     Order.objects.update(stock=secrets.randbelow(10**9))
+
+
+def reserve(orders):
+    subscriber = Subscriber.objects.create()
+    order = orders.get()
+    order.stock -= 1
+    order.details["latest"] = f"subscriber {subscriber.pk}"
+    order.save()
+
+
+@view
+@transaction.atomic
+def faulty_after_an_insert():
+    reserve(Order.objects)
+
+
+@view
+@transaction.atomic
+def cured_after_an_insert():
+    reserve(Order.objects.select_for_update())
+
+
+@view
+@transaction.atomic
+def faulty_early_task():
+    Subscriber.objects.create()
+    cured_task.delay()
+
+
+@view
+@transaction.atomic
+def cured_early_task():
+    Subscriber.objects.create()
+    transaction.on_commit(cured_task.delay)
+
+
+@view
+def faulty_upload():
+    default_storage.save("scan.txt", ContentFile("scan"))
+    take_one()
+
+
+@view
+def warned_form():
+    if Order.objects.get().is_paid:
+        return 200
+    Order.objects.update(is_paid=True)
+    return 302
+
+
+@transaction.atomic
+def redeem(handle, orders):
+    Subscriber.objects.select_for_update().get(handle=handle)
+    if not orders.get().is_paid:
+        Order.objects.update(is_paid=True)
+        thank()
+
+
+def annotate(key):
+    order = Order.objects.get()
+    order.details[key] = True
+    order.save()
 
 
 @view
@@ -198,10 +263,20 @@ def hangs():
         take_one()
 
 
-@view
-def counts_its_calls():
-    os.mkfifo(Path(os.environ["CALLS"], secrets.token_hex()))  # The sandbox does not see this.
-    Subscriber.objects.create()
+def faulty_webhook(request):
+    if request.POST["event"] == "paid":
+        faulty_payment()
+    if request.POST["event"] == "joined" and not Subscriber.objects.exists():
+        Subscriber.objects.create()
+    return HttpResponse()
+
+
+router = Router()
+
+
+@router.post("/take")
+def faulty_ninja(request):
+    take_one()
 
 
 def faulty_middleware(get_response):
@@ -226,4 +301,4 @@ async def faulty_async(request):
     return HttpResponse()
 
 
-urlpatterns += [path("api", faulty_api), path("async", faulty_async)]
+urlpatterns += [path("api", faulty_api), path("async", faulty_async), path("webhook", faulty_webhook)]

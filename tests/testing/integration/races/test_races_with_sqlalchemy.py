@@ -1,0 +1,118 @@
+"""`pytest --races` on Flask and FastAPI, with pairs of faulty and cured views."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import psycopg
+import pytest
+import servers
+import sqlalchemy as sa
+from requirements import not_tested
+
+pytestmark = pytest.mark.slow
+
+FOUND = [
+    ("done twice", "faulty_payment"),
+    ("fails once", "warned_signup"),
+    ("sent before the commit", "faulty_task"),
+    ("wrong value", "faulty_raw_sql"),
+    ("wrong value", "faulty_total"),
+]
+URLS = {
+    "memory": "sqlite://",
+    "sqlite": "sqlite:///shop.db",
+    "aiosqlite": "sqlite+aiosqlite:///shop.db",
+    "aiosqlite-memory": "sqlite+aiosqlite://",
+}
+SUITES = [
+    ("flask", "memory"),
+    ("flask", "postgres-psycopg2"),
+    ("committing", "sqlite"),
+    ("committing", "postgres-psycopg"),
+    ("shared", "sqlite"),
+    ("shared", "postgres-psycopg"),
+    ("async_shared", "aiosqlite"),
+    ("async_shared", "postgres-asyncpg"),
+    ("async_shared", "postgres-psycopg"),
+    ("async_committing", "aiosqlite-memory"),
+    ("async_committing", "postgres-asyncpg"),
+]
+
+
+def url_of(database: str) -> str:
+    if database in URLS:
+        return URLS[database]
+    server = servers.postgres_url().partition("?")[0]
+    name = servers.fresh_name("races")
+    with psycopg.connect(server, autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}".encode())
+    url = sa.make_url(server).set(drivername=database.replace("postgres-", "postgresql+"), database=name)
+    return url.render_as_string(hide_password=False)
+
+
+def run(folder: Path, database: str, *arguments: str, status: int = 1, version: str = "newest") -> str:
+    variables = {"PATH": os.environ["PATH"], "DATABASE_URL": url_of(database)}
+    if version == "oldest":
+        variables["PYTHONPATH"] = str(Path(sys.prefix, "oldest-sqlalchemy"))
+        if not Path(variables["PYTHONPATH"]).exists():
+            not_tested("the oldest SQLAlchemy is not installed; run scripts/install.sh oldest-sqlalchemy")
+    plugins = ["--disable-plugin-autoload", "-p", "pytest_coterie", "-p", "pytest_asyncio.plugin"]
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", *plugins, *arguments],
+        cwd=shutil.copytree(Path(__file__).with_name("project"), folder, dirs_exist_ok=True),
+        env=variables,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    output = done.stdout + done.stderr
+    assert done.returncode == status, output
+    assert not re.search("^(FAILED|ERROR )", output, re.MULTILINE), output
+    return output
+
+
+def findings_in(output: str) -> list[tuple[str, str]]:
+    return re.findall(r'^    "([a-z ]+): POST checks\.(\w+),', output, re.MULTILINE)
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize("version", ["oldest", "newest"])
+@pytest.mark.parametrize(("style", "database"), SUITES)
+def test_each_fault_is_found_and_no_cure_is_reported(
+    tmp_path: Path, style: str, database: str, version: str
+) -> None:
+    output = run(tmp_path, database, f"checks.py::test_{style}", "--races", version=version)
+    assert findings_in(output) == FOUND, output
+    assert "9 tried, 1 not tried" in output, output  # The task writes nothing.
+    assert "with_for_update()" in output
+
+
+@pytest.mark.in_ci
+def test_fastapi_with_a_shared_async_session(tmp_path: Path) -> None:
+    output = run(tmp_path, "aiosqlite", "checks.py::test_async_shared", "-k", "total", "--races")
+    assert findings_in(output) == [("wrong value", "faulty_total")], output
+    assert "2 tried, 0 not tried" in output
+
+
+@pytest.mark.parametrize("version", ["oldest", "newest"])
+def test_each_call_loads_the_instances_of_a_shared_session_anew(tmp_path: Path, version: str) -> None:
+    run(tmp_path, "sqlite", "checks.py::test_instance_of_the_test", status=0, version=version)
+
+
+def test_a_run_that_tried_nothing_fails_with_the_reasons(tmp_path: Path) -> None:
+    output = run(tmp_path, "sqlite", "checks.py", "-k", "unknown", "--races")
+    assert "POST /orders/{id}: it is sent by another client" in output
+    assert "POST checks.connect: it connects to a database without Django or SQLAlchemy" in output
+    assert "FAILS because nothing was tried" in output
+
+
+def test_without_the_flag_the_plugin_imports_no_framework(tmp_path: Path) -> None:
+    test = "import sys\ndef test(): assert not {'coterie', 'django', 'sqlalchemy'} & sys.modules.keys()"
+    (tmp_path / "test_it.py").write_text(test)
+    run(tmp_path, "sqlite", "test_it.py", status=0)
