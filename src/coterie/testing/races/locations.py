@@ -85,7 +85,7 @@ def current_location() -> Location:
             break  # The middleware further out has only passed the request on.
         if module.startswith(_PLUMBING) or module.partition(".")[0] in sys.stdlib_module_names:
             continue
-        if _only_calls_super(frame, callee):
+        if frame.f_code.co_filename == "<string>" or _only_calls_super(frame, callee):
             continue
         outermost = f"{module}.{frame.f_code.co_qualname.partition('.')[0]}"
         location = Location(frame.f_code.co_filename, line, frame.f_code.co_name)

@@ -78,7 +78,7 @@ def run(folder: Path, database: str, *arguments: str, status: int = 1, version: 
 
 
 def findings_in(output: str) -> list[tuple[str, str]]:
-    return re.findall(r'^    "([a-z ]+): POST checks\.(\w+),', output, re.MULTILINE)
+    return re.findall(r'^    "([a-z ]+): POST \w+\.(\w+),', output, re.MULTILINE)
 
 
 @pytest.mark.servers
@@ -103,6 +103,17 @@ def test_fastapi_with_a_shared_async_session(tmp_path: Path) -> None:
 @pytest.mark.parametrize("version", ["oldest", "newest"])
 def test_each_call_loads_the_instances_of_a_shared_session_anew(tmp_path: Path, version: str) -> None:
     run(tmp_path, "sqlite", "checks.py::test_instance_of_the_test", status=0, version=version)
+
+
+@pytest.mark.parametrize("version", ["oldest", "newest"])
+def test_common_habits_neither_hide_nor_invent_a_race(tmp_path: Path, version: str) -> None:
+    output = run(tmp_path, "sqlite", "habits.py", "--races", version=version)
+    expected = [("both succeed", "redeem"), ("sent before the commit", "send"), ("wrong value", "append")]
+    assert findings_in(output) == expected, output
+    assert "habits.discard: it succeeds, but commits none of its writes" in output
+    assert "habits.add: its session has pending changes" in output
+    assert "habits.append, where it updates payment" in output
+    assert "6 tried" in output
 
 
 def test_a_run_that_tried_nothing_fails_with_the_reasons(tmp_path: Path) -> None:

@@ -152,6 +152,7 @@ def test_a_common_bug_of_django_is_found(bug: str, promise: str, monkeypatch: py
             assert any(
                 'UPDATE "bank_account"' in each and "views.py:16 in deposit" in each for each in writes
             )
+            assert not any("SELECT" in each for each in writes)
 
 
 @pytest.mark.slow

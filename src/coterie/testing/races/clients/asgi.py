@@ -19,6 +19,7 @@ from typing import Any, ClassVar, TypeAlias
 
 import anyio
 
+from ..orms import BEFORE_SUCCESS
 from ..session import Session
 from ..trial import Trial
 
@@ -68,6 +69,8 @@ async def _send(app: _App, scope: _Message, body: bytes) -> object:
     async def send(message: _Message) -> None:
         if message["type"] == "http.response.start":
             response.status_code = message["status"]
+            if response.status_code < 400:
+                await asyncio.to_thread(BEFORE_SUCCESS.get())  # On this stack, a middleware would be blamed.
         elif message["type"] == "http.response.body" and not message.get("more_body"):
             has_responded.set()
 

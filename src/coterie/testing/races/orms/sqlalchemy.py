@@ -23,7 +23,7 @@ from sqlalchemy.util import concurrency
 from ..connection import Cursor, RemoteDatabase, TrialConnection
 from ..database import BorrowedConnection, Result, check_vendor, execute_on
 from ..outcomes import Answer, NotTried
-from . import Orm
+from . import BEFORE_SUCCESS, Orm
 from . import sqlalchemy_internals as internals
 
 __all__ = ["SqlAlchemy"]
@@ -73,6 +73,7 @@ class SqlAlchemy(Orm):
     def redirect(self, database: RemoteDatabase, before_message: Callable[[str], None]) -> None:
         self._database = database
         self._shared = [internals.SharedSession(each) for each in internals.all_sessions()]
+        self._unflushed = list(filter(_unflushed_in, internals.all_sessions()))
         internals.drop_pool_listeners()
         internals.intercept_binds(self._own_bind)
         patch.object(Engine, "raw_connection", lambda engine: self._connect(engine)).start()  # noqa: PLW0108
@@ -83,17 +84,20 @@ class SqlAlchemy(Orm):
         with ExitStack() as stack:
             for shared in self._shared:
                 stack.enter_context(shared.renewed())
+            BEFORE_SUCCESS.set(self._commit_shared)
             answer = call()
-            # A test needs no commit to see the changes, but the dependency that it replaces would commit.
-            for shared in self._shared:
-                if shared.session.in_transaction() and shared.session.is_active and not answer.is_refusal:
-                    shared.session.commit()
+            if not answer.is_refusal:
+                self._commit_shared()
             return answer
 
+    def _commit_shared(self) -> None:
+        """Commit as the dependency would that a test has replaced. The test itself needs no commit."""
+        for shared in self._shared:
+            if shared.session.in_transaction() and shared.session.is_active:
+                shared.session.commit()
+
     def unflushed_tables(self) -> set[str]:
-        changed: list[object] = []
-        for session in internals.all_sessions():
-            changed += [*session.new, *session.deleted, *filter(session.is_modified, session.dirty)]
+        changed = [each for session in internals.all_sessions() for each in _unflushed_in(session)]
         return {table.name.lower() for each in changed for table in orm.object_mapper(each).tables}
 
     def _open(self, engine: Engine, candidates: list[Connection]) -> None:
@@ -105,6 +109,8 @@ class SqlAlchemy(Orm):
 
     def _own_bind(self, session: orm.Session, bind: Engine | Connection) -> Engine | Connection:
         """Give a session its own connection, even if the test has bound it to a transaction."""
+        if session in self._unflushed:
+            self._database.channel.refuse("its session has pending changes of the test; call flush() first")
         if isinstance(bind, Connection) and not isinstance(bind.connection.dbapi_connection, _Connection):
             self._open(bind.engine, [bind])
             return bind.engine
@@ -139,6 +145,10 @@ class SqlAlchemy(Orm):
         name = str(level).upper().replace("_", " ")
         connection.is_autocommit = name == "AUTOCOMMIT"
         connection.is_isolated = name in {"REPEATABLE READ", "SERIALIZABLE"}
+
+
+def _unflushed_in(session: orm.Session) -> list[object]:
+    return [*session.new, *session.deleted, *filter(session.is_modified, session.dirty)]
 
 
 def _driver_connection(owner: Pool | Connection, run: Callable[..., Any], stack: ExitStack) -> Any:

@@ -5,6 +5,7 @@ The tests run them on the oldest and the newest version that Coterie supports.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -80,6 +81,10 @@ class SharedSession:
         if transaction is not None and session.is_active:
             self.connections = [connection for connection, *_ in transaction._connections.values()]
         self._instances = list(session.identity_map.values())
+        if "sqlalchemy.ext.asyncio" in sys.modules:
+            proxy = sys.modules["sqlalchemy.ext.asyncio"].async_session(session)
+            for name in _PER_CALL.intersection(getattr(proxy, "__dict__", ())):
+                delattr(proxy, name)
 
     @contextmanager
     def renewed(self) -> Generator[None, None, None]:
