@@ -45,7 +45,7 @@ install_run() {
     fail "Coterie needs Python 3.11 or newer, and $PYTHON is $("$PYTHON" --version 2>&1). Try: make PYTHON=python3.12 ..."
   [ -x "$BIN/pip" ] || "$PYTHON" -m venv "$VENV"
   "$BIN/pip" install --quiet --disable-pip-version-check -c constraints.txt uv
-  pip_install "$VENV" -c constraints.txt -e '.[fast]' httpx 'pip>=25.1'
+  pip_install "$VENV" -c constraints.txt -e '.[fast]' 'pip>=25.1'
 }
 
 # What the tests of `make test` import.

@@ -40,7 +40,7 @@ Tier = Literal["fast", "slow", "all"]
 TARGETS: dict[Tier, str] = {"fast": "make test", "slow": "make test-slow", "all": "make test-all"}
 SERVERS = {*PROGRAMS, *PLATFORMS, "browser"}
 CORE_SERVERS = {"browser", "pgbouncer", "postgres"}
-SERVERS_IN_CI = CORE_SERVERS | {"etcd", "redis"}
+SERVERS_IN_CI = CORE_SERVERS | {"redis"}
 FOLDERS_IN_CI = ("celery_adapter", "core", "deployment", "django_adapter", "ops/cli", "ops/console", "tidy")
 COSTLY_FOLDERS = {"conformance", "http", "integration", "property", "simulation"}
 """The folders of these names have so many quick tests that `make test` has no room for them."""

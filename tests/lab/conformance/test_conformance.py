@@ -30,7 +30,6 @@ pytestmark = pytest.mark.servers
 MARKS = {
     "postgres-store": pytest.mark.end_to_end,
     "postgres-log": pytest.mark.in_ci,
-    "etcd-store": pytest.mark.in_ci,
     "redis-store": pytest.mark.in_ci,
     "postgres-pooled-store": [pytest.mark.in_ci, pytest.mark.servers("pgbouncer")],
     "postgres-pooled-log": [pytest.mark.in_ci, pytest.mark.servers("pgbouncer")],
