@@ -32,11 +32,8 @@ __all__ = ["Chunks", "Outcomes"]
 
 R = TypeVar("R")
 
-_RETRY = Retry(attempts=3)
-"""The default for a task without `retry`.
-
-With ten attempts, each bad input would delay its chunk a minute.
-"""
+_ATTEMPTS = 3
+"""The default for each input. With ten attempts, a bad input would delay its chunk by a minute."""
 _ONCE = Retry(attempts=1)
 _MAX_BYTES = 32 * 1024 * 1024
 """The size limit for all results of one chunk."""
@@ -83,6 +80,8 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
         super().__init__(task.base, chunk, version)
         self.pool: str = task.pool
         self._task, self._parameter = task, parameter
+        retry = task.retry or Retry()
+        self._retry = msgspec.structs.replace(retry, attempts=retry.attempts or _ATTEMPTS)
         self._read_slice = codec_for(tuple[list[result], bool]).decode
 
     def failed_inputs(self, value: Outcomes[Any]) -> int:
@@ -105,9 +104,7 @@ class Chunks(WorkflowDefinition[..., Outcomes[Any]]):
                 one = partial(self._call, at)
                 given = Arguments((inputs[at],), {})
                 try:
-                    done.results.append(
-                        await self._step(f"input {at}", one, given, retry=task.retry or _RETRY)
-                    )
+                    done.results.append(await self._step(f"input {at}", one, given, retry=self._retry))
                     size += len(task.result.encode(done.results[-1]))
                 except Exception as error:  # noqa: BLE001 - it is the outcome of this input
                     cause = Cause.of(task.errors.to_failure_with_traceback(error))

@@ -22,7 +22,7 @@ from ..resilience import (
     RetryBudget,
     Throttle,
 )
-from ..resilience.policy import DEFAULT_POLICY
+from ..resilience.policy import has_default_timeout
 from ..spec import MethodSpec, ServiceSpec
 from .routing import Router
 
@@ -59,8 +59,8 @@ class MethodPlan:
     ) -> None:
         self.method: MethodSpec = method
         self.router: Router = router
-        self.timeout_s: float = timeout_s or policy.timeout_s or MAX_TIMEOUT_S
-        self.has_default_timeout: bool = timeout_s is None and policy is DEFAULT_POLICY
+        self.timeout_s: float = float(timeout_s or policy.timeout_s or MAX_TIMEOUT_S)
+        self.has_default_timeout: bool = timeout_s is None and has_default_timeout(policy)
         self.attempt_timeout_s: float = policy.attempt_timeout_s or MAX_TIMEOUT_S
         self.retry: Retry | None = policy.retry
         self.idempotent: bool = method.idempotent

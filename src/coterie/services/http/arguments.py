@@ -152,7 +152,7 @@ def timeout(headers: Headers, method: MethodSpec, config: GatewayConfig, policy:
     if method.streaming:
         return limit_s
     if policy is not None:
-        return min(policy.timeout_s or limit_s, limit_s)
+        return min(float(policy.timeout_s or limit_s), limit_s)
     return config.timeout_s
 
 

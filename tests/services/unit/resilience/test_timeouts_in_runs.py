@@ -68,9 +68,10 @@ each_kind = pytest.mark.parametrize("kind", ["service", "actor", "guard"])
 
 
 @each_kind
+@pytest.mark.parametrize("policy", [None, Policy(breaker=None)], ids=["none", "other field"])
 @virtual
-async def test_a_call_without_a_policy_gets_the_time_of_its_step(kind: str) -> None:
-    shop = Shop(50)
+async def test_a_call_without_a_timeout_gets_the_time_of_its_step(kind: str, policy: Policy | None) -> None:
+    shop = Shop(50, policy=policy)
     ship = shop.workflow(kind, timeout_s=60, retry=Retry(attempts=1))
     async with Cluster(shop.app):
         await ship()

@@ -12,15 +12,13 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from coterie import Retry
 from coterie.services.resilience import Guard, Policy
+from coterie.services.resilience.retry import CALL_ATTEMPTS
 
 from ..findings import DesignFinding
 from ..program import Part, Place, ReviewedProgram, Use, catches_outages, place_of
 
 __all__ = ["attempts_of", "multiplied_retries"]
-
-_DEFAULT = Retry().attempts
 
 
 class _RetryLevel(NamedTuple):
@@ -68,7 +66,7 @@ def _worst_chains(program: ReviewedProgram) -> dict[Place, list[_RetryLevel]]:
 
 def _caller_retries(part: Part) -> list[_RetryLevel]:
     """Return the retries that callers outside the app apply to a method, if they exceed the default."""
-    if not part.is_retried or part.attempts <= _DEFAULT:
+    if not part.is_retried or part.attempts <= CALL_ATTEMPTS:
         return []
     return [_RetryLevel(part.attempts, f"the policy of {part}", place_of(part.codes[0], part.codes[0].node))]
 
@@ -79,8 +77,8 @@ def _policy_retries(use: Use) -> Iterator[_RetryLevel]:
         attempts = callee.attempts
         what = f"the policy of {callee.method.target}"
         if callee.runs != "here":
-            yield _RetryLevel(attempts, what, use.place, attempts > _DEFAULT)
-        elif attempts > _DEFAULT:  # Either it has no effect, or it multiplies.
+            yield _RetryLevel(attempts, what, use.place, attempts > CALL_ATTEMPTS)
+        elif attempts > CALL_ATTEMPTS:  # Either it has no effect, or it multiplies.
             yield _RetryLevel(attempts, f"{what} (once that runs in another process)", use.place)
 
 
@@ -127,7 +125,9 @@ def _attempts_of_loop(use: Use, loop: ast.For) -> int:
 
 def attempts_of(policy: Policy) -> int:
     """Return how often a policy tries a call at most."""
-    return policy.retry.attempts if policy.retry else 1
+    if policy.retry is None:
+        return 1
+    return policy.retry.attempts or CALL_ATTEMPTS
 
 
 def _product(levels: list[_RetryLevel]) -> int:
