@@ -228,8 +228,9 @@ async def copy_data(
 async def _check_copy(source: _Data, target: _Data, topics: dict[str, int]) -> None:
     if await _checksum(source, topics) != await _checksum(target, topics):
         raise Conflict(
-            f"the copy differs from {source.name}: a program or a command has written to that meanwhile",
-            hint="stop all that uses the app, also your web servers, and copy again",
+            f"the copy differs from {source.name}: a program or a command wrote to the source during the "
+            "copy",
+            hint="stop every process that uses the app, including your web servers, and copy again",
         )
     await source.check_stopped()
 
@@ -276,7 +277,7 @@ async def _prepare(source: _Data, target: _Data, topics: dict[str, int] | None) 
     if move is None or move.done:
         if found := await target.any_key() or min(left_topics, default=""):
             raise AlreadyExists(
-                f"the target has data of the app {target.app!r} already, such as {found!r}",
+                f"the target already has data of the app {target.app!r}, such as {found!r}",
                 hint="name an empty database, schema or prefix",
             )
         await check_format(target.store, target.app)

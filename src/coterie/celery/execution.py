@@ -207,7 +207,7 @@ def _logging_errors(delivery: Deliver) -> Generator[None, None, None]:
     try:
         yield
     except Exception:  # noqa: BLE001 - the run has to end, even if the result backend is down
-        _log.exception("Celery could not be told how %s has ended", delivery.ticket.path)
+        _log.exception("cannot report the outcome of %s to Celery", delivery.ticket.path)
 
 
 def report_lost(celery: Any, delivery: Deliver) -> TaskOutcome:

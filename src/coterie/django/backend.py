@@ -139,7 +139,7 @@ class Backend(BaseTaskBackend):
     def enqueue(self, task: Task[P, R], args: object, kwargs: object) -> TaskResult[P, R]:
         self.validate_task(task)
         if (queue := app.declared(Queue).get(task.queue_name)) is None:
-            raise InvalidTask(f"The nodes know no queue {task.queue_name!r}. Add it to QUEUES in TASKS.")
+            raise InvalidTask(f"Unknown queue {task.queue_name!r}. Add it to QUEUES in TASKS.")
         at = task.run_after
         if at is not None and timezone.is_naive(at):
             at = timezone.make_aware(at, timezone.get_default_timezone())

@@ -54,5 +54,5 @@ async def test_typed_responses_come_from_the_nodes_that_handle_the_request() -> 
     ],
 )
 async def test_an_unreadable_response_counts_as_no_response(answer: bytes | Exception) -> None:
-    with pytest.raises(Unavailable, match=r"elsewhere:1 gave no answer to 'suspects'"):
+    with pytest.raises(Unavailable, match=r"elsewhere:1 did not respond to 'suspects'"):
         await NodeRequest[None, list[str]]("suspects").ask(Answering(answer), None, timeout_s=1)  # type: ignore[arg-type]

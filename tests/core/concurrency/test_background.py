@@ -56,7 +56,7 @@ async def test_a_task_that_fails_is_logged_and_runs_again(
     await background.run("the sweeper", work)
     assert runs == 3
     assert [record.levelno for record in caplog.records] == [level, level]
-    assert caplog.text.count("the sweeper failed and runs again in") == 2
+    assert caplog.text.count("the sweeper failed and will be retried in") == 2
 
 
 @virtual

@@ -327,7 +327,7 @@ async def test_a_restart_for_another_reason_still_compares_the_item() -> None:
     customers[:], bank.charged, bank.dropped = "abc", {}, []
     async with FaultyCluster(app, nodes=1) as cluster:
         run = await past_a_pivot.options(id="it").start()
-        with pytest.raises(Parked, match="no way back"):
+        with pytest.raises(Parked, match="cannot be undone"):
             await run.result()
         customers[:] = "bac"
         await retry_runs(cluster.nodes[0].runtime, (run.path,), restart=True)
@@ -361,7 +361,7 @@ async def test_a_cancel_never_refunds_the_wrong_item(at_once: int, after_s: int,
             await run.result()
         await run.cancel()
         begun = r"step [\d.]+, 'charge' \(begun[^;]*\)[;.] "
-        with pytest.raises(Parked, match=f"all is undone except for ({begun}){{{left}}}Restore"):
+        with pytest.raises(Parked, match=f"all steps were undone except for ({begun}){{{left}}}Restore"):
             await run.result()
         assert refunded == ["a"]
         customers[:] = "abc"

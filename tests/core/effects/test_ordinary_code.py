@@ -370,7 +370,7 @@ async def test_a_step_is_refused_if_its_method_does_not_name_the_type_of_its_res
 
     async with Cluster(app, nodes=1):
         await orders.put("it", Order())
-        with pytest.raises(Parked, match="its Order would come back changed"):
+        with pytest.raises(Parked, match="its Order would be decoded as a different value"):
             await untyped()
 
 

@@ -274,7 +274,7 @@ async def test_a_terminated_run_is_not_retried_and_a_regex_match_validates_a_sig
     async with Cluster(app, nodes=1):
         run = await work.start()
         await run.signal(code, "17")
-        with pytest.raises(InvalidArgument, match="refuses"):
+        with pytest.raises(InvalidArgument, match="rejected the value"):
             await run.signal(code, "abc")
         await run.terminate()
         with pytest.raises(Conflict, match="terminated without being undone"):

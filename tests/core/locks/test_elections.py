@@ -112,7 +112,7 @@ async def test_a_leader_that_fails_lets_another_lead(caplog: pytest.LogCaptureFi
     async with Cluster(app, nodes=2, lease_s=2.0):
         await until(lambda: len(runs) >= 3)
     assert runs == sorted(set(runs))
-    assert "the leader 'flaky' failed and runs again" in caplog.text
+    assert "the leader 'flaky' failed and will be retried" in caplog.text
 
 
 def test_a_leader_is_declared_once() -> None:

@@ -125,7 +125,7 @@ async def test_a_lock_can_be_force_released(place: Place) -> None:
 async def test_force_releasing_a_lock_that_is_not_held_is_refused(place: Place) -> None:
     with pytest.raises(NotFound, match="nobody holds the lock 'x'"):
         await release_lock(await place.operator(), "x")
-    with pytest.raises(InvalidArgument, match="a kind is one of"):
+    with pytest.raises(InvalidArgument, match="the kind must be one of"):
         await release_lock(await place.operator(), "x", kind="look")
     async with on(await place.node()), app.lock("x"):
         with pytest.raises(NotFound, match="there are: lock x"):

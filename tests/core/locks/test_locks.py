@@ -197,7 +197,7 @@ async def test_a_holder_cannot_wait_for_its_own_lock(place: Place) -> None:
 @in_memory
 async def test_a_zero_wait_acquires_only_a_free_lock(place: Place, impatient: Any, patient: Any) -> None:
     async with on(await place.node()), impatient:
-        with pytest.raises(DeadlineExceeded, match="was not free in time") as caught:
+        with pytest.raises(DeadlineExceeded, match="timed out waiting for") as caught:
             await start(await place.node("b"), impatient.acquire)
         assert caught.value.outcome is Outcome.NOT_APPLIED
     async with on(await place.node("c")), patient:  # The refused request has left the queue.
@@ -214,7 +214,7 @@ async def test_waits_are_bounded_and_leave_nothing_behind(place: Place) -> None:
     async with on(node):
         async with lock:
             other = start(await place.node("b"), app.lock("x", wait_s=0.05).acquire)
-            with pytest.raises(DeadlineExceeded, match="lock 'x' was not free in time") as caught:
+            with pytest.raises(DeadlineExceeded, match=r"timed out waiting for .*lock 'x'") as caught:
                 await other
             assert caught.value.outcome is Outcome.NOT_APPLIED
             await place.until_queued(1)
@@ -284,7 +284,7 @@ async def test_a_leaving_node_gives_back_at_once(place: Place) -> None:
         lease = await lock.acquire()
         await node.close()
         assert lease.lost
-        with pytest.raises(NotRunning, match="leaving"):
+        with pytest.raises(NotRunning, match="shutting down"):
             await lock.acquire()
     async with on(await place.node("b")), lock:
         pass

@@ -67,7 +67,7 @@ def test_errors_are_declared_once_and_with_an_error_status() -> None:
         pass
 
     assert app.errors.find(Gone("x")) == ("Gone", 409)
-    with pytest.raises(InvalidConfiguration, match="declared already"):
+    with pytest.raises(InvalidConfiguration, match="already declared"):
         app.error(Gone)
     with pytest.raises(InvalidConfiguration, match="between 400 and 599"):
         app.error(status=200, name="Other")(Gone)
@@ -96,7 +96,7 @@ def test_an_app_is_found_by_file_and_by_module(program: Path) -> None:
 @pytest.mark.parametrize(
     ("target", "message"),
     [
-        ("", "names no module"),
+        ("", "does not name a module"),
         ("nowhere.py", r"there is no file nowhere\.py"),
         ("program_for_target_test.py", r"did you mean program_for_target_tests\.py"),
         ("no_such_module_at_all", "there is no module 'no_such_module_at_all'"),

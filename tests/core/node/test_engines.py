@@ -38,7 +38,7 @@ async def test_an_app_is_not_started_on_an_engine_that_cannot_keep_its_promises(
     app.map("ledger", int, durability=Durability.POWER_LOSS)
     store = MemoryStore(clock=SystemClock())
     with pytest.raises(
-        Unsupported, match=r"'ledger'.*outlive power loss.*'memory'.*give it: sqlite, postgres"
+        Unsupported, match=r"'ledger'.*survive power loss.*'memory'.*provide it: sqlite, postgres"
     ):
         check_guarantees(app, store)
     await store.close()

@@ -90,7 +90,7 @@ def test_invalid_commits_are_refused(commit: Commit, error: type[InvalidArgument
 def test_a_single_key_store_refuses_commits_of_several_keys() -> None:
     single = replace(GIVEN, multi_key_commit=False)
     validate_commit(Commit((Put("a", b""),), (), (Check("b", 0),)), single)
-    with pytest.raises(InvalidArgument, match="one key a commit"):
+    with pytest.raises(InvalidArgument, match="one key in a commit"):
         validate_commit(Commit((Put("a", b""),), ("b",)), single)
 
 

@@ -101,7 +101,7 @@ async def worker_dies() -> None:
 
 @on_cluster(app)
 async def test_a_deadlock_names_the_error_of_a_task() -> None:
-    with pytest.raises(Parked, match=r"nothing can wake it. One of its tasks has raised Declined"):
+    with pytest.raises(Parked, match=r"nothing can wake it. One of its tasks raised Declined"):
         await worker_dies()
 
 

@@ -145,7 +145,7 @@ MISTAKES = {
     declared(raises_much): "raised ValueError: xxx",
     declared(uses_a_thread): r"uses I/O or a thread \(run_in_executor\).* do it in a step",
     declared(opens_a_connection): r"uses I/O or a thread \(create_connection\)",
-    declared(waits_for_nobody): "waits for something that is no step, timer or signal",
+    declared(waits_for_nobody): "waits for something that is not a step, timer or signal",
     declared(is_woken_by_its_step): "woken from outside",
     declared(spins): "spins without waiting",
     declared(has_a_pivot_in_a_task): "cannot be a pivot inside",

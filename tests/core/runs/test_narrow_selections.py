@@ -58,4 +58,6 @@ async def test_an_empty_condition_is_refused() -> None:
 
 
 def test_an_empty_option_is_refused() -> None:
-    assert "it is empty" in CliRunner().invoke(delete, ["shop", "--task", "", "--status", "failed"]).output
+    assert (
+        "must not be empty" in CliRunner().invoke(delete, ["shop", "--task", "", "--status", "failed"]).output
+    )

@@ -274,5 +274,5 @@ async def test_a_filter_that_makes_no_sense_is_refused() -> None:
         with pytest.raises(InvalidArgument):
             await app.runs(**given).count()
     for cursor in ("a", "ä", "AAAA", "'; --"):
-        with pytest.raises(InvalidArgument, match="no cursor"):
+        with pytest.raises(InvalidArgument, match="invalid cursor"):
             await app.runs().find(after=cursor)

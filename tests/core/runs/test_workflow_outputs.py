@@ -186,7 +186,7 @@ async def test_bad_input_is_refused() -> None:
             await flood(30_000)
         with pytest.raises(InvalidArgument, match="a transaction cannot write"):
             await transaction()
-        with pytest.raises(InvalidArgument, match="is for a step"):
+        with pytest.raises(InvalidArgument, match="can only be called in a step"):
             await tokens.write("x")
         await leaves_a_task()
         with pytest.raises(InvalidArgument, match="has ended"):

@@ -176,7 +176,7 @@ async def test_a_signal_that_races_with_the_end_is_refused_or_reported(
             accepted = True
         await run.result()
         assert accepted == bool(delay_s)
-        report = "has ended without taking the signals 'added' (1)"
+        report = "has ended without receiving the signals 'added' (1)"
         assert (f"the run instant/i {report}" in caplog.text) == accepted
         assert (await show_run(cluster.nodes[0].runtime, run.path)).note == (report if accepted else None)
         assert not [each for each in await entries(cluster.store, app) if "/~mail/" in each.key]

@@ -116,7 +116,7 @@ async def test_an_application_can_read_the_status_of_its_runs(cluster: Cluster) 
     await waiting.signal(go, True)
     await waiting.result()
     assert (await waiting.status()).unread == {"other": 1}
-    with pytest.raises(InvalidArgument, match="'asleep' is no status"):
+    with pytest.raises(InvalidArgument, match="unknown status 'asleep'"):
         await errand.find("asleep")
 
 

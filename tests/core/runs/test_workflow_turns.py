@@ -144,7 +144,7 @@ async def test_after_its_pivot_a_run_only_goes_forward() -> None:
 
     broken.append("mail")
     run = await order.start("tea", "card", "mail")
-    with pytest.raises(Parked, match="after the pivot 'pay' there is no way back: ValueError: mail"):
+    with pytest.raises(Parked, match="after the pivot 'pay' the run cannot be undone: ValueError: mail"):
         await run.result()
     with pytest.raises(Conflict, match="cannot be cancelled after its pivot 'pay'"):
         await run.cancel()

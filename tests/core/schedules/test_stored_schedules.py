@@ -184,7 +184,7 @@ async def test_nonsense_is_refused() -> None:
                 await add(*given, every_s=1)
         with pytest.raises(TooLarge):
             await add("one", "x" * 5000, every_s=1)
-        with pytest.raises(InvalidConfiguration, match="start a workflow"):
+        with pytest.raises(InvalidConfiguration, match="requires a task or a workflow"):
             App("other").schedules(asyncio.sleep)
         with pytest.raises(InvalidConfiguration, match="limit"):
             App("other").schedules(c.letter, limit=0)

@@ -218,7 +218,7 @@ def test_nonsense_is_refused() -> None:
 
     async def takes_two(a: int, b: int) -> None: ...
 
-    with pytest.raises(InvalidConfiguration, match="takes no parameters, or one"):
+    with pytest.raises(InvalidConfiguration, match="must take no parameters, or only the tick"):
         app.every(5)(takes_two)
 
     async def tidy() -> None: ...

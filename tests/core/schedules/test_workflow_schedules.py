@@ -105,5 +105,5 @@ def test_a_workflow_that_needs_other_arguments_cannot_run_on_a_schedule() -> Non
     @other.workflow
     async def greet(name: str) -> None: ...
 
-    with pytest.raises(InvalidConfiguration, match="or the time of the tick"):
+    with pytest.raises(InvalidConfiguration, match="or only the time of the tick"):
         other.every(60)(greet)

@@ -299,6 +299,6 @@ async def test_a_diverged_run_undoes_the_matching_steps_and_names_the_rest(clust
     run = await erratic.start(True)
     await asyncio.sleep(1)
     await run.cancel()
-    with pytest.raises(Parked, match="all is undone except for step 2, 'do'"):
+    with pytest.raises(Parked, match="all steps were undone except for step 2, 'do'"):
         await run.result()
     assert told[3:] == ["undo after", "undo before"]

@@ -141,9 +141,9 @@ async def test_the_validators_of_signals_and_updates_reject_a_value_by_returning
 
     async with Cluster(doors, nodes=1):
         run = await door.start()
-        with pytest.raises(InvalidArgument, match="refuses"):
+        with pytest.raises(InvalidArgument, match="rejected the value"):
             await run.update(tried, "abc")
-        with pytest.raises(InvalidArgument, match="refuses"):
+        with pytest.raises(InvalidArgument, match="rejected the value"):
             await run.signal(typed, "abc")
         await run.signal(typed, "17")
         assert await run.result() == "17"

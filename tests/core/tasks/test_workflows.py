@@ -439,7 +439,7 @@ async def test_a_run_takes_each_signal_once_and_in_order() -> None:
             if value > 1:
                 await asyncio.sleep(0.02)  # Now the run waits.
         assert await run.result() == [1, 2, 3, 4, None]
-        with pytest.raises(Conflict, match="has ended, so it takes no signals"):
+        with pytest.raises(Conflict, match="has ended, so it accepts no signals"):
             await run.signal(number, 5)
         with pytest.raises(InvalidArgument, match="int"):
             await run.signal(number, "6")
@@ -448,7 +448,7 @@ async def test_a_run_takes_each_signal_once_and_in_order() -> None:
         later = await workflow.options(after_s=60).start()
         for _ in range(100):
             await later.signal(number, 1)
-        with pytest.raises(Overloaded, match="yet to take 100 signals"):
+        with pytest.raises(Overloaded, match="too many pending signals: 100"):
             await later.signal(number, 1)
 
 
@@ -550,11 +550,11 @@ async def test_invalid_workflow_declarations_and_calls_are_refused() -> None:
     for function, said in ((untyped, "'a'"), (plain, "async def")):
         with pytest.raises(InvalidConfiguration, match=said):
             other.workflow(function)  # type: ignore[call-overload]
-    with pytest.raises(InvalidArgument, match="for the body of a workflow"):
+    with pytest.raises(InvalidArgument, match="in the body of a workflow"):
         step(tell, "x")  # type: ignore[unused-coroutine]
-    with pytest.raises(InvalidArgument, match="for the body of a workflow"):
+    with pytest.raises(InvalidArgument, match="in the body of a workflow"):
         sleep(1)  # type: ignore[unused-coroutine]
-    with pytest.raises(InvalidArgument, match="runs as a step"):
+    with pytest.raises(InvalidArgument, match="in a step of a workflow"):
         step_key()
     with pytest.raises(InvalidArgument, match="missing a required argument: 'sku'"):
         await checkout.start()  # type: ignore[call-overload]

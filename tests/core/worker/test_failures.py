@@ -95,7 +95,7 @@ async def test_a_broken_hook_neither_hides_the_failure_nor_stops_other_hooks(
     async with Cluster(app, nodes=1, lease_s=60):
         with pytest.raises(CoterieError) as raised:
             await huge()
-        with pytest.raises(InvalidArgument, match="is for a task"):
+        with pytest.raises(InvalidArgument, match="can only be called in a task"):
             current_run()
     assert heard == [3]
     assert "a failure hook has failed" in caplog.text

@@ -102,7 +102,7 @@ def test_the_locks_command_lists_locks_names_a_deadlock_and_force_releases(depot
 
     code, _, err = depot.coterie("locks", "release", "depot.py", "boss", "--kind", "election")
     assert code == 2
-    assert "may be at work" in err
+    assert "may keep working" in err
     assert "--force" in err
     code, out, err = depot.coterie("locks", "release", "depot.py", "boss", "--kind", "election", "--force")
     assert (code, "was taken from leader on caller" in out, "warning" in err) == (0, True, True)

@@ -99,7 +99,7 @@ def test_the_target_passed_to_main_overrides_coterie_toml_then_pyproject_toml(ru
     ("text", "error"),
     [
         ("", "TARGET is missing"),
-        ("[tool.coterie]\nprogram = 3", "3 names no program"),
+        ("[tool.coterie]\nprogram = 3", "invalid program 3"),
         ('[tool.coterie]\nprogam = "named.py"', "did you mean 'program'?"),
         ("tool = 3", "tool must be a table"),
         ("[tool", "pyproject.toml cannot be read"),
@@ -132,5 +132,5 @@ def test_a_node_warns_of_a_misspelt_variable(run: Run, monkeypatch: pytest.Monke
     monkeypatch.setenv("COTERIE_MY_OWN", "1")
     monkeypatch.setattr("coterie._ops.cli.run.configure", lambda *_, **__: sys.exit())
     said = run("run")
-    assert "COTERIE_EVENT is no setting; did you mean COTERIE_EVENTS?" in said
+    assert "unknown setting COTERIE_EVENT; did you mean COTERIE_EVENTS?" in said
     assert "COTERIE_MY_OWN" not in said

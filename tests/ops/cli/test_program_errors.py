@@ -72,7 +72,7 @@ def test_a_wrong_declaration_shows_its_location(program: Path) -> None:
 
 def test_a_program_that_calls_sys_exit_at_import_is_reported(program: Path) -> None:
     program.write_text("import sys\nsys.exit(3)\n")
-    with pytest.raises(InvalidConfiguration, match=r"ended itself.*sys.exit\(3\)") as caught:
+    with pytest.raises(InvalidConfiguration, match=r"called sys.exit\(3\)") as caught:
         load(program.name, {})
     assert "__main__" in (caught.value.hint or "")
 

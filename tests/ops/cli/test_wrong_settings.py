@@ -38,7 +38,7 @@ def test_an_unknown_variable_gets_a_warning(
 ) -> None:
     monkeypatch.setenv("COTERIE_FLAVOUR", "x")
     main(["config", "shop:app"])
-    assert "COTERIE_FLAVOUR is no setting; it has no effect" in capsys.readouterr().err
+    assert "unknown setting COTERIE_FLAVOUR; it has no effect" in capsys.readouterr().err
 
 
 def test_an_unknown_option_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

@@ -39,5 +39,5 @@ def test_metrics_that_prometheus_would_misread_are_refused() -> None:
     with pytest.raises(InvalidConfiguration, match="_total"):
         Counter("calls", "Calls.")
     for bounds in ((), (1.0, 0.5), (1.0, 1.0)):
-        with pytest.raises(InvalidConfiguration, match="must rise"):
+        with pytest.raises(InvalidConfiguration, match="must be increasing"):
             Histogram("latency_seconds", "Latency.", bounds=bounds)

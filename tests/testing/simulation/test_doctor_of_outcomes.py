@@ -250,7 +250,7 @@ async def test_the_doctor_reports_a_small_store_with_too_many_keys_of_any_app(ma
         assert await summaries() == []
         await put_all(cluster.store, ["one more"])
         assert await summaries() == [
-            f"The engine memory has more than the {max_keys:,} keys that it carries well."
+            f"The engine memory has more than the recommended maximum of {max_keys:,} keys."
         ]
         assert await found(cluster) == {}  # Its own nodes know of no limit.
 

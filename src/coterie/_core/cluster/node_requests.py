@@ -123,7 +123,7 @@ class NodeRequest(Generic[Q, A]):
             response = await responding
             return cast("A", msgspec.msgpack.decode(response, type=get_args(self.__orig_class__)[1]))
         except (Failure, msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise Unavailable(f"{sender} gave no answer to {self.name!r}: {error}") from error
+            raise Unavailable(f"{sender} did not respond to {self.name!r}: {error}") from error
 
     async def ask_at(self, wire: Wire, address: str, body: Q, *, timeout_s: float) -> A:
         """Like `ask`, but over a new connection, which shows whether the node can be reached now."""

@@ -114,4 +114,4 @@ def _containers(value: object, max_depth: int) -> list[_Container]:
             return found
         found += inner
         level = [part for each in inner for part in (each.values() if isinstance(each, dict) else each)]
-    raise msgspec.DecodeError(f"it is nested too deeply; the limit is {max_depth} levels")
+    raise msgspec.DecodeError(f"the value is nested too deeply; the limit is {max_depth} levels")

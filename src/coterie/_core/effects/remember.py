@@ -140,7 +140,7 @@ def _encoded(function: Callable[[], object], returns: object, value: object) -> 
         if codec.type is not Any or (type(copy) is type(value) and copy == value):
             return msgspec.msgpack.encode((type_name, encoded))
     raise InvalidArgument(
-        f"remember cannot store the {type_name} that {function!r} has returned, and return it again",
+        f"remember cannot store the {type_name} that {function!r} returned",
         hint="annotate the function's result, with a type that a map could hold. "
         "In place of a lambda, write functools.partial(function, ...)",
     )

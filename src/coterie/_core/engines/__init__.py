@@ -67,7 +67,7 @@ def find_engine(url: str) -> EngineDescriptor:
     near = most_similar(scheme, schemes)
     hint = f"did you mean {near!r}?" if near else f"there are: {', '.join(schemes)}"
     if re.fullmatch(r"[\w+.-]*", scheme):
-        raise InvalidConfiguration(f"no engine is called {scheme!r}", hint=hint)
+        raise InvalidConfiguration(f"unknown engine {scheme!r}", hint=hint)
     raise InvalidConfiguration("the engine must be a URL", hint=hint)
 
 
@@ -77,7 +77,7 @@ def find_storage(url: str) -> EngineDescriptor:
     if not engine.open:
         others = ", ".join(each.name for each in all_engines() if keeps_events(each))
         raise InvalidConfiguration(
-            f"{engine.name} cannot keep the state or the events of an app",
+            f"{engine.name} cannot store the state or the events of an app",
             hint=f"{engine.purpose}; engines with a Log are {others}",
         )
     return engine

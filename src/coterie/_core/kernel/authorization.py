@@ -80,7 +80,7 @@ class Authorizer:
     def admit(self, who: Principal, action: str, target: str) -> str:
         """Authorize a request from outside the app, before its body is read."""
         if (enough := _BUILT_IN.get((action, target))) is None:
-            return "only the app itself may"
+            return "only the app itself has that permission"
         return f"that needs the role {enough[0]}" if set(enough).isdisjoint(who.roles) else ""
 
     def check(self, who: Principal, action: str, target: str, key: str, arguments: Arguments | None) -> str:
@@ -92,7 +92,7 @@ class Authorizer:
         `key` is the run id or the entry's key, or empty. `arguments` is a function that returns the run's
         arguments by name. It is None if they are not known yet, in which case a second check follows.
         """
-        return "only its owner may" if action == "manage" else ""
+        return "only its owner has that permission" if action == "manage" else ""
 
     def enforce(
         self,

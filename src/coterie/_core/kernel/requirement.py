@@ -31,11 +31,13 @@ class Requirement(msgspec.Struct, frozen=True, kw_only=True):
             )
         elif given.durability < self.durability:
             missing = (
-                f"writes that outlive {self.durability}, but those of the engine {given.engine!r} "
-                f"outlive only {given.durability}"
+                f"writes that survive {self.durability}, but those of the engine {given.engine!r} survive "
+                f"only {given.durability}"
             )
         elif self.several_keys and not given.multi_key_commit:
             missing = f"commits of several keys, which the engine {given.engine!r} does not offer"
         else:
             return
-        raise Unsupported(f"{self.what} needs {missing}", hint="docs/engines.md says which engines give it")
+        raise Unsupported(
+            f"{self.what} needs {missing}", hint="docs/engines.md says which engines provide that guarantee"
+        )

@@ -77,8 +77,8 @@ class Coordination:
         same = sum(other.path == spec.path and not lease.lost for other, lease in owner.leases)
         if same >= spec.places:
             raise InvalidArgument(
-                f"this task holds {spec} already, so it would wait for itself",
-                hint="no lock can be taken twice: pass the lease on to what needs it",
+                f"this task already holds {spec}, so it would wait for itself",
+                hint="locks are not reentrant: pass the lease to the code that needs it",
             )
         request = spec
         timeout_s = self._auto_wait_s if wait_s == "auto" else wait_s

@@ -134,7 +134,7 @@ async def force_release(
     Raises `NotFound` if nobody holds the lock, and `Conflict` if the lock has just changed hands.
     """
     if kind not in KINDS:
-        raise InvalidArgument(f"a kind is one of {', '.join(KINDS)}, not {kind!r}")
+        raise InvalidArgument(f"the kind must be one of {', '.join(KINDS)}, not {kind!r}")
     queues = await scan_queues(store, app)
     queue = next((each for each in queues if (each.kind, each.name) == (kind, name)), None)
     if queue is None:
@@ -150,5 +150,7 @@ async def force_release(
         for first in range(0, len(keys), size):
             await store.commit(Commit((), tuple(keys[first : first + size]), checks[first : first + size]))
     except Conflict as error:
-        raise Conflict(f"the {queue} has changed hands just now", hint="look again: coterie locks") from error
+        raise Conflict(
+            f"the {queue} has just been acquired by another holder", hint="look again: coterie locks"
+        ) from error
     return chosen

@@ -118,7 +118,7 @@ class _Attempt(MemberDraft):
                 self._turn = None
                 turn.ended.set()
                 raise DeadlineExceeded(
-                    "the deadline came while the transaction waited for a hot key",
+                    "the deadline passed while the transaction waited for a hot key",
                     outcome=Outcome.NOT_APPLIED,
                 ) from None
             self._began = time() - ran_s

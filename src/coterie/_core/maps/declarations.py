@@ -26,8 +26,11 @@ class StateDeclarations(Declarations):
     def map(self, name: str, tp: type[V], *, durability: Durability = Durability.NONE) -> StrongMap[V]:
         """Declare a linearizable map from strings to values of type `tp`, stored in the engine.
 
-        `durability` is the minimum that the engine must guarantee for the map's writes. A node does not start
-        on an engine that guarantees less.
+        Args:
+            name: Identifies the map's data in the engine.
+            tp: The type of the values.
+            durability: The minimum that the engine must guarantee for the map's writes. A node does not start
+                on an engine that guarantees less.
         """
         mapping = StrongMap(
             checked_name("a map", name), tp, durability=durability, payload_hook=self.payload_hook

@@ -285,7 +285,9 @@ class _WaitQueue:
     def add(self, turn: QueuedAttempt) -> None:
         """Add an attempt to the queue, where it waits for its turn."""
         if len(self._waiting) >= _MAX_WAITING:
-            raise Overloaded(f"{_MAX_WAITING} transactions wait for one key", hint="send less at once")
+            raise Overloaded(
+                f"too many transactions are waiting for one key: {_MAX_WAITING}", hint="reduce concurrency"
+            )
         heapq.heappush(self._waiting, turn)
         self._arrived.set()
 

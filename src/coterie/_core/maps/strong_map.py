@@ -112,16 +112,20 @@ class StrongMap(MapValues[V], Synchronous):
     ) -> int:
         """Write `value` under `key` and return its version.
 
-        With `expect`, write only if the entry has that version, or for `expect=0`, only if there is no entry.
-        Otherwise raise `Conflict`. With a lease as `fence`, write only if that lease is still held. Otherwise
-        raise `Fenced`.
-
-        With `ttl_s`, the entry is deleted after that many seconds. Without `ttl_s`, the entry never expires,
-        even if the previous value had a time to live. With `ttl_s="keep"`, the entry expires when the
-        previous value would have.
-
         Fields that a later version of the application added to the entry are preserved if `expect` is given,
         or if this process has read the entry before. Otherwise the whole entry is replaced.
+
+        Args:
+            key: The key of the entry.
+            value: A value of the map's type.
+            expect: Write only if the entry has this version or, for 0, only if there is no entry.
+            fence: Write only if this lease is still held.
+            ttl_s: Seconds until the entry is deleted. With "keep", it expires when the previous value would
+                have. By default it never expires, even if the previous value had a time to live.
+
+        Raises:
+            Conflict: The entry does not have the expected version.
+            Fenced: The lease has ended.
         """
         return await binding_of(self).put(key, value, expect=expect, fence=fence, ttl_s=ttl_s)
 
@@ -176,11 +180,17 @@ class StrongMap(MapValues[V], Synchronous):
     ) -> V:
         """Atomically replace the value of `key` with `fn(value)`, and return the new value.
 
-        `fn` receives `default` if the key is absent. It may be called several times, so it must have no side
-        effects. `ttl_s` sets a new time to live; without it, the entry keeps its deadline.
+        Args:
+            key: The key of the entry.
+            fn: Computes the new value. It may be called several times, so it must have no side effects. Its
+                errors are passed on.
+            default: What `fn` receives if the key is absent.
+            fence: Write only if this lease is still held.
+            ttl_s: A new time to live, in seconds. By default, the entry keeps its deadline.
 
-        Raises `Conflict` if each of many attempts conflicts with another write, `Fenced` as `put` does, and
-        any error that `fn` raises.
+        Raises:
+            Conflict: Each of many attempts conflicted with another write.
+            Fenced: The lease has ended.
         """
 
         def change(entry: Entry | None) -> V:

@@ -305,7 +305,7 @@ class Transaction:
 def no_effects(after: Scope | None = None) -> NoEffects:
     """Return the scope in which a transaction's function runs, which forbids other effects."""
     return NoEffects(
-        "a transaction has no effects but its commit, since it may run again or fail",
+        "a transaction must have no effects outside its commit, because it may run again or fail",
         "use txn.put, txn.add, txn.start or txn.signal; or do this after the transaction",
         after,
     )
@@ -444,7 +444,7 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                 if txn.resource is not None:
                     await txn.resource.close()
         raise Conflict(
-            f"{self!r} lost each of {Attempts.MAX} races for what it reads",
+            f"{self!r} conflicted with other writes in each of {Attempts.MAX} attempts",
             hint="read fewer shared keys, or spread the writes over several keys",
         )
 

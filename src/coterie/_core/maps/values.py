@@ -67,7 +67,7 @@ class MapValues(Generic[V]):
         try:
             return self.codec.encode_valid(value)
         except UNENCODABLE as error:
-            raise InvalidArgument(f"a value cannot be kept in the map {self.name!r}: {error}") from error
+            raise InvalidArgument(f"a value cannot be stored in the map {self.name!r}: {error}") from error
 
     def payload_of(self, entry: Entry) -> bytes:
         """Return an entry's value in the form that `encode_plain` produces. Raises `UndecodablePayload`."""

@@ -69,8 +69,10 @@ class App(
 
         Mount it in FastAPI or Starlette, or run it with any ASGI server.
 
-        `member=False` is for platforms such as AWS Lambda, which freeze a process between requests. The
-        process then serves HTTP, but leaves runs and leadership to other nodes.
+        Args:
+            config: The node's settings. By default, those that `coterie run` would use.
+            member: False is for platforms such as AWS Lambda, which freeze a process between requests. The
+                process then serves HTTP, but leaves runs and leadership to other nodes.
         """
         from coterie._ops.mount import asgi
 

@@ -33,7 +33,7 @@ def require_engine(app: Declarations, config: NodeConfig) -> None:
     name = _needing_engine(app, config)
     if name is not None:
         raise InvalidConfiguration(
-            f"no engine is named. The database {name!r} is on a server, so Coterie will not move its "
+            f"no engine is configured. The database {name!r} is on a server, so Coterie will not move its "
             "tasks into a local file by default",
             hint="set COTERIE_ENGINE for all processes: to postgresql://..., which may be your own database, "
             f"or, on a single machine that keeps its disk, to {config.engine_url(app.name)}",

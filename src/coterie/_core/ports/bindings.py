@@ -43,7 +43,7 @@ class Bindings:
                 f"{key[1]!r} is not declared by the app that runs here",
                 hint="declare it before the node starts, and use the same app",
             )
-        raise NotRunning(f"no node runs here that has a {key.__name__}")
+        raise NotRunning(f"no running node has a {key.__name__}")
 
     def get(self, key: Key[T]) -> T | None:
         """Return the entry. If there is none, raise the error registered by `refuse`, or return None."""
@@ -62,7 +62,7 @@ class Bindings:
         """Raise `InvalidArgument` unless the caller is on the thread of the node's event loop."""
         if get_ident() != self._thread:
             raise InvalidArgument(
-                "this handle was used in another thread than that of its node",
+                "this handle was used outside the thread of its node's event loop",
                 hint="in a plain function, go through .sync: stock.sync.get(key)",
             )
 

@@ -141,7 +141,9 @@ def validate_records(records: Sequence[Record], guarantees: LogGuarantees) -> No
     if not records:
         raise InvalidArgument("append needs at least one record")
     if len(records) > guarantees.max_append_records:
-        raise TooLarge(f"{len(records)} records in one append; the limit is {guarantees.max_append_records}")
+        raise TooLarge(
+            f"an append must have at most {guarantees.max_append_records} records, got {len(records)}"
+        )
     for record in records:
         if not isinstance(record.value, bytes):
             raise InvalidArgument(f"a record's value must be bytes, not {type(record.value).__name__}")

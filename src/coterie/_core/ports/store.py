@@ -330,7 +330,7 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
     if written > 1 and len(set(keys[:written])) != written:
         raise InvalidArgument("a commit names a key twice among its puts and deletes")
     if written > 1 and not guarantees.multi_key_commit:
-        raise InvalidArgument(f"{guarantees.engine} writes one key a commit; this one names {written}")
+        raise InvalidArgument(f"{guarantees.engine} can write only one key in a commit, got {written}")
     total = len(keys) + len(ranges)
     if total > guarantees.max_commit_keys:
         raise TooLarge(f"a commit names {total} keys; the limit is {guarantees.max_commit_keys}")
@@ -359,6 +359,6 @@ def validate_ttl(ttl_s: float, guarantees: StoreGuarantees) -> None:
     """Raise `InvalidArgument` unless the engine supports a lease of `ttl_s` seconds."""
     if not (guarantees.min_lease_s <= ttl_s < math.inf):
         raise InvalidArgument(
-            f"a lease of {guarantees.engine} must last at least {guarantees.min_lease_s} s and not forever, "
+            f"a lease of {guarantees.engine} must be finite, and last at least {guarantees.min_lease_s} s, "
             f"not {ttl_s} s"
         )

@@ -85,7 +85,7 @@ class Cursor(NamedTuple):
             if math.isfinite(cursor.created) and "\0" not in cursor.path:
                 return cursor
         raise InvalidArgument(
-            f"{text!r:.60} is no cursor", hint="`after` takes the cursor of an earlier result"
+            f"invalid cursor {text!r:.60}", hint="`after` takes the cursor of an earlier result"
         )
 
 
@@ -190,7 +190,7 @@ def parse_filter(given: RunFilter, *, now: float, after: str = "") -> Filter:
         raise InvalidArgument(f"runs cannot be filtered by {name!r}", hint=f"there are: {', '.join(known)}")
     task, at, version = _checked_text("task", given.get("task", "")).partition("@")
     if at and not (task and version.isdecimal() and len(version) < 10):
-        raise InvalidArgument(f"{given.get('task')!r} is no version of a task", hint="write checkout@2")
+        raise InvalidArgument(f"invalid task version in {given.get('task')!r}", hint="write checkout@2")
     error_type, fingerprints, error_text = _parse_error(_checked_text("error", given.get("error", "")))
     fingerprint, *excluded = fingerprints.split("-")
     attributes = given.get("attributes") or {}
@@ -228,7 +228,7 @@ def _parse_statuses(given: object) -> tuple[Status, ...]:
     names = list(given)
     for name in names:
         if name not in tuple(Status):
-            raise InvalidArgument(f"{name!r:.60} is no status", hint=f"there are: {', '.join(Status)}")
+            raise InvalidArgument(f"unknown status {name!r:.60}", hint=f"there are: {', '.join(Status)}")
     return tuple(status for status in Status if status in names)
 
 
@@ -279,5 +279,5 @@ def _parse_time(given: object, now: float, *, default: float) -> float:
         with suppress(ValueError):
             given = datetime.fromisoformat(given)
     if not isinstance(given, datetime):
-        raise InvalidArgument(f"{given!r:.60} is no time", hint="write 30m, 2h or 7d, or 2027-01-31T09:00")
+        raise InvalidArgument(f"invalid time {given!r:.60}", hint="write 30m, 2h or 7d, or 2027-01-31T09:00")
     return given.replace(tzinfo=given.tzinfo or UTC).timestamp()

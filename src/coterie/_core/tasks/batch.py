@@ -96,7 +96,7 @@ class Batch(Synchronous, Generic[R]):
 
     def __init__(self, task: Workflow[..., Any], id_: str) -> None:
         if len(checked_id("a batch", id_).encode()) > _MAX_ID:
-            raise InvalidArgument(f"the id of a batch has at most {_MAX_ID} bytes, unlike {id_!r:.60}")
+            raise InvalidArgument(f"the id of a batch must have at most {_MAX_ID} bytes, got {id_!r:.60}")
         self.id: str = id_
         self.presence: Presence = task.presence
         self._task = task
@@ -329,6 +329,6 @@ def _validated_inputs(chunks: Chunks, arguments: bytes, first: int) -> tuple[obj
         return tuple(chunks.arguments.decode(arguments).inputs)
     except InvalidArgument as error:
         raise InvalidArgument(
-            f"of the inputs for {chunks.name} from number {first} on: {error.__cause__}",
-            hint="the chunks before it go on. Correct it, and map all inputs again with the same id",
+            f"invalid input for {chunks.name} at index {first} or later: {error.__cause__}",
+            hint="the earlier chunks continue. Correct the input, and map all inputs again with the same id",
         ) from error

@@ -57,7 +57,8 @@ class Output(Synchronous, Generic[R]):
         here = CURRENT.get(None)
         if here is None or not isinstance(step := here.work, RunningStep):
             raise InvalidArgument(
-                f"{self.name}.write(...) is for a step of a workflow, or for a task without process=True",
+                f"{self.name}.write(...) can only be called in a step of a workflow, or in a task without "
+                "process=True",
                 hint="in the body of a workflow, write in a function that you pass to step(...)",
             )
         try:

@@ -42,9 +42,9 @@ def recent_errors(
     """
     found = program.ask(partial(errors, since_s=since))
     if found.silent:
-        note(f"the errors of {', '.join(found.silent)} are missing: no answer")
+        note(f"the errors of {', '.join(found.silent)} are missing, because there was no response")
     if found.dropped:
-        note(f"{found.dropped:,} older groups had to make room for these")
+        note(f"{found.dropped:,} older error groups were dropped to make room")
     groups = [each for each in found.groups if id_ in {"", each.id, *each.requests, *each.traces}]
     if id_ and not groups:
         raise NotFound(

@@ -447,7 +447,7 @@ def _json(_: click.Context, parameter: click.Parameter, text: str) -> str:
 def _not_empty(context: click.Context, parameter: click.Parameter, text: str) -> str:
     """Refuse an empty value, as from an unset shell variable, because it would widen a filter."""
     if not text and context.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE:
-        raise click.BadParameter("it is empty; leave the option out if you mean that")
+        raise click.BadParameter("must not be empty; omit the option to use its default")
     return text
 
 

@@ -77,7 +77,7 @@ def command(terminal: Terminal, folder: Path = Path(), *, name: str = "app") -> 
     files = {folder / file: text.format(name=name) for file, text in _FILES.items()}
     if taken := [str(path) for path in files if os.path.lexists(path)]:
         raise AlreadyExists(
-            f"nothing was written, since it would replace {', '.join(taken)}",
+            f"nothing was written, because these files already exist: {', '.join(taken)}",
             hint="name a new folder: coterie init FOLDER",
         )
     folder.mkdir(parents=True, exist_ok=True)

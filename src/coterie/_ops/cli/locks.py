@@ -31,7 +31,7 @@ def list_locks(found: Locks, _: SimpleNamespace) -> None:
         echo(click.style("deadlock: ", fg="red", bold=True) + deadlock)
     if found.deadlocks:
         command = suggested("coterie locks release TARGET NAME --force")
-        echo(f"They end when a wait's time is over; or end one: {command}")
+        echo(f"The deadlock ends when a wait times out. To end it now: {command}")
 
 
 @view(release_lock)
@@ -41,7 +41,7 @@ def release(taken: list[Holder], given: SimpleNamespace) -> None:
         echo(f"The {given.kind} {given.name!r} was taken from {each} (token {each.token}).")
     echo(
         click.style("warning: ", fg="yellow", bold=True)
-        + "it hears of that within a third of its lease, and may be at work until then. What it writes "
-        "with fence=lease is refused from now on; nothing else is.",
+        + "the former holder notices within a third of its lease, and may keep working until then. Only "
+        "its writes with fence=lease are refused from now on.",
         err=True,
     )

@@ -21,7 +21,7 @@ __all__ = ["EXIT_CODES", "main", "run_group"]
 
 EXIT_CODES = {
     0: "done",
-    1: "it was tried and failed, or what was asked for is not there",
+    1: "the operation failed, or nothing was found",
     2: "the command, the program or the configuration is wrong; nothing was tried",
     70: "a bug in Coterie",
     130: "interrupted by Ctrl-C",
@@ -56,7 +56,7 @@ class _Root(Group):
         own = _operators(())
         return {
             "Develop": [*_MODULES, *(name for name in installed_commands() if " " not in name)],
-            "Look": [*_INSPECTION_COMMANDS],
+            "Inspect": [*_INSPECTION_COMMANDS],
             "Manage": [name for name in sorted(own) if name not in _INSPECTION_COMMANDS],
             "Extensions": sorted(_operators(program_extensions(ctx) or ()).keys() - own.keys()),
         }
@@ -154,7 +154,7 @@ def _file_error(error: Exception) -> CoterieError | None:
         return None
     return CoterieError(
         f"{error.filename or 'a file'} cannot be used: {error.strerror}",
-        hint="may this user read and write there, and is there room?",
+        hint="check the file permissions and the free disk space",
         outcome=Outcome.NOT_APPLIED,
     )
 

@@ -51,7 +51,7 @@ def program_error(error: Exception, what: str, *, loading: bool = False) -> Prog
     name = type(error).__name__
     hint = None
     if isinstance(error, ModuleNotFoundError) and error.name:
-        hint = f"install what brings the module {error.name!r} for {sys.executable}"
+        hint = f"install the package that provides the module {error.name!r} for {sys.executable}"
     return ProgramError(
         f"{what}: {name}: {error}" if str(error) else f"{what}: {name}",
         hint=hint,

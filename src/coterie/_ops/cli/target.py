@@ -32,7 +32,7 @@ def named_program() -> str | None:
     program = table.get("program")
     if program is None or (isinstance(program, str) and program and not program.startswith("-")):
         return program
-    raise InvalidConfiguration(f"{file}: {program!r} names no program", hint='program = "shop.py"')
+    raise InvalidConfiguration(f"{file}: invalid program {program!r}", hint='program = "shop.py"')
 
 
 def _read(file: str, *tables: str) -> dict[str, object]:

@@ -143,7 +143,7 @@ class Access:
         is_ipv6 = host.startswith("[") and "]" in host
         name = host[: host.index("]") + 1] if is_ipv6 else host.partition(":")[0]
         if name not in (self._hosts or ()):
-            self.denied("call", "gateway", "the Host header names no trusted host")
+            self.denied("call", "gateway", "the Host header does not name a trusted host")
             raise PermissionDenied(
                 f"this node does not answer to the host {name[:100]!r}",
                 hint="use 127.0.0.1 or localhost, or add the name to [gateway] trusted_hosts, or set a token",
@@ -155,10 +155,10 @@ class Access:
             return
         if b"authorization" not in exchange.headers:
             self.denied("authenticate", "gateway", "the request has no token")
-            raise unauthorized("this needs a token", b"Bearer")
+            raise unauthorized("this request needs a token", b"Bearer")
         if not self._has_token(exchange):
-            self.denied("authenticate", "gateway", "the token is not the one of this node")
-            raise unauthorized("the token is not the one of this node", b'Bearer error="invalid_token"')
+            self.denied("authenticate", "gateway", "the token is invalid")
+            raise unauthorized("the token is invalid", b'Bearer error="invalid_token"')
 
 
 def is_from_loopback(exchange: Exchange) -> bool:

@@ -120,8 +120,8 @@ class AuthenticatingAccess(Access):
             raise error
         if self._login is not None and b"text/html" in exchange.headers.get(b"accept", b""):
             login = (b"location", f"{exchange.root}/login".encode())
-            raise HttpError(303, "this needs a login", headers=[login])
-        raise unauthorized("this needs a token", b"Bearer")
+            raise HttpError(303, "this request needs a login", headers=[login])
+        raise unauthorized("this request needs a token", b"Bearer")
 
     def admits(self, exchange: Exchange, action: str, target: str) -> bool:
         return exchange.principal is None or not self._authorizer.admit(exchange.principal, action, target)

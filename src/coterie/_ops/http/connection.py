@@ -201,7 +201,7 @@ class HttpConnection(AcceptedClient):
             return
         self.shared.overdue += 1
         if phase[0] == "head" and self._buffered:
-            self._refuse(HttpError(408, f"the head did not arrive within {limit_s:g} s"))
+            self._refuse(HttpError(408, f"the request headers did not arrive within {limit_s:g} s"))
         else:
             self.transport.abort()
 

@@ -115,7 +115,7 @@ class Exchange:
         if self.method != "OPTIONS":
             raise HttpError(
                 405,
-                f"{self.path} does not take {self.method[:20]}",
+                f"{self.path} does not allow the method {self.method[:20]}",
                 hint=f"it takes {allowed.decode()}",
                 headers=[(b"allow", allowed)],
             )

@@ -32,7 +32,7 @@ def invalid(reason: str) -> HttpError:
 
 
 def head_too_large(max_bytes: int) -> HttpError:
-    return HttpError(431, f"the head has more than {max_bytes} bytes, or too many lines")
+    return HttpError(431, f"the request headers have more than {max_bytes} bytes, or too many lines")
 
 
 class _Sent(web.StreamResponse):

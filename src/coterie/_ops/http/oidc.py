@@ -109,7 +109,7 @@ class Issuer:
         if "events" in claims or kind in {"logout+jwt", "secevent+jwt"}:
             raise PermissionDenied("the token reports a logout or another event")
         if "+" in kind and kind not in {"at+jwt", "id_token+jwt"}:
-            raise PermissionDenied("the token's type says that it is not for access")
+            raise PermissionDenied("the token is not an access token")
         audiences = claims["aud"] if isinstance(claims.get("aud"), list) else [claims.get("aud")]
         client = claims.get("azp", audiences[0] if len(audiences) == 1 else None)
         # Any client may get an access token for this audience. An ID token lists its own client as an

@@ -107,4 +107,8 @@ class LogBlock(Block):
 
     def collect(self) -> Iterable[Family]:
         yield counter("coterie_log_errors_total", "Errors that were logged.", self._groups.total)
-        yield counter("coterie_log_dropped_total", "Lines that the sink did not take.", LogHandler.dropped)
+        yield counter(
+            "coterie_log_dropped_total",
+            "Log lines that were dropped because the output was too slow.",
+            LogHandler.dropped,
+        )

@@ -39,7 +39,7 @@ def process_families() -> Iterator[Family]:
     yield gauge(
         "process_max_fds", "The limit of file descriptors.", resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     )
-    yield gauge("python_threads", "Threads that Python knows.", threading.active_count())
+    yield gauge("python_threads", "Python threads.", threading.active_count())
     yield counters(
         "python_gc_collections_total",
         "Runs of the garbage collector.",

@@ -93,7 +93,7 @@ async def test_the_number_of_batches_in_flight_is_limited() -> None:
 async def test_one_request_too_many_is_refused_until_others_were_sent() -> None:
     server = Server(Config(max_waiting=2))
     asked = [server.batcher.ask(1), server.batcher.ask(2)]
-    with pytest.raises(Overloaded, match="2 requests wait for the server") as refused:
+    with pytest.raises(Overloaded, match="too many pending requests to the server: 2") as refused:
         server.batcher.ask(3)
     assert refused.value.outcome is Outcome.NOT_APPLIED
     server.let(2)

@@ -47,7 +47,7 @@ def test_a_url_names_a_file(url: str, path: str, synchronous: str) -> None:
         ("other:///a.db", "write sqlite:///relative"),
         ("sqlite:///:memory:", "use the engine memory:"),
         ("sqlite:///a.db?journal=off", "there are: synchronous"),
-        ("sqlite:///a.db#part", "names no SQLite file"),
+        ("sqlite:///a.db#part", "does not name a SQLite file"),
         ("sqlite:///a.db?synchronous=off", "synchronous must be full or normal, not 'off'"),
     ],
 )
@@ -93,8 +93,8 @@ async def test_an_unwritable_folder_is_explained() -> None:
         folder = Path(name)
         folder.chmod(0o555)
         with unprivileged():
-            assert "may this user write in its folder?" in await refusal(folder / "a.db")
-            assert "may this user write in its folder?" in await refusal(folder / "new" / "a.db")
+            assert "write permission for the folder" in await refusal(folder / "a.db")
+            assert "write permission for the folder" in await refusal(folder / "new" / "a.db")
         folder.chmod(0o755)
 
 
@@ -107,7 +107,7 @@ async def test_an_unreadable_database_file_is_explained() -> None:
         (folder / "a.db-writer").chmod(0o666)
         folder.chmod(0o777)
         with unprivileged():
-            assert "may this user read it?" in await refusal(folder / "a.db")
+            assert "read permission for the file" in await refusal(folder / "a.db")
 
 
 FULL = """

@@ -35,9 +35,9 @@ async def good(tmp_path: Path) -> bytes:
 @pytest.mark.parametrize(
     ("spoil", "error", "said"),
     [
-        (lambda _: b"hello world\n" * 100, CorruptData, "no SQLite database"),
-        (lambda _: b"??", CorruptData, "no SQLite database"),
-        (lambda _: bytes(8192), CorruptData, "no SQLite database"),
+        (lambda _: b"hello world\n" * 100, CorruptData, "not a SQLite database"),
+        (lambda _: b"??", CorruptData, "not a SQLite database"),
+        (lambda _: bytes(8192), CorruptData, "not a SQLite database"),
         (lambda good: good[:50], CorruptData, "is damaged"),
         (lambda good: good[:5000], CorruptData, "is damaged"),
         (lambda good: good[: len(good) // 2], CorruptData, "is damaged"),

@@ -137,7 +137,7 @@ async def test_followers_get_accurate_outcomes_while_the_writer_is_blocked(tmp_p
             for asked in list(follower.member._pending.values())[:2]:
                 asked.since -= 1000
             for task, outcome in ((sent, Outcome.UNKNOWN), (unsent, Outcome.NOT_APPLIED)):
-                with pytest.raises(Unavailable, match="gave no answer within") as caught:
+                with pytest.raises(Unavailable, match="did not respond within") as caught:
                     await task
                 assert caught.value.outcome is outcome
         assert await young > 0, "it takes the place of what was given up"

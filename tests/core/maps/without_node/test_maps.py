@@ -215,7 +215,7 @@ async def test_a_value_that_cannot_be_encoded_is_refused(home: Any, value: Any, 
         txn.put(anything, "a", value)
 
     for attempt in (anything.put("a", value), anything.update("a", lambda _: value), Transactional(write)()):
-        with pytest.raises(InvalidArgument, match="cannot be kept in the map 'anything'") as caught:
+        with pytest.raises(InvalidArgument, match="cannot be stored in the map 'anything'") as caught:
             await attempt
         assert why in caught.value.message
     assert await anything.get("a") is None

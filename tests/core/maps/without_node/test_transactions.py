@@ -273,7 +273,7 @@ async def test_a_transaction_that_always_conflicts_gives_up(
         txn.put(accounts, "a", await txn.get(accounts, "a", 0) + 1)
 
     monkeypatch.setattr(Attempts, "MAX", 5)
-    with pytest.raises(Conflict, match="lost each of 5 races"):
+    with pytest.raises(Conflict, match="in each of 5 attempts"):
         await add()
 
 

@@ -108,7 +108,7 @@ async def test_a_topic_with_weaker_durability_settings_is_refused(cluster: lab.C
         InvalidConfiguration, match=r"coterie\.weak in Kafka has retention\.ms=604800000, not -1"
     ):
         await engine.log.create("weak", 1)
-    with pytest.raises(TooLarge, match="bytes in one append"):
+    with pytest.raises(TooLarge, match="an append must have at most"):
         await engine.log.append("weak", 0, [Record(b"x" * 1_000_000)] * 9)
     await engine.close()
 

@@ -171,7 +171,9 @@ async def test_an_app_that_declares_more_than_the_server_keeps_does_not_start() 
                 with pytest.raises(Unsupported) as refused:
                     await node.start()
                 text = str(refused.value)
-                assert "the map 'ledger' of the app 'bank' needs writes that outlive power loss" in text
-                assert "'redis' outlive only none" in text
-                assert all(name in text.partition("engines that give it: ")[2] for name in ("sqlite", "etcd"))
+                assert "the map 'ledger' of the app 'bank' needs writes that survive power loss" in text
+                assert "'redis' survive only none" in text
+                assert all(
+                    name in text.partition("engines that provide it: ")[2] for name in ("sqlite", "etcd")
+                )
             await node.close()

@@ -48,7 +48,7 @@ async def check_calls() -> None:
         await behave.local("raise")
     assert raised.value.type_name == "KeyError"
     assert "worker_tasks.py" in raised.value.remote_traceback
-    with pytest.raises(CoterieError, match=r"handles|runs here"):
+    with pytest.raises(CoterieError, match=r"handles|no running node"):
         await behave("handle")
     with pytest.raises(RemoteError):
         await behave("crash")

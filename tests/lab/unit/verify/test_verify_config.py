@@ -32,7 +32,7 @@ def test_what_makes_no_sense_is_refused(options: dict[str, Any], said: str) -> N
 @pytest.mark.parametrize(
     ("config", "said"),
     [
-        (VerifyConfig(engine="oracle"), "no engine is called 'oracle'.*sqlite, memory, .*etcd"),
+        (VerifyConfig(engine="oracle"), "unknown engine 'oracle'.*sqlite, memory, .*etcd"),
         (VerifyConfig(engine="redis://h", settings={"save": ""}), "runs already"),
         (VerifyConfig(engine="redis://:hunter2@h", settings={"save": ""}), "^(?!.*hunter2).*runs already"),
     ],

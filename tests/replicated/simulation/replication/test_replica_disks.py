@@ -52,14 +52,14 @@ async def test_a_restored_backup_is_just_a_replica_that_is_behind(site: Site) ->
 async def test_a_clone_with_the_same_name_is_stopped_and_loses_nothing(site: Site) -> None:
     await site.start("ab")
     site.restore("c", site.files("a"))
-    with pytest.raises(AlreadyExists, match="runs already"):
+    with pytest.raises(AlreadyExists, match="is already running"):
         await site.start("c", name="a")
     site.world.partition("c")
     await site.start("c", name="a")  # Alone, it cannot know.
     await site.on("c", add("ann", "pear"))
     await site.on("a", add("ann", "apple"))
     site.world.heal()
-    await until(lambda: "runs already" in str(site.nodes["c"].ready()))
+    await until(lambda: "is already running" in str(site.nodes["c"].ready()))
     await site.start("c")
     await site.agree("abc", {"ann": {"apple", "pear"}})
 

@@ -336,7 +336,7 @@ async def test_a_datetime_arrives_in_utc(place: Place) -> None:
 
 async def test_an_object_of_a_subclass_is_refused_instead_of_cut(place: Place) -> None:
     client: Any = await place.serve(Points())
-    says = "a Special would arrive as a mere Point"
+    says = "a Special would arrive as its base class Point"
     for arguments in ((Special(1),), (Point(1), [Special(1)])):
         with pytest.raises(InvalidArgument, match=says):
             await client.kind(*arguments)

@@ -79,7 +79,7 @@ async def test_a_call_without_a_timeout_gets_the_time_of_its_step(kind: str, pol
 
 
 @each_kind
-@pytest.mark.parametrize(("policy", "timeout_s"), [(None, None), (Policy(), 60)])
+@pytest.mark.parametrize(("policy", "timeout_s"), [(None, None), (Policy(timeout_s=5.0), 60)])
 @virtual
 async def test_any_other_call_times_out_after_five_seconds_and_fails_its_step(
     kind: str, policy: Policy | None, timeout_s: float | None

@@ -192,13 +192,13 @@ def test_an_unknown_code_is_remote(errors: ErrorRegistry, detail: bytes) -> None
 
 
 def test_bad_declarations_are_refused(errors: ErrorRegistry) -> None:
-    with pytest.raises(InvalidConfiguration, match="'Plain' is declared already"):
+    with pytest.raises(InvalidConfiguration, match="'Plain' is already declared"):
         errors.register(Plain)
-    with pytest.raises(InvalidConfiguration, match="'unavailable' is declared already"):
+    with pytest.raises(InvalidConfiguration, match="'unavailable' is already declared"):
         errors.register(Derived, name="unavailable")
-    with pytest.raises(InvalidConfiguration, match="'remote_error' is declared already"):
+    with pytest.raises(InvalidConfiguration, match="'remote_error' is already declared"):
         errors.register(Derived, name="remote_error")
-    with pytest.raises(InvalidConfiguration, match="the error Plain is declared already, as 'Plain'"):
+    with pytest.raises(InvalidConfiguration, match="the error Plain is already declared, as 'Plain'"):
         errors.register(Plain, name="Other")
     with pytest.raises(InvalidConfiguration, match="must be between 400 and 599, not 200"):
         errors.register(Derived, status=200)

@@ -232,7 +232,7 @@ class TwoTexts:
         (Hidden, "Hidden.f is a partialmethod, which hides the method that it calls"),
         (AnyType, "AnyType.f: `x` is of the type ~T, which can be any (subclass the generic class"),
         (Handles, "values of type WithHandle cannot be sent or stored: Cannot generate a JsonSchema"),
-        (OneWays, "the field `x` of OneWay cannot be sent: it does not read what it writes"),
+        (OneWays, "the field `x` of OneWay cannot be sent: it is serialized and validated under"),
         (3, "a service must be a class, not 3"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),

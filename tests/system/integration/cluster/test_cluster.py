@@ -274,7 +274,7 @@ async def test_other_nodes_see_a_drain_while_its_leader_function_is_still_stoppi
 async def test_a_duplicate_node_name_is_refused(world: World, cluster: Cluster) -> None:
     ports = await world.ports(cluster, "double")
     config = NodeConfig(name="world-2", listen="memory:0", http="off")
-    with pytest.raises(AlreadyExists, match="'world-2' runs already"):
+    with pytest.raises(AlreadyExists, match="'world-2' is already running"):
         await Node(world.app, config, ports=ports).start()
     assert await world.where.here()
 

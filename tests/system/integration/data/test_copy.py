@@ -174,7 +174,7 @@ async def test_a_running_app_an_empty_source_and_a_used_target_are_refused(shop:
     async with shop.app.connect(NEW):
         await shop.stock.put("tea", 2)
     for target in (NEW, OLD):
-        assert "the target has data of the app 'shop' already" in (await copy(target)).stderr
+        assert "the target already has data of the app 'shop'" in (await copy(target)).stderr
     async with shop.app.connect(NEW):
         assert await shop.stock.get("tea") == 2
 

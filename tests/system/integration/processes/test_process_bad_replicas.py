@@ -108,7 +108,7 @@ def test_nodes_cope_with_a_restored_copied_retyped_or_damaged_replica(site: Site
     node = site.run("b")
     site.call("b", "join", who="ada")
     shutil.copytree(tmp_path / "b", tmp_path / "copy")
-    assert "runs already" in site.shell("run shop.py --name=b --data=copy --http=off", 1)
+    assert "is already running" in site.shell("run shop.py --name=b --data=copy --http=off", 1)
     site.call("b", "leave", who="ada")
     site.call("b", "join", who="bob")
     site.agree("ab", members=["bob"], visits=2)

@@ -135,7 +135,7 @@ def test_a_second_node_with_the_same_name_is_refused(shared: Any) -> None:
     )  # fmt: skip
     error = json.loads(done.stdout)["error"]
     assert (done.returncode, error["code"]) == (1, "already_exists")
-    assert "give this one another name: --name" in error["hint"]
+    assert "rename this one with --name" in error["hint"]
 
 
 @pytest.mark.parametrize("option", ["--http", "--listen"])

@@ -61,7 +61,7 @@ def test_an_app_that_asks_for_more_than_the_engine_keeps_is_refused_once(tmp_pat
     )
     told = command("up", str(program), "--engine", url_of("redis"), folder=tmp_path)
     assert told.returncode == 2
-    assert told.stderr.count("the map 'ledger' of the app 'bank' needs writes that outlive machine loss") == 1
-    assert "those of the engine 'redis' outlive only power loss" in told.stderr
+    assert told.stderr.count("the map 'ledger' of the app 'bank' needs writes that survive machine loss") == 1
+    assert "those of the engine 'redis' survive only power loss" in told.stderr
     assert "etcd with three members or more" in told.stderr
     assert "postgres with a majority" in told.stderr

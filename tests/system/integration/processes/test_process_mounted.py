@@ -195,7 +195,7 @@ async def test_a_failed_node_start_is_reported_to_the_asgi_server() -> None:
 
     await Program().app.asgi()({"type": "lifespan"}, receive, send)
     assert sent[0]["type"] == "lifespan.startup.failed"
-    assert "no SQLite database" in sent[0]["message"]
+    assert "not a SQLite database" in sent[0]["message"]
 
 
 @pytest.mark.slow

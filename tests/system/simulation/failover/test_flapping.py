@@ -178,9 +178,9 @@ def check_effects(seen: Seen) -> None:
         ("killed", LONG_S, "crash_loop", "b has died 6 times"),
         ("paused", BRIEF_S, "", ""),
         ("paused", LONG_S, "node_flapping", "b has lost its lease 6 times"),
-        ("without engine", LONG_S, "engine_was_away", "b had no engine"),
+        ("without engine", LONG_S, "engine_was_away", "b could not reach the engine"),
         ("without peers", LONG_S, "node_flapping", "b has not answered a and c"),
-        ("cut off", LONG_S, "engine_was_away", "b had no engine"),
+        ("cut off", LONG_S, "engine_was_away", "b could not reach the engine"),
     ],
 )
 def test_a_flapping_node_loses_nothing_adds_a_bounded_load_and_is_named(

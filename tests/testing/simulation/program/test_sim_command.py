@@ -163,7 +163,7 @@ def test_sim_reports_an_inconclusive_result(capsys: pytest.CaptureFixture[str]) 
         (("counters.py:idle",), "@sim.workload"),
         (("counters.py:right", "--faults", "fire"), "no class of faults 'fire'; there are partition,"),
         (("counters.py:right", "--weak", "knees"), "no weakness 'knees'; there are stale-reads,"),
-        (("counters.py:right", "--time", "soon"), "'soon' is no time from 1s to 24h"),
+        (("counters.py:right", "--time", "soon"), "must be a duration from 1s to 24h"),
         (("counters.py:right", "--replay", "x"), "'x' names no universe"),
         (("counters.py:right", "--replay", "1:none.json"), "the edits in none.json cannot be read"),
         (("counters.py:right", "--replay", "1:counters.py"), "Small programs, each with what it d"),

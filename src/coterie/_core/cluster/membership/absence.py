@@ -54,7 +54,7 @@ class EngineOutages:
             # If this timer is late too, then the node was paused, and the engine is not to blame.
             if self._since is None and loop.time() < began + 1.25 * _AWAY_S:
                 self._since = began
-                self._error = "it gave no answer"
+                self._error = "it did not respond"
 
         timer = loop.call_later(_AWAY_S, late)
         try:

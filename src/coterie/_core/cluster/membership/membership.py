@@ -53,9 +53,9 @@ _decode = msgspec.msgpack.Decoder(Member).decode
 def name_taken(holder: Member, id_: str) -> AlreadyExists:
     """Return the error for the node `id_`, whose name is already in use by `holder`."""
     return AlreadyExists(
-        f"a node called {holder.name!r} runs already (pid {holder.pid} on {holder.host}, id {holder.id}), "
-        f"so this one (id {id_}) cannot serve",
-        hint="stop the other, or give this one another name: --name; COTERIE_NAME for `up`",
+        f"a node called {holder.name!r} is already running (pid {holder.pid} on {holder.host}, id "
+        f"{holder.id}), so this one (id {id_}) cannot serve",
+        hint="stop the other node, or rename this one with --name (COTERIE_NAME for `up`)",
     )
 
 
@@ -145,7 +145,7 @@ class Membership:
     async def update(self, **fields: object) -> None:
         """Change fields of this member's record."""
         if self.me is None:
-            raise LeaseLost("this node has not joined")
+            raise LeaseLost("this node has not joined the cluster")
         self.me = msgspec.structs.replace(self.me, **fields)
         if self._lease is not None:
             await self._restore(self._lease)
@@ -390,4 +390,4 @@ class Membership:
         try:
             self._on_event(event)
         except Exception:  # noqa: BLE001 - the view continues, whatever a listener does
-            _log.exception("a listener to the members of the cluster failed at %s", event)
+            _log.exception("a membership listener failed on %s", event)

@@ -120,7 +120,9 @@ class Batcher(Generic[T, R]):
                 equal.futures.append(future)
                 return future
         if len(queue) >= self._max_waiting:
-            raise Overloaded(f"{len(queue)} requests wait for {self._server}", hint="send less at once")
+            raise Overloaded(
+                f"too many pending requests to {self._server}: {len(queue)}", hint="reduce concurrency"
+            )
         waiting = _Request(request, future, self._loop.time(), max(weight, self._min_weight))
         queue.append(waiting)
         if self._queued_by_body is not None:
@@ -177,7 +179,7 @@ class Batcher(Generic[T, R]):
             if self._queued_by_body is not None:
                 del self._queued_by_body[request.body]
             if request.since <= too_old:
-                text = f"{self._server} did not get to a request within {self._timeout_s:g} s"
+                text = f"a request to {self._server} was still queued after {self._timeout_s:g} s"
                 fail(request.futures, Unavailable(text, outcome=Outcome.NOT_APPLIED))
             elif not request.futures[0].done() or any(not future.done() for future in request.futures):
                 batch.append(request)

@@ -223,7 +223,7 @@ def too_large(size: int, limit: int, *, outcome: Outcome = Outcome.NOT_APPLIED) 
     For a reply, pass `Outcome.UNKNOWN`, because the handler has already run.
     """
     return TooLarge(
-        f"{size} bytes in one message; the limit of the wire is {limit}",
-        hint="send less at once, or stream it",
+        f"a message must have at most {limit} bytes, got {size}",
+        hint="split the message, or stream it",
         outcome=outcome,
     )

@@ -33,7 +33,7 @@ def split_url(url: str) -> SplitResult:
     if cut or "@" in parts.path + parts.fragment + parts.query.partition("=")[0]:
         raise _unreadable()
     if any(port > 65535 for port in ports):
-        raise InvalidConfiguration("the URL has a port beyond 65535")
+        raise InvalidConfiguration("the port in the URL must be at most 65535")
     return parts
 
 
@@ -48,7 +48,7 @@ def _split(url: str) -> SplitResult:
 
 def _unreadable() -> InvalidConfiguration:
     return InvalidConfiguration(
-        "the URL cannot be read: some character of its login or address is out of place",
+        "the URL cannot be read: a character in its login or address must be escaped",
         hint="in a user's name and password, write / as %2F, ? as %3F, # as %23, [ as %5B and @ as %40",
     )
 

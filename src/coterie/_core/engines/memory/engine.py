@@ -48,6 +48,6 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> MemoryEngi
     parts = urlsplit(url)
     if parts.scheme != "memory" or parts.path or parts.query or parts.fragment:
         raise InvalidConfiguration(
-            f"{mask_url(url)!r} is no URL of the memory engine", hint="write memory: or memory://name"
+            f"{mask_url(url)!r} is not a URL of the memory engine", hint="write memory: or memory://name"
         )
     return MemoryEngine(clock=clock)

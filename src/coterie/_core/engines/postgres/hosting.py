@@ -71,7 +71,7 @@ class Hosting:
         if may_write is None or not (await self._database.query(_IS_MARKED, mark))[0][0]:
             return False
         if isolation != "read committed":  # The checks would see an old snapshot.
-            branch.remedy = f"let the transaction be READ COMMITTED, not {isolation.upper()}"
+            branch.remedy = f"use the isolation level READ COMMITTED, not {isolation.upper()}"
         elif not may_write:
             branch.remedy = f"let {user} write in the schema {schema}: GRANT the engine's user TO {user}"
         return not branch.remedy

@@ -71,11 +71,11 @@ async def inspect(database: PostgresDatabase, deadline: float) -> DurabilitySett
     if row["encoding"] != "UTF8":
         raise InvalidConfiguration(
             f"the database of {config.server_name} is encoded in {row['encoding']}, not in UTF8",
-            hint="make one with ENCODING 'UTF8'",
+            hint="create the database with ENCODING 'UTF8'",
         )
     if row["standby"] or row["read_only"] == "on":
         raise Unavailable(
-            f"{config.server_name} takes no writes: it is a standby or read-only",
+            f"{config.server_name} does not accept writes: it is a standby or read-only",
             hint="name the primary, or all hosts: postgresql://user@host1,host2/database",
             outcome=Outcome.NOT_APPLIED,
         )

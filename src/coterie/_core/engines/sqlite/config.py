@@ -53,12 +53,12 @@ class SqliteConfig(msgspec.Struct, frozen=True, kw_only=True):
             or "\0" in path
         ):
             raise InvalidConfiguration(
-                f"{mask_url(url)!r} names no SQLite file",
+                f"{mask_url(url)!r} does not name a SQLite file",
                 hint="write sqlite:///relative/path.db or sqlite:////absolute/path.db",
             )
         if path == "/:memory:":
             raise InvalidConfiguration(
-                f"{mask_url(url)!r} would be a database of one connection, and lost with it",
+                f"{mask_url(url)!r} is an in-memory database, which is lost when its connection closes",
                 hint="use the engine memory: for data that may be lost",
             )
         options = {name: text.lower() for name, text in options_of(parts, ["synchronous"]).items()}

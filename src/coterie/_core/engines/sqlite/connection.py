@@ -140,7 +140,7 @@ class MessageSocket(asyncio.Protocol):
             return
         frame = _encode(message)
         if len(frame) > _MAX_FRAME_BYTES:
-            raise TooLarge(f"an operation of {len(frame)} bytes; the limit is {_MAX_FRAME_BYTES}")
+            raise TooLarge(f"an operation must have at most {_MAX_FRAME_BYTES} bytes, got {len(frame)}")
         if not self._out:
             self.loop.call_soon(self._flush)
         self._out += (_pack(len(frame)), frame)

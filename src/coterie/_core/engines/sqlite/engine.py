@@ -104,5 +104,5 @@ async def open_engine(url: str, *, clock: Clock, entropy: Entropy) -> SqliteEngi
     except OSError as error:
         raise InvalidConfiguration(
             f"{config.path} cannot be used: {error.strerror or error}",
-            hint="may this user write in its folder?",
+            hint="check that this user has write permission for the folder",
         ) from error

@@ -46,7 +46,7 @@ class Follower(MessageSocket):
         except TooLarge as error:
             self.loop.call_soon(self._on_result, number, failed(error))
         except (OverflowError, TypeError, ValueError) as error:
-            refused = failed(InvalidArgument(f"this cannot be stored: {error}"))
+            refused = failed(InvalidArgument(f"the operation cannot be stored: {error}"))
             self.loop.call_soon(self._on_result, number, refused)
 
     async def subscribe(self, prefixes: tuple[str, ...]) -> None:
@@ -88,4 +88,8 @@ class Follower(MessageSocket):
     def ended(self) -> None:
         for future in self._subscriptions.values():
             if not future.done():
-                future.set_exception(Unavailable("the writer has gone", outcome=Outcome.NOT_APPLIED))
+                future.set_exception(
+                    Unavailable(
+                        "the process that writes the SQLite file has exited", outcome=Outcome.NOT_APPLIED
+                    )
+                )

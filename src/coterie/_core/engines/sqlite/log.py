@@ -66,7 +66,7 @@ class SqliteLog(BaseLog):
         validate_partition(topic, partition)
         size = sum(len(record.value) for record in records)
         if size > _MAX_APPEND_BYTES:
-            raise TooLarge(f"{size} bytes in one append; the limit is {_MAX_APPEND_BYTES}")
+            raise TooLarge(f"an append must have at most {_MAX_APPEND_BYTES} bytes, got {size}")
         return await self._member.submit(Append(topic, partition, tuple(records)))
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:

@@ -203,7 +203,7 @@ class WriterCandidate:
             cause = f": {self._last_error}" if self._last_error else ""
             pending.future.set_exception(
                 Unavailable(
-                    f"the process that writes {self.config.path} gave no answer within "
+                    f"the process that writes {self.config.path} did not respond within "
                     f"{self.config.operation_timeout_s:g} s{cause}",
                     hint=f"is {self._lock.holder()} stopped?",
                     outcome=Outcome.UNKNOWN if pending.sent else Outcome.NOT_APPLIED,

@@ -120,7 +120,7 @@ def resolve(future: asyncio.Future[int], result: Result) -> None:
 
 def overloaded(waiting: int) -> Overloaded:
     """Return the error for an operation that is rejected because the queue is full."""
-    return Overloaded(f"{waiting} operations wait to be written", hint="write less at once")
+    return Overloaded(f"too many pending writes: {waiting}", hint="reduce concurrency")
 
 
 Callback = Callable[[Any, Result], None]
