@@ -61,6 +61,7 @@ LATE_IMPORTS = {
     "celery/node_process.py": {"node"},
     "testing/cluster.py": {"coterie.events"},
     "testing/races/__init__.py": {"functions"},
+    "testing/races/functions.py": {"asgiref.sync"},
     "django/apps.py": {"upgrading"},
     "_ops/cli/migrate.py": {"migrations.runner"},
     "django/admin.py": {"admin_actions", "admin_pages"},

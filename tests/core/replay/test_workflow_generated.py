@@ -27,7 +27,7 @@ async def outcome(run: Handle[list[str]]) -> list[str]:
             world.in_doubt.clear()
             return []
         except Parked as parked:
-            if "cannot go on" not in parked.message:
+            if "cannot continue" not in parked.message:
                 raise
             await run.retry()
 
