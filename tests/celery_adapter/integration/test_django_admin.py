@@ -111,7 +111,7 @@ def test_an_operator_works_through_an_incident_in_the_admin_without_a_node(
         expect(page.get_by_role("status")).to_have_text("Finished. Deleted 1 of 1. 0 refused.")
         assert count(page, "status=failed") == loans * 2 // 10 - 1
         page.goto(f"{RUNS}?since=yesterday")
-        expect(page.locator(".errornote")).to_contain_text("invalid time")
+        expect(page.locator(".errornote")).to_contain_text("Invalid time")
         page.goto("/admin/")
         expect(page.locator("#recent-actions-module")).to_contain_text("runs delete count=1")
 

@@ -86,7 +86,7 @@ def _summary(queue: LockQueueState, now: float) -> LockSummary:
     consequence="The holder finds out within a third of its lease, and may keep working until then. "
     "What it writes with fence=lease is refused from now on; nothing else is.",
     done="The {kind} {name} was released.",
-    danger="whoever holds the {kind} {name!r} may be at work, and would overlap with the next holder. "
+    danger="whoever holds the {kind} {name!r} may keep working, and would overlap with the next holder. "
     "The locks of a dead node become free by themselves when its lease ends",
     json="released",
 )

@@ -70,7 +70,7 @@ class RedisLog(BaseLog):
         blobs = [_encode(record) for record in records]
         size = sum(map(len, blobs))
         if size > _MAX_APPEND_BYTES:
-            raise TooLarge(f"{size} bytes in one append; the limit is {_MAX_APPEND_BYTES}")
+            raise TooLarge(f"an append must have at most {_MAX_APPEND_BYTES} bytes, got {size}")
         answer = await self._run(scripts.APPEND, topic, partition, _KEPT_APPENDS, *blobs)
         return int(answer[1]) - 1
 
