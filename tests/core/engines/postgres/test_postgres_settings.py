@@ -187,6 +187,8 @@ async def test_manually_deleted_records_are_reported_as_corrupt_data() -> None:
             await admin.execute("DELETE FROM coterie.records WHERE number = 2")
         finally:
             await admin.close()
-        with pytest.raises(CorruptData, match="'topic', partition 0: of 0 to 4 records are missing"):
+        with pytest.raises(
+            CorruptData, match="'topic', partition 0: records are missing between the offsets 0 and 4"
+        ):
             await engine.log.read("topic", 0, 0)
         assert len((await engine.log.read("topic", 0, 3)).records) == 2

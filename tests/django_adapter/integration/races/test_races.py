@@ -104,6 +104,7 @@ def test_on_postgres_each_fault_is_found_and_no_cure_is_reported(site: Site) -> 
     check_whole_report(site.run(f"{PYTEST} -k 'not Hanging'", status=1))
 
 
+@pytest.mark.exhaustive
 def test_djangos_runner_finds_the_same_in_a_sqlite_file(site: Site) -> None:
     site.database["TEST"] = {"NAME": "test.db"}
     check_whole_report(site.run(f"{RUNNER} shop.checks -k Views -k Traces -k Functions", status=1))

@@ -113,7 +113,7 @@ async def assert_all_is_denied(store: Store, *, reads: bool = True) -> None:
         (f"ann:{SECRET}@host/shop", "names no members"),
         (f"ann:{SECRET}@host:port", "not the address"),
         (f"ann:{SECRET}@a..b", "not the address"),
-        (f"ann:{SECRET}@host:70000", "beyond 65535"),
+        (f"ann:{SECRET}@host:70000", "at most 65535"),
         (f"ann:{SECRET}/more@host", "cannot be read"),
         (f"ann:{SECRET}@host?prefx=shop", "prefx"),
         (f"ann:{SECRET}@host?prefix=a/b", "letters, digits and dashes"),

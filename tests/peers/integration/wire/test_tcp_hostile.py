@@ -130,7 +130,7 @@ async def test_a_hello_may_have_fields_of_a_later_version(wires: Wires, good: An
 async def test_an_oversized_hello_is_refused_by_its_length(wires: Wires, good: Any) -> None:
     raw = await wires.stranger()
     await raw.write(PREFIX.pack(4097))
-    assert await reason(raw) == "protocol_error: a frame must have at most 4096 bytes, got 4097"
+    assert await reason(raw) == "protocol_error: a frame of 4097 bytes; the limit is 4096"
 
 
 UNEXPECTED = [
@@ -197,7 +197,7 @@ async def test_an_oversized_frame_is_refused_by_its_length(wires: Wires, good: A
     await raw.send(Ping())
     assert await raw.receive() == Pong()
     await raw.write(PREFIX.pack(limit + 1))
-    assert await reason(raw) == f"protocol_error: a frame must have at most {limit} bytes, got {limit + 1}"
+    assert await reason(raw) == f"protocol_error: a frame of {limit + 1} bytes; the limit is {limit}"
 
 
 async def test_calls_before_the_malformed_frame_are_answered(wires: Wires, good: Any) -> None:
