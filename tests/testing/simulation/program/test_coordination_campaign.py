@@ -30,7 +30,6 @@ def test_a_lock_with_a_safeguard_taken_away_is_found(program: str, sentence: str
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci
 def test_ticks_that_are_decided_without_a_check_are_found() -> None:
     result = explored("unchecked_ticks:app", 60, duration_s=10.0).failing
     assert result is not None
