@@ -8,9 +8,9 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 
 from coterie._core.concurrency.background import wait_at_most
-from coterie._core.engines.common.calls import ReceivedRequest
+from coterie._core.engines.common.calls import ReceivedRequest, too_large
 from coterie._core.engines.memory.guarantees import WIRE
-from coterie._core.errors import DeadlineExceeded, InvalidConfiguration, Outcome, TooLarge, Unavailable
+from coterie._core.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.wire import Failure, Handlers, WireGuarantees
 
@@ -187,7 +187,7 @@ class MemoryChannel:
         if self._closed:
             raise Unavailable(f"the channel to {self.address} is closed", outcome=Outcome.NOT_APPLIED)
         if len(request.body) > WIRE.max_body_bytes:
-            raise TooLarge(f"the body has {len(request.body)} bytes; the limit is {WIRE.max_body_bytes}")
+            raise too_large(len(request.body), WIRE.max_body_bytes)
         if request.deadline is not None and asyncio.get_running_loop().time() >= request.deadline:
             raise DeadlineExceeded("the call's time was over before it was sent", outcome=Outcome.NOT_APPLIED)
         listener = self._wire.reach(self.address)
@@ -325,7 +325,7 @@ class MemoryWire:
 
 def _bounded_reply(body: bytes) -> bytes:
     if len(body) > WIRE.max_body_bytes:
-        raise Failure("too_large", f"the reply has {len(body)} bytes; the limit is {WIRE.max_body_bytes}")
+        raise Failure("too_large", too_large(len(body), WIRE.max_body_bytes).message)
     return bytes(body)
 
 

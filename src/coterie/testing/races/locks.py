@@ -99,20 +99,20 @@ class PausedTransaction:
     def __init__(self, catalog: Catalog, transaction: Transaction) -> None:
         self._catalog = catalog
         self._locked = transaction.locked
-        self.new_rows: dict[Table, Rows] = {}
+        self._new_rows: dict[Table, Rows] = {}
         for table, before in transaction.keys_before.items():
             rows = {key: row for key, row in catalog.rows(table).items() if key not in before}
             if rows:
-                self.new_rows[table] = rows
+                self._new_rows[table] = rows
         self._parents = [
             reference
-            for table, rows in self.new_rows.items()
+            for table, rows in self._new_rows.items()
             for row in rows.values()
             for reference in _references(table, row)
         ]
         """The rows that the new ones refer to. Others may update them, but neither lock nor delete them."""
         transaction.lost_savepoints = set(transaction.savepoints_with_rows)
-        for number, table in enumerate(self.new_rows):
+        for number, table in enumerate(self._new_rows):
             self._execute(f"CREATE TEMP TABLE coterie_hidden_{number} AS SELECT * {self._from_new(table)}")
         self._hide()
 
@@ -142,7 +142,7 @@ class PausedTransaction:
         if table is None or (self._locked and (statement.is_intricate or not table.is_plain)):
             raise WouldWait
         before = self._catalog.rows(table)
-        if self._catalog.is_sqlite and table in self.new_rows and statement.is_blind_insert:
+        if self._catalog.is_sqlite and table in self._new_rows and statement.is_blind_insert:
             result = self._insert_beside_new_rows(execute)
         else:
             result = execute()
@@ -171,15 +171,15 @@ class PausedTransaction:
         return result
 
     def _from_new(self, table: Table) -> str:
-        return f"FROM {table.sql} WHERE {table.key_sql} IN ({', '.join(map(literal, self.new_rows[table]))})"
+        return f"FROM {table.sql} WHERE {table.key_sql} IN ({', '.join(map(literal, self._new_rows[table]))})"
 
     def _hide(self) -> None:
-        for table in reversed(self.new_rows):
+        for table in reversed(self._new_rows):
             self._execute(f"DELETE {self._from_new(table)}")
 
     def _reveal(self) -> None:
         with_ids = "" if self._catalog.is_sqlite else "OVERRIDING SYSTEM VALUE"
-        for number, table in enumerate(self.new_rows):
+        for number, table in enumerate(self._new_rows):
             columns = ", ".join(f'"{each.name}"' for each in table.columns)
             hidden = f"SELECT {columns} FROM coterie_hidden_{number}"
             self._execute(f"INSERT INTO {table.sql} ({columns}) {with_ids} {hidden}")

@@ -48,12 +48,12 @@ class Statement(NamedTuple):
     @property
     def is_blind_insert(self) -> bool:
         """Whether the statement inserts the same rows whatever exists, or else fails."""
-        return self.only_inserts and not re.search(r"\b(select|conflict|ignore)\b", self.text)
+        return self.only_inserts and not _CONDITIONAL.search(self.text)
 
     @property
     def has_one_source(self) -> bool:
         """Whether a query reads one table, without joins or subqueries."""
-        return len(re.findall(r"\b(from|join)\b", self.text)) == 1 and not _COMMA_JOIN.search(self.text)
+        return len(_SOURCE.findall(self.text)) == 1 and not _COMMA_JOIN.search(self.text)
 
     @property
     def sources(self) -> list[str]:
@@ -74,6 +74,8 @@ _TRANSACTION = re.compile(r"(^|;) ?(begin|start|commit|end|abort|rollback(?! to)
 _WRITE = re.compile(rf"(?:^|[;()]) ?(insert|update|delete) (?:or \w+ )?(?:into |from )?{_TABLE}")
 _FROM = re.compile(rf"\b(?:from|join) {_TABLE}")
 _COMMA_JOIN = re.compile(r"\bfrom (?:(?!\b(?:where|by|for)\b).)*,")
+_SOURCE = re.compile(r"\b(from|join)\b")
+_CONDITIONAL = re.compile(r"\b(select|conflict|ignore)\b")
 _UPSERT = re.compile(r"\b(do update|or replace)\b")
 _FOR_UPDATE = re.compile(r" for (no key |key )?(update|share)\b")
 _OTHERS = {

@@ -180,7 +180,7 @@ async def test_a_large_item_arrives_and_one_above_the_limit_does_not(far: Place)
     assert [len(item) async for item in client.items(sizes)] == sizes
     stream = client.items([1, limit])
     assert await anext(stream) == b"x"
-    with pytest.raises(InvalidArgument, match=r"limit|at most") as caught:
+    with pytest.raises(InvalidArgument, match=f"a message must have at most {limit} bytes") as caught:
         await anext(stream)
     assert caught.value.code == "too_large"
     assert [len(item) async for item in client.items([3])] == [3]

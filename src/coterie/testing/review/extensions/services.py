@@ -15,6 +15,7 @@ from coterie.services.calling.fallbacks import has_fallback
 from coterie.services.catalog import services_of
 from coterie.services.methods import method_of
 from coterie.services.policies import policy_of
+from coterie.services.resilience.policy import has_default_timeout
 from coterie.services.spec import MethodSpec, ParameterSpec
 
 from ..changes import Compatibility, DeclarationChange, changes_of_type
@@ -72,7 +73,7 @@ class _Services(Support):
             runs=runs if is_ours else "elsewhere",
             attempts=attempts_of(policy),
             timeout_s=policy.timeout_s,
-            has_default_timeout=policy.timeout_s == Policy().timeout_s,
+            has_default_timeout=has_default_timeout(policy),
             has_fallback=has_fallback(target),
         )
 
