@@ -33,13 +33,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--universe-seed", type=partial(_at_least, 0), metavar="S", help="the first universe (default 0)"
     )
     group.addoption(
-        "--universe-jobs", type=positive, metavar="J", help="universes at a time (default: one a processor)"
+        "--universe-jobs",
+        type=positive,
+        metavar="J",
+        help="how many universes run in parallel (default: one per CPU)",
     )
 
 
 def _at_least(least: int, text: str) -> int:
     if not text.isdecimal() or int(text) < least:
-        raise argparse.ArgumentTypeError(f"{text!r} is no whole number from {least} on")
+        raise argparse.ArgumentTypeError(f"must be an integer of at least {least}, got {text!r}")
     return int(text)
 
 

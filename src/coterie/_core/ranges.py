@@ -74,7 +74,7 @@ class Range:
         if isinstance(value, float) and not math.isfinite(value) and value != self.most:
             raise self._wrong_kind("a finite number", name, value, owner)
         if not (self._contains(value, owner) or (self.or_zero and value == 0)):
-            raise self.error(f"{name} must be {self.describe(name, owner)}, not {value!r}")
+            raise self.error(f"{name} must be {self.describe(name, owner)}, got {value!r}")
         return value
 
     def whole(self, name: str, value: object, owner: object = None) -> int:
@@ -117,7 +117,7 @@ class Range:
 
     def _wrong_kind(self, kind: str, name: str, value: object, owner: object) -> CoterieError:
         hint = f"it must be {self.describe(name, owner)}"
-        return self.error(f"{name} must be {kind}, not {value!r:.60}", hint=hint)
+        return self.error(f"{name} must be {kind}, got {value!r:.60}", hint=hint)
 
 
 def _bound(bound: float | str, owner: object) -> float:
@@ -192,7 +192,7 @@ class Field:
         elif isinstance(rule, tuple):
             check_choice(name, value, rule)
         elif not isinstance(value, str) or not re.fullmatch(rule.pattern, value):
-            raise InvalidConfiguration(f"{name} must be {rule.words}, not {value!r:.80}")
+            raise InvalidConfiguration(f"{name} must be {rule.words}, got {value!r:.80}")
 
     def parse(self, name: str, text: str) -> object:
         """Convert `text` to the field's type. An invalid number is returned as is, for `check` to report."""
@@ -245,7 +245,7 @@ def check_choice(name: str, value: object, allowed: tuple[object, ...]) -> None:
     if isinstance(value, bool) or value not in allowed:
         near = most_similar(str(value), map(str, allowed))
         raise InvalidConfiguration(
-            f"{name} must be {_join_with_or(allowed)}, not {value!r:.60}",
+            f"{name} must be {_join_with_or(allowed)}, got {value!r:.60}",
             hint=f"did you mean {near!r}?" if near else None,
         )
 

@@ -56,13 +56,13 @@ def restrict(app: App, declaration: object = None, /, **rules: Unpack[_Rules]) -
     """
     if not isinstance(cast("object", app), App):
         raise InvalidConfiguration(
-            f"restrict takes the app first, not {app!r}", hint="write restrict(app, ...)"
+            f"the first argument of restrict must be the app, got {app!r}", hint="write restrict(app, ...)"
         )
     if declaration is None:
         # These rules are for maps, which cannot be decorated, so the map argument is missing.
         if rules.keys() & {"read", "write"}:
             raise InvalidConfiguration(
-                "restrict has got no map", hint="write restrict(app, the_map, read=...)"
+                "restrict requires at least one map", hint="write restrict(app, the_map, read=...)"
             )
         return lambda declared: restrict(app, declared, **rules)
     name = getattr(declaration, "name", "")

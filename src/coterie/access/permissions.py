@@ -170,7 +170,7 @@ class Permissions(Authorizer):
     def admit(self, who: Principal, action: str, target: str) -> str:
         rule = self.rules.get((action, target))
         if rule is None or MEMBERS in rule.who:
-            return "only the app itself may"
+            return "only the app itself is allowed"
         if self._held_by(who).isdisjoint(rule.who):
             return f"that needs {rule}"
         return ""
@@ -204,8 +204,10 @@ class Permissions(Authorizer):
             if action == "manage":
                 return "no", ["there is no rule, so a principal may manage only its own runs"]
             if action in {"call", "subscribe"}:
-                return "no", ["no rule opens it, so only the app's own code may"]
-            return "yes", ["there is no rule, so any method that it may call can do this for it"]
+                return "no", ["no rule allows this, so only the app's own code can do it"]
+            return "yes", [
+                "there is no rule, so any method that the principal may call can do this on its behalf"
+            ]
         reasons = [f"the rule needs {rule} ({rule.where})"]
         if rule.when is not None:
             reasons.append("its `when` must also accept the arguments or the key")
@@ -219,7 +221,7 @@ class Permissions(Authorizer):
 
     def _roles_of(self, who: Principal) -> Iterator[tuple[Role, str]]:
         """Yield each role of a principal, with a description of how the principal got the role."""
-        yield ANYONE, "as everybody does"
+        yield ANYONE, "which every principal has"
         for name in who.roles:
             if name in self.roles:
                 yield self.roles[name], "from its credential"

@@ -34,7 +34,7 @@ class Role:
 
     def __init__(self, name: str, *holds: str | Role) -> None:
         if not re.fullmatch(r"[\w-]{1,64}", name):
-            raise InvalidConfiguration(f"the name of a role must be letters, digits, _ or -, not {name!r}")
+            raise InvalidConfiguration(f"the name of a role must be letters, digits, _ or -, got {name!r}")
         self.name: str = name
         self.holds: tuple[str | Role, ...] = _checked(holds)
 

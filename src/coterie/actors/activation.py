@@ -416,7 +416,7 @@ class Activation:
             self.passivate("failed")
         if isinstance(error, asyncio.CancelledError) and is_cancelled():
             raise error
-        raise Interrupted(f"{self.actor.name} has yet to finish the message: {error!r}") from error
+        raise Interrupted(f"{self.actor.name} has not yet finished the message: {error!r}") from error
 
     async def _failed(self, turn: Turn, raised: BaseException) -> Exception:
         """End a turn whose method has raised, and return the error for the caller.
@@ -479,7 +479,7 @@ class Activation:
         except asyncio.CancelledError as error:
             if is_cancelled():
                 raise
-            raise RuntimeError("it waited for something that was cancelled") from error
+            raise RuntimeError("the method awaited a task or future that was cancelled") from error
 
     def _set_timer(self, name: str, timer: ActorTimer | None) -> None:
         if name in self._timers:

@@ -166,7 +166,7 @@ async def cancel_reminder(
     "actors resume-reminder",
     title="Resume {reminder} of {name}[{key!r}]?",
     consequence="Unless the cause is fixed, it is parked again. With a restart, it repeats its effects.",
-    done="It runs again.",
+    done="The reminder will run again.",
     json=lambda given: {"resumed": given.reminder},
 )
 async def resume_reminder(
@@ -188,7 +188,9 @@ async def resume_reminder(
     spec = _spec(runtime, name)
     entry = await _reminder_entry(runtime, spec, key, reminder)
     if not read_reminder(entry.value).parked:
-        raise Conflict(f"{reminder!r} of {name}[{key!r}] is not parked", hint="it is retried by itself")
+        raise Conflict(
+            f"{reminder!r} of {name}[{key!r}] is not parked", hint="the reminder is retried automatically"
+        )
     await resume(runtime.ports.store, spec, entry, restart=restart)
     await EDITED.ask_all(runtime, entry.key)
 

@@ -42,7 +42,8 @@ class Actor(Generic[S]):
     def for_key(self, key: str) -> Self:
         """On a client, return a reference to the actor with this key (1 to 200 printable bytes)."""
         raise InvalidArgument(
-            "for_key is a method of clients", hint=f"use client(app, {type(self).__name__}).for_key(key)"
+            "for_key must be called on a client, not on the actor",
+            hint=f"use client(app, {type(self).__name__}).for_key(key)",
         )
 
     async def on_activate(self) -> None:
@@ -100,7 +101,7 @@ def _name_of(actor: Actor[Any], method: Callable[..., object]) -> str:
     """Return the name of a reminder's or timer's method, which must be bound to `actor`."""
     if getattr(method, "__self__", None) is not actor:
         raise InvalidArgument(
-            f"a reminder or a timer needs a method of its own actor, not {method!r}",
+            f"a reminder or a timer must call a method of its own actor, got {method!r}",
             hint="pass `self.method` without calling it, and then its arguments",
         )
     return method.__name__

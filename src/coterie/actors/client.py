@@ -107,7 +107,7 @@ class ActorRemote(Remote):
         metadata = here.metadata or Metadata()
         target = f"{plan.method.target}/{key}"
         if len(metadata.callers) >= _MAX_DEPTH:
-            raise CallCycle(f"{target} is at the end of a chain of {_MAX_DEPTH} calls between actors")
+            raise CallCycle(f"{target} exceeds the limit of {_MAX_DEPTH} nested calls between actors")
         return replace(metadata, message=self._new_id(), idempotency_key=here.key, retry=0)
 
     async def _request_here(self, call: PendingCall, inner: Call) -> bytes:
@@ -187,7 +187,7 @@ class ActorRemote(Remote):
             if self._time() >= call.until:
                 raise Unavailable(
                     f"{self._service}[{call.key}] cannot be reached: {call.unreachable}",
-                    hint="an actor moves once its node is no member; see `coterie actors`",
+                    hint="an actor moves after its node's lease expires; see `coterie actors`",
                     outcome=Outcome.NOT_APPLIED,
                 )
         call.owner = placement.owners[partition]

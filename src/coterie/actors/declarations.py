@@ -31,7 +31,9 @@ def actor(app: App, /, **options: Unpack[ActorOptions]) -> Callable[[type[A]], t
     map, both named after the class. Raises `InvalidConfiguration` if the class cannot be an actor.
     """
     if not isinstance(app, App):
-        raise InvalidConfiguration(f"actor takes the app first, not {app!r}", hint="write @actor(app)")
+        raise InvalidConfiguration(
+            f"the first argument of @actor must be the app, got {app!r}", hint="write @actor(app)"
+        )
 
     def declare(cls: type[A]) -> type[A]:
         app.use(ActorBlock)
@@ -52,7 +54,7 @@ def _inspect(cls: type[object]) -> ActorClass:
 def _state_type(cls: object) -> Any:
     """Return the `State` of a subclass of `Actor[State]`; raise if the class cannot be an actor."""
     if not (isinstance(cls, type) and issubclass(cls, Actor)):
-        raise InvalidConfiguration(f"an actor must be a subclass of Actor[State], not {cls!r}")
+        raise InvalidConfiguration(f"an actor must be a subclass of Actor[State], got {cls!r}")
     check_class(cls, "actor")
     for name in sorted(_RESERVED):
         if name in _HOOKS:
@@ -69,7 +71,7 @@ def _state_type(cls: object) -> Any:
         found()
     except (TypeError, ValueError) as error:
         raise InvalidConfiguration(
-            f"a new {cls.__name__} starts with the state {type_name(found)}(), which fails: {error}",
+            f"cannot create the initial state {type_name(found)}() of {cls.__name__}: {error}",
             hint="use a class whose fields all have defaults",
         ) from None
     return found

@@ -22,13 +22,15 @@ _MANY_OUTAGES = 20
 CHECKS = DoctorChecks({
     "actor_parked": DoctorCheck(
         "warning", "actors", "coterie actors resume-reminder TARGET {0} {1} {2}",
-        "It waits for you, and after an effect its actor refuses all calls. Correct the cause and resume it. "
-        "--restart repeats its effects, and cancel-reminder ends it.",
+        "The message is not retried until you resume it. If it had an effect, its actor refuses all calls "
+        "meanwhile. Correct the cause and resume it. --restart repeats its effects, and cancel-reminder "
+        "ends it.",
     ),
     "actor_waiting": DoctorCheck(
         "warning", "actors", "coterie actors reminders TARGET --failing {0}",
-        "The actor handles nothing else meanwhile. What the code has read before its last effect is final: "
-        "if it raises to wait until that changes, it waits for ever. Let it check before it acts.",
+        "The actor handles nothing else meanwhile. A retry replays the reads from before the last effect, "
+        "so code that raises until such a value changes never finishes. Check the value before the first "
+        "effect.",
         causes=ENGINE_DOWN,
     ),
     "reminders_failing": DoctorCheck(

@@ -86,5 +86,5 @@ async def commit_intent(actor: StoredActor, commit: Commit) -> None:
     try:
         await actor.partition.owner.commit(commit)
     except (Conflict, Lost, Unavailable) as error:
-        why = str(error) or "it has moved"
+        why = str(error) or "the actor moved to another node"
         raise Interrupted(f"{actor.name} could not record its message: {why}") from error

@@ -95,7 +95,7 @@ async def _reply_cancelled(
     runtime: Runtime, spec: ActorSpec, record: Reminder, message: ActorMessage
 ) -> Commit:
     """Return the commit that records an error as the reply, for a caller that sends the message again."""
-    error = Cancelled.code, "an operator has ended the message; its effects so far stay", "", Outcome.UNKNOWN
+    error = Cancelled.code, "an operator ended the message; its effects so far remain", "", Outcome.UNKNOWN
     reply = runtime.app.payload_hook.encode(encode(ActorReply(message.digest, b"", error)))
     retention_s = max(runtime.config.of(ServiceSettings).replies_s, 2 * RETRY_WINDOW_S)
     lease = await Retention(runtime.ports.store, retention_s).lease()

@@ -185,7 +185,8 @@ class ActorSpec:
         """Return a client. `routed` means that the caller asked for a balancer or another app: an error."""
         if routed:
             raise InvalidConfiguration(
-                f"a client of {self} takes only a policy", hint="for_key(key) decides where a call goes"
+                f"a client of {self} accepts only the option policy",
+                hint="for_key(key) decides where a call goes",
             )
         if policy is None:
             return self._client
@@ -200,7 +201,7 @@ class ActorSpec:
         """Return `key`, or raise `InvalidArgument` if it cannot be the key of an actor."""
         if not isinstance(key, str) or not key.isprintable() or not 0 < len(key.encode()) <= _MAX_KEY_BYTES:
             raise InvalidArgument(
-                f"the key of {self} must be 1 to {_MAX_KEY_BYTES} bytes of printable text, not {key!r:.60}",
+                f"the key of {self} must be 1 to {_MAX_KEY_BYTES} bytes of printable text, got {key!r:.60}",
                 hint=f"call it as client(app, {self.cls.__name__}).for_key(key)" if key is None else None,
             )
         return key

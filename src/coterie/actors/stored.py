@@ -97,5 +97,5 @@ class StoredActor:
                 await self.partition.owner.settle()
             return await self.resources.store.get(key)
         except (Lost, Unavailable) as error:
-            why = str(error) or "it has moved"
+            why = str(error) or "the actor moved to another node"
             raise Interrupted(f"{self.name} could not be read: {why}", outcome=Outcome.NOT_APPLIED) from error

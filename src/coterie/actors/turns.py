@@ -191,7 +191,7 @@ class Turn(msgspec.Struct, eq=False):
         if self.intent is not None and not self.intent.recorded:
             now = await self.actor.resources.clock.now()
             if self.open(new=True).is_stopped:  # The turn has ended meanwhile, as one without effects.
-                raise Interrupted(f"{self.actor.name} has given up this attempt at its message")
+                raise Interrupted(f"{self.actor.name} abandoned this attempt to handle its message")
             await self.intent.record(self.id, now)
 
     async def conclude(self, error: BaseException) -> tuple[BaseException, bool]:
@@ -228,7 +228,7 @@ def effects_of(instance: object) -> Effects:
     turn = getattr(CURRENT.get(None), "work", None)
     if not isinstance(turn, Turn) or turn.instance is not instance:
         raise InvalidArgument(
-            f"{type(instance).__name__} can do this only while it handles a message",
+            f"{type(instance).__name__} can call this method only while it handles a message",
             hint="not in a @reentrant method, in on_passivate, or in a task that outlives the method",
         )
     return turn.open_effects()

@@ -275,7 +275,7 @@ class _Model(Model):
             elif event.type == "response.completed":
                 response = event.response
         if response is None:
-            raise ModelBehaviorError("the model's stream has ended without a complete response")
+            raise ModelBehaviorError("the model's stream ended without a complete response")
         tokens = {} if response.usage is None else dict(response.usage)
         usage = Usage(requests=1, **{name: each for name, each in tokens.items() if hasattr(Usage(), name)})
         whole = ModelResponse(output=[], usage=usage, response_id=response.id)

@@ -40,10 +40,10 @@ class ClientConfig:
     def __post_init__(self) -> None:
         check_fields(self)
         if bool(self.cert_file) != bool(self.key_file):
-            raise InvalidConfiguration("cert_file and key_file belong together: give both or neither")
+            raise InvalidConfiguration("cert_file and key_file must be set together")
         if not self.tls and (self.ca_file or self.cert_file):
             raise InvalidConfiguration(
-                "the URL names certificates but is without TLS", hint="add an s to its scheme"
+                "the URL names certificates, but its scheme does not use TLS", hint="add an s to its scheme"
             )
 
     def tls_context(self) -> ssl.SSLContext | None:
@@ -65,9 +65,9 @@ def servers_of(parts: SplitResult, port: int) -> tuple[str, ...]:
     for server in parts.netloc.rpartition("@")[2].split(","):
         found = _SERVER.fullmatch(server)
         if not found or not _is_host_name(server.removesuffix(found[1] or "")):
-            problem = "the URL names no server"
+            problem = "the URL must name a server"
             if server:
-                problem = "a part of the URL is not the address of a server"
+                problem = "the URL contains an invalid server address"
             raise InvalidConfiguration(problem, hint=f"write {parts.scheme}://host:{port},host:{port}")
         servers.append(server if found[1] else f"{server}:{port}")
     return tuple(servers)

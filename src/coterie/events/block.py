@@ -96,8 +96,8 @@ class TopicBlock(Extension):
         runtime = self.runtime
         if runtime.ports.log is None:
             raise Unsupported(
-                f"the app {runtime.app.name!r} declares topics, and the engine keeps no events",
-                hint="add one that does: etcd+postgres, for instance",
+                f"the app {runtime.app.name!r} declares topics, but the engine cannot store events",
+                hint="add an engine with a Log, such as etcd+postgres",
             )
         self._brokers.create_clients()
         self._create_publishers()

@@ -89,7 +89,7 @@ class Topic(BaseTopic[E], Synchronous):
         for other in app.state(Topics).values():
             if other.dead_letters.name == name or other.name == self.dead_letters.name:
                 raise InvalidConfiguration(
-                    f"one of {other!r} and {self!r} has the name of the other's dead letters",
+                    f"{other!r} and {self!r} conflict: one has the name of the other's dead-letter topic",
                     hint="use the topic's attribute dead_letters, or choose another name",
                 )
         app.state(Topics)[name] = app.declare("topic", self, Topic)

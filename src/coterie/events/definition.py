@@ -53,9 +53,9 @@ class TopicDefinition(Generic[E]):
         Range(1).number(f"retention_s of the topic {name!r}", retention_s)
         check_plain_functions(f"the topic {name!r}", key=key)
         if not isinstance(format, Format | None):
-            raise InvalidConfiguration(f"format= takes a format such as Json(), not {format!r}")
+            raise InvalidConfiguration(f"format must be a format such as Json(), got {format!r}")
         if at and wait_for_groups:
-            raise InvalidConfiguration(f"the retention of the external topic {name!r} cannot wait for groups")
+            raise InvalidConfiguration(f"the external topic {name!r} does not support wait_for_groups")
         if settings and not at:
             raise InvalidConfiguration(f"settings= of the topic {name!r} requires at=, the URL of its broker")
         self.payload_hook: PayloadHook = PLAIN_PAYLOADS if at else payload_hook
@@ -158,5 +158,5 @@ def check_plain_functions(owner: str, **functions: object) -> None:
     for name, function in functions.items():
         if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
             raise InvalidConfiguration(
-                f"{name}= of {owner} must be a function that is not async, not {function!r}"
+                f"{name}= of {owner} must be a function that is not async, got {function!r}"
             )

@@ -152,7 +152,7 @@ def number_of(record: Record) -> int:
 def checked_id(id_: object) -> str:
     """Return an event id given by the application; raise `InvalidArgument` unless it is a valid string."""
     if not isinstance(id_, str):
-        raise InvalidArgument(f"the id of an event must be a str, not {id_!r:.60}", hint="pass str(...)")
+        raise InvalidArgument(f"the id of an event must be a str, got {id_!r:.60}", hint="pass str(...)")
     if id_.encode(errors="replace").decode() != id_:
         raise InvalidArgument(f"the id {id_!a:.60} is not valid Unicode")
     return id_

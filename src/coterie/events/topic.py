@@ -275,7 +275,7 @@ class BaseTopic(TopicDefinition[E], Destination):
             key = as_text(key)
         if type(key) is not str or len(key) > 200:
             raise InvalidArgument(
-                f"the key of an event must be a string of up to 200 characters, not {key!r:.60}"
+                f"the key of an event must be a string of up to 200 characters, got {key!r:.60}"
             )
         if not key.isprintable():  # Check now, or the Log would reject all events in the same append.
             validate_key(key, _MAX_BYTES)
@@ -435,7 +435,7 @@ def _header_strings(given: GivenHeaders) -> list[tuple[str, str]]:
     items = given.items() if isinstance(given, Mapping) else given
     for name, value in items:
         if type(name) is not str or not isinstance(value, str | bytes):
-            raise InvalidArgument(f"a header must be a name with text or bytes, not {(name, value)!r:.80}")
+            raise InvalidArgument(f"a header must be a name with text or bytes, got {(name, value)!r:.80}")
         pairs.append((name, as_text(value) if isinstance(value, bytes) else value))
     return pairs
 
@@ -592,7 +592,7 @@ def _checked_group(group: str, topic: BaseTopic[Any]) -> str:
 
 def _retry_policy(retry: object, *, gives_up: bool) -> RetryPolicy:
     if not isinstance(retry, Retry | None):
-        raise InvalidConfiguration(f"retry= takes a Retry, not {retry!r}", hint="write Retry(attempts=5)")
+        raise InvalidConfiguration(f"retry must be a Retry, got {retry!r}", hint="write Retry(attempts=5)")
     policy = RetryPolicy() if retry is None else retry.applied_to(RetryPolicy())
     return policy if gives_up else replace(policy, attempts=math.inf)
 
@@ -610,7 +610,7 @@ def _takes_transaction(handler: Callable[..., object]) -> bool:
         signature.bind(*range(2 if takes else 1))
     except TypeError as error:  # Fail now, or every event would become a dead letter.
         raise InvalidConfiguration(
-            f"a handler takes an event and perhaps a transaction, but {handler!r} is {error}"
+            f"a handler must take an event and optionally a transaction, but {handler!r} is {error}"
         ) from None
     return takes
 

@@ -64,5 +64,5 @@ def invoke(handler: str, event: Any, *, timeout_s: float = _LONGEST_S) -> Any:
 
 def _number(value: object) -> float:
     if not isinstance(value, Decimal):  # Lambda accepts decimals, because DynamoDB returns them.
-        raise TypeError(f"the handler has returned a {type(value).__name__}, which is not JSON")
+        raise TypeError(f"the handler returned a {type(value).__name__}, which is not JSON serializable")
     return float(value)

@@ -81,15 +81,17 @@ class CoterieSource(DataSource):
     def reader(self, schema: types.StructType) -> DataSourceReader:
         reader = self._reader()
         if schema != reader.schema():
-            raise InvalidConfiguration("the columns follow from the program's types", hint="give no schema")
+            raise InvalidConfiguration(
+                "the format coterie derives its schema from the program's types", hint="do not pass a schema"
+            )
         return reader
 
     def _reader(self) -> _Reader:
         options = {name.lower(): value for name, value in self.options.items()}
         if options.keys() - _OPTIONS or "app" not in options or ("map" in options) == ("topic" in options):
             raise InvalidConfiguration(
-                f"the format coterie cannot work with the options {', '.join(options) or 'left out'}",
-                hint="give app, and map or topic; there are also engine, rows and failOnDataLoss",
+                f"invalid options for the format coterie: {', '.join(options) or 'none'}",
+                hint="set app, and map or topic; engine, rows and failOnDataLoss are optional",
             )
         if "map" in options:
             return _MapReader(options)
@@ -143,7 +145,7 @@ class _Reader(DataSourceReader):
         """Return the engine's URL. There is no default, or each executor would create an empty engine."""
         url = self.options.get("engine") or os.environ.get("COTERIE_ENGINE")
         if not url:
-            raise InvalidConfiguration("a process of Spark does not know the engine", hint=_SAME_ENGINE)
+            raise InvalidConfiguration("no engine is configured in this Spark process", hint=_SAME_ENGINE)
         return url
 
     @contextmanager
@@ -169,7 +171,7 @@ class _MapReader(_Reader):
         binding = binding_of(declared)
         rows = self.options.get("rows", "50000")
         if not rows.isdecimal() or not int(rows):
-            raise InvalidConfiguration(f"rows must be a whole number above 0, not {rows!r}")
+            raise InvalidConfiguration(f"rows must be an integer of at least 1, got {rows!r}")
         ends = []
         count = 0
         async for entries in pages(binding.store, binding.locate_prefix(""), size=_PAGE):
@@ -182,7 +184,9 @@ class _MapReader(_Reader):
         after, last = where
         prefix = binding.locate_prefix("")
         if not (await binding.store.scan(prefix, limit=1)).entries:
-            raise CorruptData(f"{declared!r} is empty here, but not for the driver", hint=_SAME_ENGINE)
+            raise CorruptData(
+                f"{declared!r} is empty on this executor, but not on the driver", hint=_SAME_ENGINE
+            )
         while True:
             entries, after = await binding.page(prefix, after, _PAGE)
             wanted = (each for each in entries if not last or each.key <= last)
@@ -219,7 +223,9 @@ class _TopicReader(_Reader):
         rows = Rows()
         positions = await tail.positions("latest")
         if partition >= len(positions) or positions[partition].offset < end:
-            raise CorruptData(f"{declared!r} is shorter here than for the driver", hint=_SAME_ENGINE)
+            raise CorruptData(
+                f"{declared!r} has fewer events on this executor than on the driver", hint=_SAME_ENGINE
+            )
         positions[partition] = Position(first)
         async with tail.reader(positions) as reader:
             while reader.positions[partition].offset < end and (found := await reader.next(wait=False)):
@@ -227,7 +233,7 @@ class _TopicReader(_Reader):
                     continue
                 if isinstance(found, Gap):
                     if self.options.get("failondataloss", "").lower() != "false":
-                        hint = "to go on without them, set the option failOnDataLoss to false"
+                        hint = "to continue without them, set the option failOnDataLoss to false"
                         raise CorruptData(f"events of {declared!r} are missing: {found.reason}", hint=hint)
                 elif found.offset < end:
                     rows.append((found.key, found.value, found.time, partition, found.offset, found.id))

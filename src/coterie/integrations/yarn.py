@@ -123,10 +123,14 @@ class Yarn:
         Raises `JobFailed`, with the end of the command's output and with what YARN says.
         """
         if not any(_TAGS in part for part in command):
-            raise InvalidArgument("without tags, the job could not be found after a crash", hint=_TAGS_HINT)
+            raise InvalidArgument(
+                "the command must tag its job, so that Coterie can find the job after a crash",
+                hint=_TAGS_HINT,
+            )
         if "spark-submit" in {PurePath(part).name for part in command} and not any(map(_IN_CLUSTER, command)):
             raise InvalidArgument(
-                "a driver outside the cluster would die with its node, and YARN would call that a success",
+                "the Spark driver must run in the cluster: otherwise it dies with its node, and YARN "
+                "reports success",
                 hint="give spark-submit --deploy-mode=cluster",
             )
         query = (progress or self.progress).name
@@ -152,16 +156,16 @@ class Yarn:
                 if not is_submitting and (job is None or job.has_ended):
                     break
                 if known is not None and step_here("a job").run.is_leaving:
-                    raise Unavailable("the node leaves the job to another", outcome=Outcome.UNKNOWN)
+                    raise Unavailable(
+                        "this node is handing the job over to another node", outcome=Outcome.UNKNOWN
+                    )
                 await asyncio.sleep(_POLL_S)
             if job is None or known is None:
-                raise JobFailed(f"the command has submitted no job with its tags:\n{submitter.output_tail()}")
+                raise JobFailed(f"the command did not submit a job with its tags:\n{submitter.output_tail()}")
             if known.state != "SUCCEEDED":
                 raise JobFailed(f"{known.url} ended as {known.state}: {job.diagnostics[:_OUTPUT_BYTES]}")
             if submitter.tag in job.application_tags and submitter.has_failed():
-                raise JobFailed(
-                    f"the command has failed after it submitted {job.id}:\n{submitter.output_tail()}"
-                )
+                raise JobFailed(f"the command failed after it submitted {job.id}:\n{submitter.output_tail()}")
         return known
 
     async def _only_job(self, known: Application | None, tag: str) -> _Report | None:
@@ -174,7 +178,7 @@ class Yarn:
         job = next((each for each in found if known is None or each.id == known.id), None)
         await self._kill([each for each in found if each is not job])
         if job is None and known is not None:
-            raise JobFailed(f"YARN has forgotten {known.id}, so nobody knows how it has ended")
+            raise JobFailed(f"YARN no longer has a record of {known.id}, so its outcome is unknown")
         return job
 
     async def _kill_job(self, command: Sequence[str], query: str) -> None:
@@ -223,7 +227,7 @@ class Yarn:
             return reply.raise_for_status().json()
         except (httpx.HTTPError, ValueError) as error:
             raise Unavailable(
-                f"{name} does not answer: {type(error).__name__}", outcome=Outcome.UNKNOWN
+                f"{name} did not respond: {type(error).__name__}", outcome=Outcome.UNKNOWN
             ) from error
 
 

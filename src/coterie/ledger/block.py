@@ -68,7 +68,7 @@ class LedgerBlock(Extension):
             policy = ledger.policy()
             if policy.log != signer.verifier:
                 raise InvalidConfiguration(
-                    f"the policy of {ledger!r} has another key than the ledger",
+                    f"the key in the policy of {ledger!r} does not match the ledger's key",
                     hint=f"write log {signer.verifier}",
                 )
             if not policy.is_met([each.key for each in policy.witnesses.values() if each.url]):

@@ -69,7 +69,7 @@ class Ledger(BaseLedger[E], Synchronous):
         key = key_reader(f"the ledger of {topic!r}", key_file, key_env)
         if any(each.origin == origin for each in app.state(Ledgers).values()):
             raise InvalidConfiguration(
-                f"two ledgers have the origin {origin!r}", hint="each needs its own, and a key"
+                f"two ledgers have the origin {origin!r}", hint="give each ledger its own origin and key"
             )
         super().__init__(topic, origin, key, policy, id)
         app.state(Ledgers)[self.name] = app.declare("ledger", self, Ledger)
@@ -101,15 +101,16 @@ class Ledger(BaseLedger[E], Synchronous):
 def _check(topic: Topic[E], id_of: object) -> None:
     if id_of is not None and (not callable(id_of) or inspect.iscoroutinefunction(id_of)):
         raise InvalidConfiguration(
-            f"id= of the ledger of {topic!r} must be a function that is not async, not {id_of!r}"
+            f"id= of the ledger of {topic!r} must be a function that is not async, got {id_of!r}"
         )
     if topic.declared_partitions != 1:
         raise InvalidConfiguration(
-            f"a ledger has one order, and {topic!r} has {topic.declared_partitions} partitions",
+            f"the topic of a ledger must have one partition, but {topic!r} has {topic.declared_partitions} "
+            "partitions",
             hint="declare it with partitions=1",
         )
     if len(topic.name) > _MAX_NAME:
-        raise InvalidConfiguration(f"the topic of a ledger has a name of up to {_MAX_NAME} characters")
+        raise InvalidConfiguration(f"the name of a ledger's topic must have at most {_MAX_NAME} characters")
     if topic.at:
         raise InvalidConfiguration(
             f"{topic!r} cannot have a ledger, since it is external",
@@ -117,6 +118,6 @@ def _check(topic: Topic[E], id_of: object) -> None:
         )
     if isinstance(topic.format, CloudEvents):
         raise InvalidConfiguration(
-            f"a ledger keeps no headers, and {topic!r} has the attributes of its CloudEvents there",
+            f"a ledger does not store headers, but {topic!r} keeps its CloudEvents attributes in headers",
             hint="use format=Json()",
         )

@@ -28,6 +28,7 @@ def key_reader(owner: str, key_file: object, key_env: object) -> KeyReader:
         )
     if _PRIVATE_KEY.match(str(key_file or key_env)):  # The errors of `read_secret` would show it.
         raise InvalidConfiguration(
-            f"{'key_file' if key_file else 'key_env'} of {owner} must say where the key is, and not hold it"
+            f"{'key_file' if key_file else 'key_env'} of {owner} must be the location of the key, not the "
+            "key itself"
         )
     return cache(partial(read_secret, f"the key of {owner}", file=key_file, env=key_env))

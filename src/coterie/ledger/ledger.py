@@ -92,7 +92,7 @@ class BaseLedger(Generic[E]):
         ledger has raised an alarm.
         """
         if type(id) not in {str, int} or id == "" or (isinstance(id, int) and not 0 <= id < 10**16):
-            raise InvalidArgument(f"prove takes the id of an event or its position, not {id!r:.60}")
+            raise InvalidArgument(f"prove requires the id of an event or its position, got {id!r:.60}")
         id = self._checked_id(id)  # noqa: A001
         position, checkpoint = await self._wait_sealed(id, Range(0, DAY_S).number("wait_s", wait_s))
         record = await self.storage.record_at(position)
@@ -150,7 +150,7 @@ class BaseLedger(Generic[E]):
             or not reason.isprintable()
         ):
             raise InvalidArgument(
-                f"the reason of an erasure is one line of up to {_MAX_REASON_CHARACTERS:,} characters"
+                f"the reason for an erasure must be one line of up to {_MAX_REASON_CHARACTERS:,} characters"
             )
         id = self._checked_id(id)  # noqa: A001
         positions = []

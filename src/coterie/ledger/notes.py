@@ -100,7 +100,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
             key = known.get((found[1], signature[:_ID_BYTES]))
             if key is not None and key not in signed:
                 if not key.accepts(body, signature[_ID_BYTES:]):
-                    raise CorruptData(f"the signature of {key.name} does not fit the checkpoint")
+                    raise CorruptData(f"the signature of {key.name} does not match the checkpoint")
                 signed[key] = f"{line}\n"
         return signed
 
@@ -119,7 +119,7 @@ class Verifier(NamedTuple):
         if material[:1] != kind or key.id.hex() != id_:
             whose = "a ledger" if kind == SIGNATURE else "a witness that makes cosignatures"
             raise InvalidConfiguration(
-                f"the key of {name or 'that line'} is no public Ed25519 key of {whose}"
+                f"the key of {name or 'that line'} is not a public Ed25519 key of {whose}"
             )
         return key
 
@@ -166,7 +166,7 @@ class Signer:
             signer = cls(origin, material[1:])
             if signer.verifier.id.hex() == id_:
                 return signer
-        raise InvalidConfiguration("it is no private key of a ledger", hint="see `coterie ledger key`")
+        raise InvalidConfiguration("invalid private key for a ledger", hint="see `coterie ledger key`")
 
     def reveal(self) -> str:
         """Return the private key in the format of Go's package `sumdb/note`."""
@@ -185,7 +185,8 @@ def checked_origin(origin: str) -> str:
     """Return `origin`; raise `InvalidConfiguration` unless it can be the name of a key."""
     if type(origin) is not str or len(origin) > 200 or not re.fullmatch(_NAME, origin) or "#" in origin:
         raise InvalidConfiguration(
-            f"the origin of a ledger has up to 200 characters, without spaces, + or #, not {origin!r:.60}",
+            "the origin of a ledger must have at most 200 characters, without spaces, + or #, got "
+            f"{origin!r:.60}",
             hint="use a URL of yours without its scheme, such as shop.example/sales",
         )
     return origin

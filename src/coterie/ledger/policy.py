@@ -71,9 +71,11 @@ class Policy:
         checkpoint = Checkpoint.parse(text)
         signers = checkpoint.signers([self.log, *(each.key for each in self.witnesses.values())])
         if checkpoint.origin != self.log.name or self.log not in signers:
-            raise CorruptData(f"the checkpoint is not one of {self.log.name}, or is signed with another key")
+            raise CorruptData(
+                f"the checkpoint does not belong to {self.log.name}, or is signed with another key"
+            )
         if not self.is_met(signers):
-            raise CorruptData(f"{len(signers) - 1} witnesses have signed the checkpoint, which is no quorum")
+            raise CorruptData(f"{len(signers) - 1} witnesses signed the checkpoint, which is not a quorum")
         return checkpoint
 
     def _add(self, words: list[str]) -> None:
@@ -90,10 +92,10 @@ class Policy:
                 counts = {"any": 1, "all": len(members)} | {str(n + 1): n + 1 for n in range(len(members))}
                 if threshold not in counts:
                     raise InvalidConfiguration(
-                        f"this group can need any, all, or 1 to {len(members)} members"
+                        f"the threshold of this group must be any, all, or between 1 and {len(members)}"
                     )
                 if len(set(members)) < len(members) or "none" in members:
-                    raise InvalidConfiguration("a member stands twice in the group, or is `none`")
+                    raise InvalidConfiguration("a group must not list a member twice, or list `none`")
                 self._groups[self._new(name)] = _Group(counts[threshold], list(map(self._known, members)))
             case ["quorum", name]:
                 self._quorums.append(self._known(name))
@@ -110,7 +112,7 @@ class Policy:
         if witness.url and not re.match(r"https?://[^/]", witness.url):
             raise InvalidConfiguration(f"the URL of {witness.name} must begin with https:// or http://")
         if len(self.witnesses) >= _MAX_WITNESSES:
-            raise InvalidConfiguration(f"there may be {_MAX_WITNESSES} witnesses")
+            raise InvalidConfiguration(f"a policy must have at most {_MAX_WITNESSES} witnesses")
         self.witnesses[witness.name] = witness
 
     def _new(self, name: str) -> str:

@@ -94,5 +94,5 @@ def verify_receipt(receipt: Receipt, policy: str) -> Proven:
     if not proof.leads_to(checkpoint, entry_of(proof.extra, receipt.data)):
         raise CorruptData(f"the data of the receipt is not entry {proof.position} of {checkpoint.origin}")
     if not label.startswith(EVENT):
-        raise CorruptData(f"entry {proof.position} of {checkpoint.origin} is no event")
+        raise CorruptData(f"entry {proof.position} of {checkpoint.origin} is not an event")
     return Proven(proof.position, label.removeprefix(EVENT).decode(errors="replace"), checkpoint)

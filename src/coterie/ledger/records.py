@@ -133,7 +133,7 @@ class LedgerStorage:
             return None
         last = found[0].key.removeprefix(binding.prefix)
         if not re.fullmatch("[0-9]{16}", last):
-            raise self.tree.tampered(f"{last!r:.60} stands among its records")
+            raise self.tree.tampered(f"found the foreign key {last!r:.60} among its records")
         return int(last), self.pages.decode(found[0])
 
     async def record_at(self, position: int) -> LedgerRecord | None:
@@ -187,7 +187,9 @@ class LedgerStorage:
         last, records = await self.page_at(position) or (0, [])
         kept = [each for each in records if each.position != position or each.id is None]
         if id_ is not None and any(each.position == position and each.id != id_ for each in records):
-            raise self.tree.tampered(f"the id {id_!r:.60} leads to entry {position}, which has another")
+            raise self.tree.tampered(
+                f"the id {id_!r:.60} leads to entry {position}, which has a different id"
+            )
         if len(kept) < len(records):
             txn.put(self.pages, _page_key(last), kept)
         return len(kept) < len(records)

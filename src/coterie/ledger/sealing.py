@@ -147,7 +147,8 @@ class Sealer:
             if not self._policy.is_met([key for key in willing if key not in refusals]):
                 reasons = "; ".join(sorted(each.message for each in refusals.values()))
                 raise CorruptData(
-                    f"its witnesses know another history, as after a restore from a backup: {reasons}",
+                    "its witnesses have seen a different history, as after a restore from a backup: "
+                    f"{reasons}",
                     hint="see docs/ledger.md#after-an-alarm",
                 )
             self._has_response.clear()

@@ -59,8 +59,9 @@ class Sequencer:
 
     def _too_many_partitions(self) -> InvalidConfiguration:
         return InvalidConfiguration(
-            f"a ledger has one order, and the engine has several partitions of {self._topic!r}",
-            hint="a topic never loses partitions: give the ledger a new topic with partitions=1",
+            "the topic of a ledger must have one partition, but the engine has several partitions of "
+            f"{self._topic!r}",
+            hint="the number of partitions cannot shrink: give the ledger a new topic with partitions=1",
         )
 
     async def _append(self, batch: EventRange, txn: Transaction) -> None:
@@ -119,8 +120,8 @@ class Sequencer:
         if isinstance(id_, str) and len(id_) <= _MAX_ID_CHARACTERS:
             return id_
         _log.error(
-            "the event at offset %d of %r is in its ledger without an id: id= must return a text of up to "
-            "%d characters, and has given a %s",
+            "the event at offset %d of %r is in its ledger without an id: id= must return a string of up "
+            "to %d characters, got a %s",
             event.offset, self._topic, _MAX_ID_CHARACTERS, type(id_).__name__,
         )  # fmt: skip
         return ""

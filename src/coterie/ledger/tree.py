@@ -84,7 +84,7 @@ class Tree:
         def compare_roots() -> None:
             while waiting and waiting[-1][0] == edge.size:
                 if waiting.pop()[1] != edge.root():
-                    raise self.tampered(f"its first {edge.size:,} entries are not those of a checkpoint")
+                    raise self.tampered(f"its first {edge.size:,} entries do not match a checkpoint")
 
         compare_roots()
         async for leaf in leaves:
@@ -102,4 +102,4 @@ class Tree:
             if stored != hashes:
                 at = next(at for at, byte in enumerate(hashes) if stored[at] != byte) // HASH
                 what = key_of(tile) if tile.level else f"entry {tile.number * WIDTH + at}"
-                raise self.tampered(f"{what} does not have its hash")
+                raise self.tampered(f"{what} does not match its hash")

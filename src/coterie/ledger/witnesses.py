@@ -49,12 +49,14 @@ class WitnessClient:
         if is_fork or status == HTTPStatus.UNPROCESSABLE_ENTITY:
             raise Conflict(f"{name} has seen other entries among the first {self._known_size:,}")
         if status != HTTPStatus.OK:
-            hint = "has it been given the key of the ledger?" if status in {403, 404} else None
-            raise Unavailable(f"the witness {name} answers {status}", hint=hint, outcome=Outcome.UNKNOWN)
+            hint = "check that the witness has the ledger's public key" if status in {403, 404} else None
+            raise Unavailable(
+                f"the witness {name} responded with {status}", hint=hint, outcome=Outcome.UNKNOWN
+            )
         try:
             line = Checkpoint.parse(f"{checkpoint.body}\n{body}").signers([key])[key]
         except (CorruptData, KeyError):
-            raise Unavailable(f"the witness {name} has not signed with its key in the policy") from None
+            raise Unavailable(f"the witness {name} did not sign with its key in the policy") from None
         self._known_size = checkpoint.size
         return line
 
@@ -74,5 +76,5 @@ class WitnessClient:
                     body += piece
                 return reply.status, body.decode(errors="replace")
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:  # Its text may quote the URL.
-            problem = f"the witness {self.witness.name} does not answer: {type(error).__name__}"
+            problem = f"the witness {self.witness.name} did not respond: {type(error).__name__}"
             raise Unavailable(problem) from None

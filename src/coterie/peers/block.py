@@ -89,12 +89,12 @@ class PeersBlock(Extension):
         runtime.address = advertised(self._listener.address, runtime.config.advertise)
 
     def _refuse(self, request: Request) -> NoReturn:
-        message = f"the node {self.runtime.name!r} does not answer {request.target[:200]!r}"
+        message = f"the node {self.runtime.name!r} has no handler for {request.target[:200]!r}"
         raise Failure(NotFound.code, message, outcome=Outcome.NOT_APPLIED, refused=True)
 
     def _failure(self, error: BaseException) -> Failure:
         if not isinstance(error, CoterieError | Failure):
-            _log.error("a request of another node has failed: %r", error, exc_info=error)
+            _log.error("a request from another node failed: %r", error, exc_info=error)
         return self.runtime.app.errors.to_failure(error)
 
     async def run(self) -> None:

@@ -53,7 +53,7 @@ class Reachability:
             if any(answers):
                 await self._report(me, next(filter(None, answers)))
             elif peers == asked:  # If these peers were dead, they would have lost their leases by now.
-                await self._report(me, f"it gets no answer from {', '.join(m.name for m in peers)}")
+                await self._report(me, f"no response from {', '.join(m.name for m in peers)}")
             asked = peers
             await asyncio.sleep(max(_RETRY_S, self._runtime.lease_s))
 

@@ -86,9 +86,9 @@ async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
     is_edge = bool(runtime.config.of(EdgeSettings).edge)
     if is_edge or not declared:
         strong = [_health(each, None, {}) for each in summaries if each.name not in declared]
-        summary = "This app has no map that nodes copy."
+        summary = "This app has no eventual or causal map."
         if is_edge:
-            summary = "An edge node does not see the replicas; ask in the centre."
+            summary = "An edge node cannot see the replicas; run this in the centre."
         return Replication(healthy=True, summary=summary, detail="", maps=strong, nodes=[])
     reports = await runtime.block(ReplicationBlock).reports(with_census=count)
     healths = [_health(each, declared.get(each.name), reports) for each in summaries]
@@ -98,7 +98,7 @@ async def replication(runtime: Runtime, *, count: bool = True) -> Replication:
         return Replication(False, *trouble, healths, nodes)
     if any(copy.behind or copy.undelivered for each in healths for copy in each.copies):
         return Replication(
-            True, "All copies keep up.", "The latest changes are on their way.", healths, nodes
+            True, "All copies are up to date.", "The latest changes are on their way.", healths, nodes
         )
     return Replication(True, "All copies agree with the engine.", "", healths, nodes)
 
@@ -137,7 +137,7 @@ def _health(
 def _worst_problem(healths: list[MapHealth], nodes: list[ReplicaNode]) -> tuple[str, str] | None:
     if all(each.state == "unreachable" for each in nodes):
         return (
-            "No node answers.",
+            "No node responded.",
             "The engine has the eventual and causal maps, but only a node can show them.",
         )
     refusing = [each for each in nodes if each.refusal]

@@ -135,7 +135,7 @@ def client(
         catalog.tuned.append(tuned)
     if key is not None and balancer is None:
         raise InvalidConfiguration(
-            f"the key {key!r} is for a balancer, and there is none",
+            f"key={key!r} requires a balancer",
             hint="for instance balancer=ConsistentHash()",
         )
     return cast("S", make_client(spec, tuned, declaring.presence))
@@ -293,7 +293,8 @@ class RateLimit(SharedRate):
 def _check_app(given: object, function: str) -> None:
     if not isinstance(given, App):
         raise InvalidConfiguration(
-            f"{function} takes the app first, not {given!r}", hint=f"write {function}(app, ...)"
+            f"the first argument of {function} must be the app, got {given!r}",
+            hint=f"write {function}(app, ...)",
         )
 
 
@@ -306,7 +307,7 @@ def check_class(cls: type[Any], what: str) -> None:
         signature_of(cls).bind()
     except TypeError as error:
         raise InvalidConfiguration(
-            f"the {what} {cls.__name__} is made without arguments, and cannot be: {error}",
+            f"the constructor of the {what} {cls.__name__} must not require arguments: {error}",
             hint="give them defaults; a service opens what it needs in __aenter__, an actor in on_activate",
         ) from None
     except ValueError:

@@ -68,7 +68,7 @@ def substituted(hint: Any, typevars: dict[Any, Any], where: str) -> Any:
     left = (found,) if isinstance(found, TypeVar) else getattr(found, "__parameters__", ())
     if left and not isinstance(found, type):
         raise InvalidConfiguration(
-            f"{where} is of the type {left[0]}, which can be any",
+            f"{where} has the unbound type variable {left[0]}",
             hint="subclass the generic class with types: Base[Order]",
         )
     return found

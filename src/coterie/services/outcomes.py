@@ -81,7 +81,7 @@ class StreamCutoff:
 def too_late(method: MethodSpec, outcome: Outcome) -> DeadlineExceeded:
     """Return the error for a call whose deadline passed before it started (not applied) or while it ran."""
     when = "before it started" if outcome is Outcome.NOT_APPLIED else "while it ran"
-    return DeadlineExceeded(f"the deadline of {method.target} was over {when}", outcome=outcome)
+    return DeadlineExceeded(f"the deadline of {method.target} passed {when}", outcome=outcome)
 
 
 def unreachable(name: str, error: BaseException) -> CoterieError:

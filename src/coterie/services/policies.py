@@ -69,7 +69,7 @@ def policy(policy: Policy) -> Callable[[F], F]:
     """Give a service method its own policy."""
     if not isinstance(policy, Policy):
         raise InvalidConfiguration(
-            f"@policy takes a Policy, not {policy!r}", hint="write it as @policy(Policy(timeout_s=2.0))"
+            f"@policy requires a Policy, got {policy!r}", hint="write it as @policy(Policy(timeout_s=2.0))"
         )
 
     def decorate(function: F) -> F:

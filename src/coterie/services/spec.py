@@ -230,7 +230,7 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         if missing or len(set(given)) < len(given) or not parameters.keys() >= set(given):
             known = ", ".join(p.name if p.required else f"{p.name}=..." for p in self.parameters)
             raise NotFound(
-                f"there is no {self.target}({', '.join(given)}) here",
+                f"this node cannot accept the call {self.target}({', '.join(given)})",
                 hint=f"this version of the program has {self.target}({known})",
             )
         types: Any = tuple[tuple(parameters[name].type for name in given)] if given else tuple[()]  # type: ignore[misc]
@@ -265,7 +265,8 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             found = find(msgspec.msgpack.decode(body))
             if found:
                 raise NotFound(
-                    f"an argument of {self.target} has a field {found[1]!r}, which is not known here"
+                    f"an argument of {self.target} has a field {found[1]!r}, which this version does not "
+                    "declare"
                 )
             return arguments
 
@@ -364,7 +365,7 @@ def describe(
     Raises `InvalidConfiguration`, with the names of the class, the method and the parameter at fault.
     """
     if not isinstance(cls, type):
-        raise InvalidConfiguration(f"a service must be a class, not {cls!r}")
+        raise InvalidConfiguration(f"a service must be a class, got {cls!r}")
     service = name or cls.__name__
     methods = {}
     for attribute in dir(cls):
@@ -408,7 +409,7 @@ def describe_method(
     may_be_plain = is_plain(function) and not inspect.isgeneratorfunction(function)
     if not (streaming or may_be_plain or inspect.iscoroutinefunction(function)):
         raise InvalidConfiguration(
-            f"{where} is not `async def`, but yields, or returns something to await",
+            f"{where} must be `async def`, because it yields or returns an awaitable",
             hint="make it async, or rename it with a leading underscore to keep it private",
         )
     hints = _hints(where, function, typevars)
@@ -419,8 +420,8 @@ def describe_method(
         )
     if streaming and hasattr(function, "__coterie_admission__"):
         raise InvalidConfiguration(
-            f"{where} is a stream, and streams have no limit",
-            hint="take @limit off it; @service(app, limit=...) does not count streams either",
+            f"{where} is a stream, so it cannot have a limit",
+            hint="remove @limit; @service(app, limit=...) does not count streams either",
         )
     parameters = _parameters(where, function, hints)
     returns = _result_type(where, unaliased(hints.get("return", Any)), streaming=streaming)
@@ -473,7 +474,7 @@ def _check_cacheable(method: MethodSpec) -> None:
         )
     if method.keeps_replies:
         raise InvalidConfiguration(
-            f"{method.target} keeps its replies as a method with effects does, so it cannot be @cacheable",
+            f"{method.target} stores its replies by idempotency key, so it cannot be @cacheable",
             hint="if it only reads, write @idempotent(by_nature=True)",
         )
     wrappers = (msgspec.inspect.Metadata, msgspec.inspect.UnionType)
@@ -505,18 +506,20 @@ def _parameters(where: str, function: Callable[..., object], hints: dict[str, An
         inspect.Parameter.POSITIONAL_OR_KEYWORD,
         inspect.Parameter.POSITIONAL_ONLY,
     }:
-        raise InvalidConfiguration(f"{where} takes no `self`", hint="make it a method: `async def f(self)`")
+        raise InvalidConfiguration(f"{where} must take `self`", hint="make it a method: `async def f(self)`")
     parameters: list[ParameterSpec] = []
     for parameter in declared[1:]:
         if parameter.kind not in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}:
-            raise InvalidConfiguration(f"{where}: the parameter {parameter} has no fixed name; name each one")
+            raise InvalidConfiguration(
+                f"{where}: the variadic parameter {parameter} is not supported; name each parameter"
+            )
         if parameter.name not in hints:
             raise InvalidConfiguration(f"{where}: the parameter {parameter.name!r} has no type annotation")
         described = ParameterSpec(name=parameter.name, type=hints[parameter.name], default=parameter.default)
         if described.required and parameters and not parameters[-1].required:
             raise InvalidConfiguration(
                 f"{where}: the parameter {parameter.name!r} has no default, but one before it has",
-                hint="parameters without a default come first, also those by keyword only",
+                hint="put parameters without a default first, even if they are keyword-only",
             )
         parameters.append(described)
     return parameters
@@ -527,12 +530,12 @@ def _result_type(where: str, returns: Any, *, streaming: bool) -> Any:
     is_stream = returns in _STREAMS or get_origin(returns) in _STREAMS
     if is_stream and not streaming:
         raise InvalidConfiguration(
-            f"{where} says that it returns a stream, but has no `yield`",
+            f"{where} is annotated to return a stream, but has no `yield`",
             hint="a streaming method is an async generator: `async for item in source: yield item`",
         )
     if streaming and not is_stream and returns is not Any:
         raise InvalidConfiguration(
-            f"{where} yields items, but says that it returns {type_name(returns)}",
+            f"{where} yields items, but is annotated to return {type_name(returns)}",
             hint=f"annotate it with the type of an item: `-> AsyncIterator[{type_name(returns)}]`",
         )
     if is_stream:

@@ -138,7 +138,7 @@ class Cluster:
         In an app with eventual or causal maps, each node also has a link to `"log"`, the engine's Log.
         """
         if nodes < 1:
-            raise InvalidConfiguration(f"a cluster has at least one node, not {nodes}")
+            raise InvalidConfiguration(f"nodes must be at least 1, got {nodes}")
         self._count = nodes
         self._edge_maps = edge_maps
         self._workers = workers
@@ -377,7 +377,9 @@ class Cluster:
 
     async def _start(self, config: NodeConfig) -> Node:
         if self._engine is None or self._engine.store is None:
-            raise InvalidConfiguration("a cluster runs within `async with`, on an engine that keeps state")
+            raise InvalidConfiguration(
+                "a cluster must be used within `async with`, on an engine that stores state"
+            )
         name = config.name
         store = await serve_moved(self._engine.store, self.app.name)
         log = await serve_moved_log(self._engine.log, store, self.app.name)

@@ -138,7 +138,7 @@ class Simulation:
             )
         if self._declared.schema is not None:
             raise InvalidConfiguration(
-                f"{_name(self._declared.schema)!r} creates the simulated database already",
+                f"{_name(self._declared.schema)!r} already creates the simulated database",
                 hint=f"let it call {_name(function)!r}",
             )
         self._declared.schema = function
@@ -208,7 +208,7 @@ class Simulation:
         given: object = cls
         if not (isinstance(given, type) and issubclass(given, Exception)):
             raise InvalidConfiguration(
-                f"Simulation.expected_error takes a subclass of Exception, not {cls!r}"
+                f"Simulation.expected_error requires a subclass of Exception, got {cls!r}"
             )
         self._declared.expected_errors.append(cls)
         return cls
@@ -260,7 +260,9 @@ def _workload(function: object, *, clients: int, pause_s: float) -> Workload:
     """Return `function` as a workload; raise `InvalidConfiguration` if it cannot be one."""
     name = _name(function)
     if not callable(function):
-        raise InvalidConfiguration(f"a workload is a function, not {name}", hint="@sim.workload(clients=3)")
+        raise InvalidConfiguration(
+            f"a workload must be a function, got {name}", hint="@sim.workload(clients=3)"
+        )
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidConfiguration(f"the workload {name!r} is a generator", hint="leave out its `yield`")
     Range(1, 100).whole(f"clients of the workload {name!r}", clients)
@@ -269,7 +271,7 @@ def _workload(function: object, *, clients: int, pause_s: float) -> Workload:
     if required > 1:
         raise InvalidConfiguration(
             f"the workload {name!r} takes {required} arguments",
-            hint="it gets none, or one: the number of the client, from 0",
+            hint="a workload takes no arguments, or only the client's number, counted from 0",
         )
     parameters = signature_of(function).parameters
     return Workload(name=name, function=function, clients=clients, pause_s=pause_s, numbered=bool(parameters))

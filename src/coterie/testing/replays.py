@@ -165,7 +165,7 @@ def read_runs(app: App, file: str | PathLike[str]) -> tuple[RecordedRun, ...]:
         found = msgspec.json.decode(Path(file).read_bytes(), type=RecordedRuns)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidArgument(
-            f"{file} holds no recorded runs: {error}", hint="coterie runs export writes such files"
+            f"{file} does not contain recorded runs: {error}", hint="coterie runs export writes such files"
         ) from error
     if found.coterie_runs != _FORMAT:
         raise InvalidArgument(
@@ -174,7 +174,7 @@ def read_runs(app: App, file: str | PathLike[str]) -> tuple[RecordedRun, ...]:
     if found.app != app.name:
         raise InvalidArgument(f"{file} has runs of the app {found.app!r}, not of {app.name!r}")
     if not found.runs:
-        raise InvalidArgument(f"{file} has no runs, so it proves nothing", hint="export some that have ended")
+        raise InvalidArgument(f"{file} has no runs to check", hint="export some that have ended")
     return found.runs
 
 

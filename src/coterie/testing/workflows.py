@@ -66,7 +66,7 @@ async def run_workflow(
     if not isinstance(workflow, Workflow):
         raise TypeError(f"{workflow!r} is not a workflow: declare it with @app.workflow")
     if crash_at not in {"every step", ""}:
-        raise ValueError(f'crash_at must be "every step" or empty, not {crash_at!r}')
+        raise ValueError(f'crash_at must be "every step" or empty, got {crash_at!r}')
     plain = _Trial(app, workflow, args, 0, before=False)
     expected = await plain.execute(prepare, check, signals)
     crash_points = plain.writes if crash_at else 0
@@ -77,7 +77,7 @@ async def run_workflow(
             if found.ended != expected.ended or (compare_maps and found.maps != expected.maps):
                 when = f"{'before' if before else 'after'} write {number} of {plain.writes}"
                 raise AssertionError(
-                    f"{workflow.name} does something else if its node dies {when}: {found}, not {expected}"
+                    f"{workflow.name} behaves differently if its node dies {when}: {found}, not {expected}"
                 )
     if plain.error is not None:
         raise plain.error
@@ -250,8 +250,8 @@ class _Trial(Cluster):
                     runs.runtime.block(WorkerBlock).worker.check_timers()
                 elif waiting.path == path:
                     raise InvalidArgument(
-                        f"the run waits for the signal {waiting.wait.signals[0]!r}, and nobody sends it",
-                        hint="run_workflow(..., signals=[(signal, value)]) does",
+                        f"the run waits for the signal {waiting.wait.signals[0]!r}, which is never sent",
+                        hint="send it with run_workflow(..., signals=[(signal, value)])",
                     )
 
     def _uncounted_runs(self, runs: Runs) -> Runs:

@@ -86,8 +86,8 @@ class TwoPhaseBlock(Extension):
         engine = find_engine(url)
         if not engine.open_participant:
             raise Unsupported(
-                f"the database {name!r}: {engine.name} cannot prepare transactions for others",
-                hint="name one that can, or use a workflow with an undo",
+                f"the database {name!r}: {engine.name} does not support prepared transactions",
+                hint="use a database that does, or a workflow with an undo",
             )
         opened: Participant = load_reference(engine, engine.open_participant)(
             url, entropy=self.runtime.ports.entropy
@@ -108,7 +108,7 @@ class TwoPhaseBlock(Extension):
     def collect(self) -> Iterable[Family]:
         yield gauge(
             "coterie_transactions_in_doubt",
-            "Transactions that not all databases have ended yet.",
+            "Transactions that are still in doubt in some database.",
             self.coordinator.in_doubt,
         )
 

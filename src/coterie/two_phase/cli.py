@@ -17,7 +17,7 @@ __all__ = ["GROUPS", "forget", "list_transactions"]
 
 T = TypeVar("T")
 
-GROUPS = {"data in-doubt": "Show the transactions over several databases that have yet to end."}
+GROUPS = {"data in-doubt": "Show the transactions over several databases that are still in doubt."}
 
 
 def _run(program: CliProgram, body: Callable[[Coordinator], Awaitable[T]]) -> T:
@@ -47,8 +47,8 @@ def list_transactions(program: CliProgram) -> None:
     print_rows(map(_row, records, records.values()), "" if unknown else "Nothing is in doubt.")
     for database, name in unknown:
         echo(
-            f"{database}: nobody here knows the prepared transaction {name}. If no other cluster does, "
-            f"end it there: ROLLBACK PREPARED '{name}'"
+            f"{database}: this cluster has no record of the prepared transaction {name}. If no other "
+            f"cluster owns it, end it there: ROLLBACK PREPARED '{name}'"
         )
 
 

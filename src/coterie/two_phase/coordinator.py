@@ -165,8 +165,8 @@ class Coordinator:
                 await self._end(id_)
             except (Overloaded, Unavailable) as error:
                 raise Unavailable(
-                    f"{name} is decided, and a database has yet to commit: {error.message}",
-                    hint="it does so as soon as it answers; do not repeat the transaction",
+                    f"{name} is decided, but a database has not committed yet: {error.message}",
+                    hint="the database commits as soon as it is reachable; do not repeat the transaction",
                 ) from error
         finally:
             self._active.discard(id_)
@@ -301,7 +301,8 @@ class Coordinator:
             raise NotFound(f"there is no transaction {global_id} in doubt")
         if not row.value.error:
             raise Conflict(
-                f"the transaction {global_id} ends by itself", hint="as soon as all databases answer"
+                f"the transaction {global_id} will be resolved automatically",
+                hint="wait until all databases are reachable",
             )
         await self._store.commit(self._records.delete(global_id))
 
@@ -334,10 +335,10 @@ class Coordinator:
                 return
             committed = await self.conclude(id_)
         except CoterieError as error:
-            _log.warning("the transaction %s has yet to end: %s", id_, error)
+            _log.warning("the transaction %s is still in doubt: %s", id_, error)
         else:
             done = "committed" if committed else "rolled back"
-            _log.info("the transaction %s, which %s has left, is %s", id_, record.node, done)
+            _log.info("the transaction %s, which %s abandoned, is %s", id_, record.node, done)
 
     async def _is_abandoned(self, record: GlobalTransaction) -> bool:
         if record.owner == self._runtime.id:
@@ -353,4 +354,4 @@ _ENDS = {True: "has committed it", False: "has rolled it back", None: "does not 
 def _describe_mismatch(record: GlobalTransaction, ended: Mapping[str, bool | None]) -> str:
     decided = "commit" if record.commit else "roll back"
     others = [f"{name!r} {_ENDS[each]}" for name, each in ended.items() if each != record.commit]
-    return f"somebody has ended it by hand: all databases were to {decided}, and {' and '.join(others)}"
+    return f"it was resolved by hand: the decision was to {decided}, but {' and '.join(others)}"

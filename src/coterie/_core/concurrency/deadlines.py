@@ -28,7 +28,7 @@ def deadline(seconds: float) -> Iterator[float]:
     waits is not interrupted; use `asyncio.timeout` for that.
     """
     if not 0 <= seconds < float("inf"):
-        raise InvalidArgument(f"a deadline must be a finite number of seconds from now, not {seconds!r}")
+        raise InvalidArgument(f"a deadline must be a finite number of seconds from now, got {seconds!r}")
     join_only_app()
     until = _now() + seconds
     here = CURRENT.get(None)

@@ -128,7 +128,7 @@ def checked_name(what: str, name: str) -> str:
     """Return `name`, or raise `InvalidConfiguration` unless it is valid as part of a key in every engine."""
     if type(name) is not str or not _NAME.fullmatch(name):
         raise InvalidConfiguration(
-            f"the name of {what} must be a letter followed by up to 63 letters, digits, _ or -, not {name!r}"
+            f"the name of {what} must be a letter followed by up to 63 letters, digits, _ or -, got {name!r}"
         )
     return name
 
@@ -140,7 +140,7 @@ def checked_function(what: str, function: Callable[..., object], first: str = ""
     argument in the error message.
     """
     if not is_async(function):
-        raise InvalidConfiguration(f"{what} must be an `async def` function, not {function!r}")
+        raise InvalidConfiguration(f"{what} must be an `async def` function, got {function!r}")
     if not first:
         return
     try:

@@ -134,7 +134,7 @@ async def force_release(
     Raises `NotFound` if nobody holds the lock, and `Conflict` if the lock has just changed hands.
     """
     if kind not in KINDS:
-        raise InvalidArgument(f"the kind must be one of {', '.join(KINDS)}, not {kind!r}")
+        raise InvalidArgument(f"the kind must be one of {', '.join(KINDS)}, got {kind!r}")
     queues = await scan_queues(store, app)
     queue = next((each for each in queues if (each.kind, each.name) == (kind, name)), None)
     if queue is None:

@@ -150,7 +150,7 @@ class Semaphore(Lockable):
 
     def __init__(self, name: str, places: int, *, wait_s: WaitTime = "auto") -> None:
         if type(places) is not int or not 1 <= places <= _MAX_PLACES:
-            raise InvalidArgument(f"a semaphore must have 1 to {_MAX_PLACES} places, not {places!r}")
+            raise InvalidArgument(f"a semaphore must have 1 to {_MAX_PLACES} places, got {places!r}")
         self.places: int = places
         spec = QueueSpec("semaphore", checked_name("a semaphore", name), Mode.EXCLUSIVE, places, mixed=True)
         super().__init__(spec, wait_s)

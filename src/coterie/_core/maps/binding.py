@@ -60,7 +60,7 @@ class MapBinding(Generic[V]):
         # The Store would accept an empty key, since the prefix is added to it.
         if not isinstance(given, str) or not given:
             raise InvalidArgument(
-                f"a key of the map {self.values.name!r} must be a non-empty str, not {key!r}"
+                f"a key of the map {self.values.name!r} must be a non-empty str, got {key!r}"
             )
         stored = self.prefix + key
         if self.operations.is_restricted:

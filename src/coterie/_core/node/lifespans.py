@@ -41,7 +41,7 @@ class LifespanDeclarations(Declarations):
             opened = partial(_on_threads, generator)
         else:
             raise InvalidConfiguration(
-                f"a lifespan must be a function that yields once, not {function!r}",
+                f"a lifespan must be a function that yields once, got {function!r}",
                 hint="open what you need, `yield`, and close it; without @contextmanager",
             )
         self.declare("lifespan", _Lifespan(f"{function.__module__}.{function.__qualname__}", opened))

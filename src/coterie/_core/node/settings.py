@@ -201,14 +201,14 @@ def _parsed(option: Option, value: object, source: str) -> object:
         return option.values.parse(option.name, str(value))
     if option.values.kind is str:
         given = f"a value of type {type(value).__name__}" if option.secret or option.url else repr(value)
-        raise InvalidConfiguration(f"{option.name} must be text, not {given} [{source}]")
+        raise InvalidConfiguration(f"{option.name} must be text, got {given} [{source}]")
     return value
 
 
 def _table(file: Mapping[str, object], name: str, path: Path) -> Mapping[str, object]:
     table = file.get(name, {})
     if not isinstance(table, Mapping):
-        raise InvalidConfiguration(f"{path}: {name} must be a table, not {table!r}", hint=f"[{name}]")
+        raise InvalidConfiguration(f"{path}: {name} must be a table, got {table!r}", hint=f"[{name}]")
     return table
 
 

@@ -146,9 +146,9 @@ def validate_records(records: Sequence[Record], guarantees: LogGuarantees) -> No
         )
     for record in records:
         if not isinstance(record.value, bytes):
-            raise InvalidArgument(f"a record's value must be bytes, not {type(record.value).__name__}")
+            raise InvalidArgument(f"a record's value must be bytes, got {type(record.value).__name__}")
         if type(record.key) is not str:
-            raise InvalidArgument(f"a record's key must be a str, not {record.key!r}")
+            raise InvalidArgument(f"a record's key must be a str, got {record.key!r}")
         size = len(record.value)
         # Fast path: almost every key is valid ASCII, so avoid the function call.
         if record.key.isascii() and "\0" not in record.key:
@@ -167,15 +167,15 @@ def validate_topic(topic: str, partitions: int, guarantees: LogGuarantees) -> No
     validate_key(topic, 255)
     if type(partitions) is not int or not 1 <= partitions <= guarantees.max_partitions:
         raise InvalidArgument(
-            f"the topic {topic!r} must have between 1 and {guarantees.max_partitions} partitions, "
-            f"not {partitions!r}"
+            f"the topic {topic!r} must have between 1 and {guarantees.max_partitions} partitions, got "
+            f"{partitions!r}"
         )
 
 
 def validate_limit(limit: int) -> None:
     """Raise `InvalidArgument` unless `limit` is valid for `Log.read`."""
     if type(limit) is not int or not 1 <= limit <= 10_000:
-        raise InvalidArgument(f"limit must be between 1 and 10,000, not {limit!r}")
+        raise InvalidArgument(f"limit must be between 1 and 10,000, got {limit!r}")
 
 
 def validate_partition(topic: str, partition: int) -> None:
@@ -183,7 +183,7 @@ def validate_partition(topic: str, partition: int) -> None:
     try:
         topic.encode()
     except (AttributeError, UnicodeEncodeError):
-        raise InvalidArgument(f"a topic's name must be a str of valid Unicode, not {topic!r}") from None
+        raise InvalidArgument(f"a topic's name must be a str of valid Unicode, got {topic!r}") from None
     if type(partition) is not int or not 0 <= partition < 2**31:
         raise NotFound(f"there is no partition {partition!r}: the first is 0")
 
@@ -198,5 +198,5 @@ def no_partition(topic: str, partition: int, partitions: int) -> NotFound:
 def clamp_offset(offset: int) -> int:
     """Clamp `offset` to the range that every engine can store. No partition reaches the upper limit."""
     if type(offset) is not int:
-        raise InvalidArgument(f"an offset must be an int, not {offset!r}")
+        raise InvalidArgument(f"an offset must be an int, got {offset!r}")
     return max(0, min(offset, 2**52))

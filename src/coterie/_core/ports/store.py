@@ -287,7 +287,7 @@ class RemembersFailure(Protocol):
 def validate_key(key: str, max_bytes: int) -> None:
     """Raise `InvalidArgument` or `TooLarge` unless every engine can store `key`."""
     if type(key) is not str or not key:
-        raise InvalidArgument(f"a key must be a non-empty str, not {key!r}")
+        raise InvalidArgument(f"a key must be a non-empty str, got {key!r}")
     if key.isascii():
         size = len(key)
     else:
@@ -321,7 +321,7 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
             validate_key(key, max_key)
     for put in puts:
         if not isinstance(put.value, bytes):
-            raise InvalidArgument(f"the value of {put.key!r} must be bytes, not {type(put.value).__name__}")
+            raise InvalidArgument(f"the value of {put.key!r} must be bytes, got {type(put.value).__name__}")
         if len(put.value) > max_value:
             raise TooLarge(f"the value of {put.key!r} has {len(put.value)} bytes; the limit is {max_value}")
     for read in ranges:
@@ -339,7 +339,7 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
 def validate_prefix(prefix: str) -> None:
     """Raise `InvalidArgument` unless `prefix` is a str of valid Unicode; it may be empty."""
     if type(prefix) is not str:
-        raise InvalidArgument(f"a prefix must be a str, not {prefix!r}")
+        raise InvalidArgument(f"a prefix must be a str, got {prefix!r}")
     try:
         if not prefix.isascii():
             prefix.encode()
@@ -352,7 +352,7 @@ def validate_scan(prefix: str, after: str, limit: int) -> None:
     validate_prefix(prefix)
     validate_prefix(after)
     if type(limit) is not int or not 1 <= limit <= 10_000:
-        raise InvalidArgument(f"limit must be between 1 and 10,000, not {limit!r}")
+        raise InvalidArgument(f"limit must be between 1 and 10,000, got {limit!r}")
 
 
 def validate_ttl(ttl_s: float, guarantees: StoreGuarantees) -> None:
@@ -360,5 +360,5 @@ def validate_ttl(ttl_s: float, guarantees: StoreGuarantees) -> None:
     if not (guarantees.min_lease_s <= ttl_s < math.inf):
         raise InvalidArgument(
             f"a lease of {guarantees.engine} must be finite, and last at least {guarantees.min_lease_s} s, "
-            f"not {ttl_s} s"
+            f"got {ttl_s} s"
         )

@@ -218,7 +218,7 @@ def parse_filter(given: RunFilter, *, now: float, after: str = "") -> Filter:
 
 def _checked_text(name: str, text: object) -> str:
     if not isinstance(text, str) or "\0" in text or text != text.encode(errors="replace").decode():
-        raise InvalidArgument(f"{name} in a filter must be text, not {text!r:.60}")
+        raise InvalidArgument(f"{name} in a filter must be text, got {text!r:.60}")
     return text
 
 

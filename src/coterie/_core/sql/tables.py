@@ -102,7 +102,7 @@ class BaseTables:
         self, function: Callable[..., object] | None, isolation: Isolation | None, idle_s: float
     ) -> Any:
         if isolation not in {None, *get_args(Isolation)}:
-            raise InvalidConfiguration(f"isolation must be one of {get_args(Isolation)}, not {isolation!r}")
+            raise InvalidConfiguration(f"isolation must be one of {get_args(Isolation)}, got {isolation!r}")
         Range(1, 86_400).number("idle_s of a transaction", idle_s)
 
         def declare(function: Callable[..., object]) -> SqlStep[..., Any]:

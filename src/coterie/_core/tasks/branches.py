@@ -46,7 +46,7 @@ def gather(*branches: object, limit: int = _MAX_BRANCHES) -> Coro[object]:
     """
     body = body_here("gather(...) of a workflow")
     if type(limit) is not int or not 1 <= limit <= _MAX_BRANCHES:
-        raise InvalidArgument(f"the limit of gather must be from 1 to {_MAX_BRANCHES}, not {limit!r}")
+        raise InvalidArgument(f"the limit of gather must be from 1 to {_MAX_BRANCHES}, got {limit!r}")
     given = _branches_of(branches)
     return body.expect_await("gather", _gather(body, given, limit, tuple if given is branches else list))
 

@@ -31,7 +31,7 @@ async def find_statuses(
 ) -> list[RunStatus]:
     """Implement `RunSet.find` and `Workflow.find`."""
     if type(limit) is not int or not 1 <= limit <= _MAX_FOUND:
-        raise InvalidArgument(f"limit must be between 1 and {_MAX_FOUND:,}, not {limit!r}")
+        raise InvalidArgument(f"limit must be between 1 and {_MAX_FOUND:,}, got {limit!r}")
     wanted = checked_filter(runs, given, after)
 
     async def read() -> list[RunStatus]:

@@ -67,7 +67,7 @@ def parse_levels(text: str) -> dict[str, int]:
         name, _, level = part.rpartition("=")
         if level.lower() not in _LEVELS or not re.fullmatch(r"[\w.-]{0,100}", name):
             raise InvalidConfiguration(
-                f"log_level must be LEVEL or LOGGER=LEVEL, separated by commas, not {part[:120]!r}",
+                f"log_level must be LEVEL or LOGGER=LEVEL, separated by commas, got {part[:120]!r}",
                 hint=f"for instance info,coterie.workflows=debug; the levels are {', '.join(_LEVELS)}",
             )
         levels["" if name == "root" else name] = logging.getLevelNamesMapping()[level.upper()]

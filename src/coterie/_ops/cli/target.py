@@ -45,7 +45,7 @@ def _read(file: str, *tables: str) -> dict[str, object]:
     for name in tables:
         found = found.get(name, {})
         if not isinstance(found, dict):
-            raise InvalidConfiguration(f"{file}: {name} must be a table, not {found!r}")
+            raise InvalidConfiguration(f"{file}: {name} must be a table, got {found!r}")
     return found
 
 

@@ -13,7 +13,7 @@ __all__ = ["ENGINE"]
 ENGINE = EngineDescriptor(
     name="cassandra",
     aliases=("cassandras",),
-    purpose="it keeps only large maps: give its URL to --rows",
+    purpose="Cassandra stores only large maps: pass its URL to --rows",
     open_rows="coterie.engines.cassandra.rows:CassandraRows",
     requirement="coterie[cassandra]",
 )

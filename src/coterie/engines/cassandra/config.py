@@ -21,7 +21,7 @@ class CassandraConfig(ClientConfig):
     servers: tuple[str, ...]
     """`host:port` of the contact points, from which the driver discovers the other members."""
     keyspace: Annotated[
-        str, StringPattern(r"[a-z][a-z0-9_]{0,47}", "up to 48 small letters, digits and _")
+        str, StringPattern(r"[a-z][a-z0-9_]{0,47}", "up to 48 lowercase letters, digits and _")
     ] = "coterie"
     datacenter: str = ""
     """The datacenter that takes the requests; by default that of the first server which answers."""
@@ -35,7 +35,7 @@ class CassandraConfig(ClientConfig):
         parts = split_url(url)
         if parts.fragment or not parts.netloc:
             raise InvalidConfiguration(
-                "that is no URL of Cassandra", hint="write cassandra://host:9042,host:9042/keyspace"
+                "invalid Cassandra URL", hint="write cassandra://host:9042,host:9042/keyspace"
             )
         options = options_of(parts, ("datacenter", "replicas", "timeout_s", *CERTIFICATES))
         return cls(

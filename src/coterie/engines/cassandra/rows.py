@@ -31,8 +31,8 @@ _RETRY_S = 1.0
 _TOO_MANY_TOMBSTONES = 1
 """The failure code with which a replica aborts a read that has scanned too many tombstones."""
 _TOMBSTONE_HINT = (
-    "Cassandra remembers each removal for gc_grace_seconds, 10 days by default. Go on under a new key, and "
-    "use a topic or a task for a queue"
+    "Cassandra keeps a tombstone for each removal for gc_grace_seconds, 10 days by default. Continue under "
+    "a new key, and use a topic or a task for a queue"
 )
 
 
@@ -74,7 +74,7 @@ class CassandraRows:
 
     async def _session(self) -> CassandraSession:
         if self._is_closed:
-            raise Unavailable("the client of Cassandra is closed", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable("the Cassandra client is closed", outcome=Outcome.NOT_APPLIED)
         has_failed = self._opening is not None and self._opening.done() and self._opening.exception()
         if self._opening is None or (has_failed and time.monotonic() > self._opened_at + _RETRY_S):
             self._opening = run_in_own_thread(open_session, self._config)
@@ -108,7 +108,7 @@ class CassandraRows:
         has_many_tombstones = any("tombstone" in each for each in sent.warnings or ())
         if has_many_tombstones and self._repeats.admit(key, time.monotonic()):
             _log.warning(
-                "so much was removed from %r that it will soon be unreadable. %s", key, _TOMBSTONE_HINT
+                "the key %r has so many tombstones that it will soon be unreadable. %s", key, _TOMBSTONE_HINT
             )
         return rows
 
@@ -119,7 +119,7 @@ class CassandraRows:
         server = f"Cassandra at {','.join(self._config.servers)}"
         cause = causes[0]
         if isinstance(cause, ReadFailure) and _TOO_MANY_TOMBSTONES in (cause.error_code_map or {}).values():
-            return TooLarge(f"so much was removed from {key!r} that it cannot be read", hint=_TOMBSTONE_HINT)
+            return TooLarge(f"the key {key!r} has too many tombstones to be read", hint=_TOMBSTONE_HINT)
         # A member that has just started may not know the schema yet. Another may have applied the request.
         is_behind = "does not exist" in str(cause) or "doesn't exist" in str(cause)
         is_refused = all(isinstance(e, AuthenticationFailed | RequestValidationException) for e in causes)

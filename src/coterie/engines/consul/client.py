@@ -34,7 +34,9 @@ class ConsulConfig(MembersConfig):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.user and not self.password:  # Logs hide passwords, but not names.
-            raise InvalidConfiguration("a colon belongs before the token", hint="write consul://:TOKEN@HOST")
+            raise InvalidConfiguration(
+                "the token in a Consul URL must follow a colon", hint="write consul://:TOKEN@HOST"
+            )
 
 
 class ConsulResponse(NamedTuple):
@@ -73,7 +75,8 @@ class ConsulClient:
         """GET a path, or PUT a body. The status of the answer is 200, 404 or 409."""
         if body and len(body) > _MAX_REQUEST_BYTES:
             raise TooLarge(
-                f"a commit to Consul holds {_MAX_REQUEST_BYTES:,} bytes of JSON, not {len(body):,}"
+                f"a commit to Consul must have at most {_MAX_REQUEST_BYTES:,} bytes of JSON, got "
+                f"{len(body):,}"
             )
         config = self._config
         member = self._member
@@ -92,7 +95,7 @@ class ConsulClient:
             self._fail_over(member)
             if isinstance(error, Unavailable):
                 raise
-            raise Unavailable(f"{config.endpoints[member]} has not answered") from error
+            raise Unavailable(f"{config.endpoints[member]} did not respond") from error
         finally:
             self._blocking_queries.discard(timeout)
 
@@ -107,9 +110,11 @@ class ConsulClient:
         if status == HTTPStatus.FORBIDDEN or "ACL not found" in text:
             raise denied(self._config)
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            raise TooLarge(f"Consul refuses the commit: {text}")
+            raise TooLarge(f"Consul refused the commit: {text}")
         if status == HTTPStatus.BAD_REQUEST:
-            raise InvalidConfiguration(f"{self._config.server_name} says: {text}", hint="does it want TLS?")
+            raise InvalidConfiguration(
+                f"{self._config.server_name} says: {text}", hint="check whether the server requires TLS"
+            )
         refused = status == HTTPStatus.TOO_MANY_REQUESTS or text.endswith("No cluster leader")
         raise Unavailable(f"{status} {text}", outcome=Outcome.NOT_APPLIED if refused else Outcome.UNKNOWN)
 
@@ -129,7 +134,7 @@ async def _read(response: aiohttp.ClientResponse) -> ConsulResponse:
     async for piece in response.content.iter_any():
         body += piece
         if len(body) > _MAX_RESPONSE_BYTES:
-            raise Unavailable(f"an answer has more than {_MAX_RESPONSE_BYTES:,} bytes")
+            raise Unavailable(f"a response must have at most {_MAX_RESPONSE_BYTES:,} bytes")
     return ConsulResponse(response.status, bytes(body), int(index) if index.isdecimal() else 0)
 
 
@@ -141,7 +146,7 @@ async def _send_once(
     try:
         return await send(request)
     except aiohttp.ClientConnectorCertificateError as error:
-        hint = "name the certificate of its authority with ca_file"
+        hint = "set ca_file to the certificate of the server's CA"
         raise InvalidConfiguration(f"{agent} is not trusted: {error.certificate_error}", hint=hint) from error
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
         raise Unavailable(f"{agent} cannot be reached: {error}", outcome=Outcome.NOT_APPLIED) from error

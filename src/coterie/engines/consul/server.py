@@ -76,7 +76,9 @@ class Consul:
         try:
             return len(msgspec.json.decode(peers, type=list[str])), await self._is_dev()
         except msgspec.DecodeError:
-            raise InvalidConfiguration(f"{self._config.server_name} does not answer as Consul does") from None
+            raise InvalidConfiguration(
+                f"{self._config.server_name} sent an invalid response for a Consul server"
+            ) from None
 
     async def _is_dev(self) -> bool:
         try:
@@ -137,7 +139,10 @@ class Consul:
         else:
             steps.append(_Step("get", self._name(_REVISION_KEY)))
         if len(steps) > _MAX_STEPS:
-            raise TooLarge(f"with its leases and fences, a commit to Consul has over {_MAX_STEPS} steps")
+            raise TooLarge(
+                f"a commit to Consul must have at most {_MAX_STEPS} operations, including its leases and "
+                "fences"
+            )
         pairs = await self._txn(steps, [*plan.guards, *plan.present])
         return pairs[-1].modify_index
 
@@ -159,7 +164,9 @@ class Consul:
             "txn?consistent", msgspec.json.encode([{"KV": s} for s in steps])
         )
         if status == HTTPStatus.NOT_FOUND:
-            raise InvalidConfiguration(f"{self._config.server_name} does not answer as Consul does")
+            raise InvalidConfiguration(
+                f"{self._config.server_name} sent an invalid response for a Consul server"
+            )
         answer = msgspec.json.decode(body, type=_TxnResponse)
         errors = answer.errors
         if errors:
@@ -186,6 +193,8 @@ class Consul:
 
 def _record(pair: _Pair) -> StoredRecord:
     if not pair.key.endswith("."):
-        raise CorruptData(f"{pair.key!r:.100} in Consul is not Coterie's", hint="use another prefix")
+        raise CorruptData(
+            f"{pair.key!r:.100} in Consul was not written by Coterie", hint="use another prefix"
+        )
     key = unescaped(pair.key.partition("/")[2][:-1])
     return StoredRecord(key, (pair.value or b"")[_NONCE_BYTES:], pair.modify_index, pair.flags)

@@ -98,7 +98,9 @@ class EtcdClient:
         if self._closed:
             raise engine_closed()
         if self.pending_calls >= self.config.max_waiting:
-            raise Overloaded(f"{self.pending_calls} calls wait for etcd", hint="send less at once")
+            raise Overloaded(
+                f"too many pending requests to etcd: {self.pending_calls}", hint="reduce concurrency"
+            )
         self.pending_calls += 1
         try:
             return await self._call(method, request, idempotent, once, stream)
@@ -116,7 +118,10 @@ class EtcdClient:
         for attempt in itertools.count(1):
             left_s = deadline - self._loop.time()
             if self._closed or left_s <= 0:
-                text = f"{config.server_name} gave no answer in {config.operation_timeout_s:g} s {last_error}"
+                text = (
+                    f"{config.server_name} did not respond within {config.operation_timeout_s:g} s "
+                    f"{last_error}"
+                )
                 raise Unavailable(text.strip(), outcome=outcome)
             member = self._current
             timeout_s = min(left_s, config.attempt_timeout_s) if idempotent else left_s
@@ -151,12 +156,14 @@ class EtcdClient:
         if isinstance(error, grpc.aio.AioRpcError):
             return failed_call(error.code(), error.details() or "", self.config.server_name)
         if isinstance(error, _LeaderChanged):
-            return FailedCall(Unavailable("etcd's leader changed meanwhile"), Outcome.UNKNOWN, retry=True)
+            return FailedCall(
+                Unavailable("etcd's leader changed during the request"), Outcome.UNKNOWN, retry=True
+            )
         # When a channel is closed, gRPC cancels its calls and not the tasks that wait for them.
         task = asyncio.current_task()
         if not self._closed or (task is not None and task.cancelling()):
             raise error
-        return FailedCall(Unavailable("the engine was closed meanwhile"), Outcome.UNKNOWN)
+        return FailedCall(Unavailable("the engine was closed during the request"), Outcome.UNKNOWN)
 
     async def _unary(self, member: int, method: str, request: bytes, timeout_s: float) -> bytes:
         metadata = await self.metadata(member) if self.config.user else _REQUIRE_LEADER
@@ -291,5 +298,5 @@ def _tls_credentials(config: EtcdConfig) -> grpc.ChannelCredentials:
     try:
         ca, key, certificate = (Path(file).read_bytes() if file else None for file in files)
     except OSError as error:
-        raise InvalidConfiguration(f"a file of the URL cannot be read: {error}") from error
+        raise InvalidConfiguration(f"cannot read a file that the URL names: {error}") from error
     return grpc.ssl_channel_credentials(ca, key, certificate)

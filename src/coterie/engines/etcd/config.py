@@ -21,7 +21,9 @@ class EtcdConfig(ClientConfig):
 
     endpoints: tuple[str, ...]
     """`host:port` of each member. The client uses one until it fails."""
-    prefix: Annotated[str, StringPattern(r"[^/\0][^\0]*", "a text that begins without a slash")] = "coterie"
+    prefix: Annotated[str, StringPattern(r"[^/\0][^\0]*", "a string that does not begin with a slash")] = (
+        "coterie"
+    )
     """The first path segment of all keys in etcd. Programs that share data use the same prefix."""
     operation_timeout_s: Timeout = 10.0
     """How long a call is tried, on one member after another, before it fails."""
@@ -46,7 +48,7 @@ class EtcdConfig(ClientConfig):
             or parts.fragment
         ):
             raise InvalidConfiguration(
-                f"{mask_url(url)!r} names no etcd members",
+                f"{mask_url(url)!r} must name at least one etcd member",
                 hint="write etcd://user:password@host1:2379,host2:2379?prefix=shop",
             )
         options = options_of(parts, ("prefix", "timeout_s", *CERTIFICATES))

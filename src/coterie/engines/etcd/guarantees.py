@@ -26,9 +26,9 @@ def guarantees(members: int, version: str = "3.6.16") -> StoreGuarantees:
         voters = f"{members or 'An unknown number of'} members vote"
         if members == 1:
             voters = "There is one member"
-        notes.append(f"{voters}, so writes do not outlive the loss of a machine.")
+        notes.append(f"{voters}, so writes do not survive the loss of a machine.")
     if not number:
-        notes.append("The user may not ask for etcd's version: see that it is 3.6.9 or newer.")
+        notes.append("The user is not allowed to read etcd's version: check that it is 3.6.9 or newer.")
     elif _CORRUPTS[0] <= number < _CORRUPTS[1]:
         notes.append(f"etcd {version} can corrupt its data when it is killed: upgrade.")
     elif number < _STALE_READS_FIXED:

@@ -71,11 +71,13 @@ def failed_call(code: grpc.StatusCode, details: str, server_name: str) -> Failed
 
 def _refusal(code: grpc.StatusCode, lowered: str, text: str) -> CoterieError | Compacted:
     if code is _Code.NOT_FOUND and "lease" in lowered:
-        return LeaseLost("the lease has ended", hint="grant a new one and write its entries again")
+        return LeaseLost(
+            "the lease has expired or was revoked", hint="grant a new one and write its entries again"
+        )
     if "compacted" in lowered:
         return Compacted()
     if "user name is empty" in lowered or "authentication failed" in lowered or code is _Code.UNAUTHENTICATED:
-        return PermissionDenied(text, hint="look at the user and the password of the URL")
+        return PermissionDenied(text, hint="check the user and the password in the URL")
     if code is _Code.PERMISSION_DENIED:
         return PermissionDenied(text, hint="grant the user's role what it needs under the engine's prefix")
     if "space exceeded" in lowered:

@@ -100,7 +100,7 @@ class EtcdStore(BaseStore):
         for _ in range(_MAX_TRIES):
             fenced, tokens = self._fences.operations(commit.fences)
             if commit.ranges and fenced == before:
-                raise Conflict("a range of keys that a transaction has read has new entries")
+                raise Conflict("a key was added to a range that the transaction read")
             before = fenced
             request = txn_request(compares + fenced, writes + tokens, reads)
             response = read_txn(await self.client.call(_TXN, request, idempotent=not (writes or tokens)))

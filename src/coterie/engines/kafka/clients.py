@@ -84,14 +84,14 @@ class KafkaAppender:
         if failure is not None:
             raise translated(failure, self._server)
         if last_failure is not None or last - first != len(records) - 1:
-            raise Unavailable(f"Kafka at {self._server} has not stored an append as one batch")
+            raise Unavailable(f"Kafka at {self._server} did not store an append as one batch")
         return first
 
     def _flush(self, deadline: float) -> None:
         try:
             while self._producer.flush(_POLL_S):
                 if self.stopped or time.monotonic() > deadline:
-                    raise Unavailable(f"Kafka at {self._server} has not acknowledged an append in time")
+                    raise Unavailable(f"Kafka at {self._server} did not acknowledge an append in time")
         except KafkaException as error:  # A fatal error. The pool replaces this producer.
             raise translated(error.args[0], self._server) from error
 
@@ -134,7 +134,7 @@ class KafkaReader:
             message = self._consumer.poll(_POLL_S)
             if message is None:
                 if self.stopped or time.monotonic() > deadline:
-                    raise Unavailable(f"Kafka at {self._server} does not answer", outcome=Outcome.NOT_APPLIED)
+                    raise Unavailable(f"Kafka at {self._server} did not respond", outcome=Outcome.NOT_APPLIED)
                 continue
             for each in (message, *self._consumer.consume(limit - len(found) - 1, 0)):
                 error = each.error()

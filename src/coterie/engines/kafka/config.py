@@ -71,7 +71,7 @@ class KafkaConfig(ClientConfig):
         """
         parts = split_url(url)
         if parts.scheme not in {"kafka", "kafkas"} or parts.fragment or parts.path.strip("/"):
-            raise InvalidConfiguration("this is not a Kafka URL", hint="write kafka://host:9092,host:9092")
+            raise InvalidConfiguration("invalid Kafka URL", hint="write kafka://host:9092,host:9092")
         own = () if external else ("prefix", "replicas", "sync")
         if "assignor" in parse_qs(parts.query):
             raise InvalidConfiguration(

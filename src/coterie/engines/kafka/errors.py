@@ -53,7 +53,7 @@ def translated(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOW
     text = f"Kafka at {server}: {error.str()}"
     if code == KafkaError.TOPIC_AUTHORIZATION_FAILED:
         return PermissionDenied(
-            text, hint="consuming needs the right Read on the topic, and publishing Write"
+            text, hint="consuming requires the Read permission on the topic, and publishing requires Write"
         )
     if code in _DENIED:
         return PermissionDenied(text, hint="are the login in the URL and the user's ACLs right?")
@@ -62,7 +62,7 @@ def translated(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOW
     if code in _MISCONFIGURED:
         return InvalidConfiguration(
             text,
-            hint="?replicas= says how many brokers keep a topic, and ?sync=no leaves flush.messages alone",
+            hint="?replicas= sets the replication factor, and ?sync=no leaves flush.messages unchanged",
         )
     if code == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
         return InvalidConfiguration(

@@ -109,6 +109,8 @@ def open_topic(url: str, *, settings: Mapping[str, object], clients: SharedClien
     parts = split_url(url)
     name = parts.path.strip("/")
     if not re.fullmatch(r"[A-Za-z0-9._-]{1,249}", name):
-        raise InvalidConfiguration("the URL names no Kafka topic", hint="write kafka://host:9092/site.clicks")
+        raise InvalidConfiguration(
+            "the URL must name a Kafka topic", hint="write kafka://host:9092/site.clicks"
+        )
     config = KafkaConfig.from_url(parts._replace(path="").geturl(), external=True, settings=settings)
     return KafkaTopic(clients.get(config, lambda: _Cluster(config)), name)

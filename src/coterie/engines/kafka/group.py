@@ -134,7 +134,8 @@ class KafkaGroup:
         if error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:
             return translated(error, self._config.server_name)
         return PermissionDenied(
-            f"Kafka at {self._config.server_name} does not grant the right Read on the group {self._name!r}",
+            f"Kafka at {self._config.server_name} does not grant the Read permission on the group "
+            f"{self._name!r}",
             hint="a subscription is a Kafka consumer group, so ask for an ACL for that name",
         )
 

@@ -9,7 +9,7 @@ from coterie.engines.api import Guarantees, LogGuarantees, SharingScope
 
 __all__ = ["CONFIGURATIONS", "guarantees"]
 
-_NOT_SYNCED = "Brokers do not sync what they acknowledge: a power loss of all of them takes the last records."
+_NOT_SYNCED = "Brokers acknowledge without fsync: if all lose power, the last records are lost."
 
 
 def guarantees(*, replicas: int, synced: bool) -> LogGuarantees:

@@ -56,7 +56,9 @@ class ClientPool(Generic[C]):
         if self._closed:
             raise engine_closed()
         if self._waiting >= self._max_waiting:
-            raise Overloaded(f"{self._waiting} requests wait for Kafka", hint="send less at once")
+            raise Overloaded(
+                f"too many pending requests to Kafka: {self._waiting}", hint="reduce concurrency"
+            )
         self._waiting += 1
         try:
             return await asyncio.get_running_loop().run_in_executor(self._threads, self._run, work)

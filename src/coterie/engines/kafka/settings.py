@@ -26,7 +26,7 @@ _REASONS = {
     "batch.num.messages": _BATCHES,
     "batch.size": _BATCHES,
     "bootstrap.servers": _BROKERS,
-    "default.topic.config": "pass each of its settings by itself",
+    "default.topic.config": "pass each of its settings separately",
     "delivery.report.only.error": _REPORTS,
     "delivery.timeout.ms": _TIMEOUT,
     "enable.auto.commit": _OFFSETS,

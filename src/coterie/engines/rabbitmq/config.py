@@ -55,9 +55,9 @@ class RabbitConfig(ClientConfig):
         elif path:
             queue = path.pop()
         else:
-            raise InvalidConfiguration("the URL names no queue and no ?exchange=", hint=_FORM)
+            raise InvalidConfiguration("the URL must name a queue or an ?exchange=", hint=_FORM)
         if len(path) > 1 or parts.fragment:
-            raise InvalidConfiguration("the URL has too many parts", hint=_FORM)
+            raise InvalidConfiguration("the URL's path has too many segments", hint=_FORM)
         login = login_of(parts) if parts.username or parts.password else {}
         return cls(
             servers=servers_of(parts, _PORTS[parts.scheme]),

@@ -129,7 +129,7 @@ def _translated(error: BaseException, config: RabbitConfig, outcome: Outcome) ->
         hint = "does the queue exist?"
         return InvalidConfiguration(f"a message did not reach {where}", hint=hint, outcome=outcome)
     if isinstance(error, exceptions.DeliveryError):
-        return Overloaded(f"{where} did not accept a message", hint="it may be full", outcome=outcome)
+        return Overloaded(f"{where} did not accept a message", hint="the queue may be full", outcome=outcome)
     text = str(error) or "no answer"
     if isinstance(error, exceptions.ChannelNotFoundEntity) and "NOT_FOUND - no " in text:
         return InvalidConfiguration(f"{where}: {text}", hint="its owner must declare it; Coterie does not")

@@ -181,4 +181,4 @@ def _numbers(record: StoredRecord) -> list[float]:
     try:
         return [float(each) for each in record.value.split(b" ")]
     except ValueError:
-        raise CorruptData(f"the record {record.key!r} of a lease holds no number") from None
+        raise CorruptData(f"the lease record {record.key!r} does not contain a number") from None

@@ -77,7 +77,7 @@ class Requests:
     ) -> T:
         failures = 0
         in_doubt = False
-        why = "it has not answered"
+        why = "the server did not respond"
         try:
             async with asyncio.timeout_at(deadline):
                 while True:

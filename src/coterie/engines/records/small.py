@@ -42,7 +42,7 @@ class MembersConfig(RecordConfig):
         scheme = cls.scheme
         if not parts.netloc or parts.path not in {"", "/"} or parts.fragment:
             raise InvalidConfiguration(
-                f"{mask_url(url)!r} names no members of {scheme}",
+                f"{mask_url(url)!r} must name at least one {scheme} server",
                 hint=f"write {scheme}://{cls.login}@host1:{cls.port},host2:{cls.port}?prefix=shop",
             )
         options = options_of(parts, ("prefix", "timeout_s", *CERTIFICATES))
@@ -93,7 +93,8 @@ def unescaped(name: str) -> bytes:
     """Decode a name that `escaped` has produced. Raises `CorruptData` if the name is malformed."""
     if not _NAME.fullmatch(name):
         raise CorruptData(
-            f"{name!r:.100} stands among Coterie's data", hint="remove it, or use another prefix"
+            f"found the foreign key {name!r:.100} under Coterie's prefix",
+            hint="remove it, or use another prefix",
         )
     key = name.replace(":", "/").encode()
     if "~" not in name:

@@ -111,10 +111,14 @@ class BaseRecordStore(BaseStore):
             if kind == ALIVE:
                 raise lease_lost(int(name))
             if kind == KEY:
-                raise Conflict(f"{name!r} has another version" if name else "a range of keys has changed")
+                raise Conflict(
+                    f"the version of {name!r} has changed" if name else "a range of keys has changed"
+                )
         if kind == STAMP:  # As after any other conflict, the caller may begin again.
-            raise Conflict("other commits keep adding keys near a range that this one has read")
-        raise Unavailable("other commits keep changing a fence of this one", outcome=Outcome.NOT_APPLIED)
+            raise Conflict("concurrent commits keep adding keys near a range that this commit read")
+        raise Unavailable(
+            "concurrent commits keep changing a fence that this commit uses", outcome=Outcome.NOT_APPLIED
+        )
 
     def _plan(self, commit: Commit) -> TransactionPlan:
         plan = TransactionPlan(
@@ -124,7 +128,7 @@ class BaseRecordStore(BaseStore):
         plan.writes.update((KEY + key.encode(), None) for key in commit.deletes)
         for check in commit.checks:
             if plan.guards.setdefault(KEY + check.key.encode(), check.version) != check.version:
-                raise Conflict(f"{check.key!r} cannot have two versions")
+                raise Conflict(f"the commit expects two different versions of {check.key!r}")
         for read in commit.ranges:
             start = self.start_of(read.prefix)
             end = start + END

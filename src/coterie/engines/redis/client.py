@@ -163,7 +163,7 @@ class RedisClient:
         if self._closed:
             raise engine_closed()
         if self.waiting >= self._config.max_waiting:
-            raise Overloaded(f"{self.waiting} operations wait for {self._config.server_name}")
+            raise Overloaded(f"too many pending requests to {self._config.server_name}: {self.waiting}")
         answer: asyncio.Future[Any] = self._loop.create_future()
         self._unsent.append(_Call(command, answer, self._loop.time()))
         self._to_send.set()
@@ -264,4 +264,4 @@ class RedisClient:
         if self._closed:
             return engine_closed(outcome)
         why = f": {self._connect_error.message}" if self._connect_error is not None else ""
-        return Unavailable(f"{self._config.server_name} does not answer{why}", outcome=outcome)
+        return Unavailable(f"{self._config.server_name} did not respond{why}", outcome=outcome)

@@ -25,7 +25,7 @@ class RedisConfig(ClientConfig):
     host: str = "127.0.0.1"
     port: Annotated[int, Range(1, 65535)] = 6379
     database: int = 0
-    prefix: Annotated[str, StringPattern(r"[^{}]+", "a text without braces")] = "coterie"
+    prefix: Annotated[str, StringPattern(r"[^{}]+", "a string without braces")] = "coterie"
     """The namespace of all keys on the server. Programs that share data use the same prefix."""
     connect_timeout_s: float = 5.0
     operation_timeout_s: float = 5.0
@@ -70,11 +70,11 @@ class RedisConfig(ClientConfig):
             database = int(parts.path.strip("/") or 0)
         except ValueError:
             raise InvalidConfiguration(
-                f"{mask_url(url)!r} has no proper port or database",
+                f"{mask_url(url)!r} has an invalid port or database number",
                 hint="write redis://host:6379/0",
             ) from None
         if not parts.hostname:
-            raise InvalidConfiguration("the URL names no host", hint="write redis://host:6379/0")
+            raise InvalidConfiguration("the URL must name a host", hint="write redis://host:6379/0")
         tls = _SCHEMES[parts.scheme]
         given = login_of(parts) | as_fields(cls, options_of(parts, ("prefix", *CERTIFICATES)))
         return cls(host=parts.hostname, port=port, database=database, tls=tls, **given)

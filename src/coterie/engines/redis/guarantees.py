@@ -37,18 +37,22 @@ def durability_of(settings: Mapping[str, str], *, aof: bool = False) -> tuple[Du
     `settings` is empty if `CONFIG GET` is forbidden. `aof` says whether `INFO` reports an append-only file.
     """
     if settings.get("appendonly", "yes" if aof else "no") != "yes":
-        return Durability.NONE, ("appendonly is off: what was not saved is lost when the server ends.",)
+        return Durability.NONE, (
+            "appendonly is off: writes since the last snapshot are lost when the server stops.",
+        )
     synced = settings.get("appendfsync", "")
     if synced == "always":
         if settings.get("no-appendfsync-on-rewrite") == "yes":
-            return Durability.PROCESS_CRASH, ("no-appendfsync-on-rewrite is on: a rewrite stops the syncs.",)
+            return Durability.PROCESS_CRASH, (
+                "no-appendfsync-on-rewrite is on: Redis does not fsync during a rewrite.",
+            )
         return Durability.POWER_LOSS, ()
     if synced == "no":
-        return Durability.PROCESS_CRASH, ("appendfsync is no: a power loss takes the last writes.",)
+        return Durability.PROCESS_CRASH, ("appendfsync is no: the last writes are lost in a power failure.",)
     if synced == "everysec":
         # While a sync is running, the server answers before it writes to the file, for up to two seconds.
-        return Durability.NONE, ("appendfsync is everysec: a crash may take the last two seconds.",)
-    return Durability.NONE, ("CONFIG GET is forbidden, so that appendfsync is taken to be everysec.",)
+        return Durability.NONE, ("appendfsync is everysec: a crash may lose the last two seconds of writes.",)
+    return Durability.NONE, ("CONFIG GET is forbidden, so appendfsync is assumed to be everysec.",)
 
 
 CONFIGURATIONS: Mapping[str, Guarantees] = {

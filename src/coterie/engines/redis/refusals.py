@@ -52,13 +52,15 @@ def refusal(error: ResponseError, server: str) -> CoterieError:
     if demoted(error):
         return Unavailable(
             f"{server} is a replica now",
-            hint="name the primary: a replica may be late",
+            hint="connect to the primary, because a replica may lag",
             outcome=Outcome.NOT_APPLIED,
         )
     if text.startswith(_TEMPORARY_ERRORS) or type(error).__name__ == "BusyLoadingError":
-        return Unavailable(f"{server} takes no commands now: {text}", outcome=Outcome.NOT_APPLIED)
+        return Unavailable(f"{server} is not accepting commands: {text}", outcome=Outcome.NOT_APPLIED)
     if text.startswith(_CLUSTER_ERRORS):
-        return InvalidConfiguration(f"{server} is part of a Redis Cluster", hint="name one server by itself")
+        return InvalidConfiguration(
+            f"{server} is part of a Redis Cluster", hint="use a standalone Redis server"
+        )
     if "WRONGTYPE" in text:
         return CorruptData(
             f"{server} holds other data under this prefix: {text}",
@@ -71,11 +73,11 @@ def refusal(error: ResponseError, server: str) -> CoterieError:
 def connection_error(error: BaseException, server: str) -> CoterieError:
     """Return the error to raise when no connection could be made."""
     if isinstance(error, AuthenticationError | AuthenticationWrongNumberOfArgsError):
-        return PermissionDenied(f"{server} refuses the login: {error}", hint="is the URL's password right?")
+        return PermissionDenied(f"{server} refused the login: {error}", hint="is the URL's password right?")
     if isinstance(error, ResponseError):
         return refusal(error, server)
     if isinstance(error, TimeoutError):
-        return Unavailable(f"{server} does not answer in time", outcome=Outcome.NOT_APPLIED)
+        return Unavailable(f"{server} did not respond in time", outcome=Outcome.NOT_APPLIED)
     kind = "" if isinstance(error, RedisError) else f"{type(error).__name__}: "
     return Unavailable(
         f"{server} cannot be reached: {kind}{error}",

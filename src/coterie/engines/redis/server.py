@@ -49,7 +49,7 @@ class ServerInspector:
         if server.durability < self.first.durability:
             raise InvalidConfiguration(
                 f"{self._config.server_name} guarantees less than when this client started: "
-                f"{' '.join(server.notes)} Writes were to outlive {self.first.durability}",
+                f"{' '.join(server.notes)} Writes must survive {self.first.durability}",
                 hint="restore its settings, or restart this program",
             )
 
@@ -71,12 +71,12 @@ async def inspect(connection: Connection, config: RedisConfig) -> ServerFacts:
     if facts.get("cluster_enabled") == "1":
         raise InvalidConfiguration(
             f"{config.server_name} is part of a Redis Cluster, which cannot commit several keys at once",
-            hint="name one server by itself",
+            hint="use a standalone Redis server",
         )
     if facts.get("role") != "master":
         raise Unavailable(
             f"{config.server_name} is a replica of {facts.get('master_host')}:{facts.get('master_port')}",
-            hint="name the primary: a replica may be late",
+            hint="connect to the primary, because a replica may lag",
             outcome=Outcome.NOT_APPLIED,
         )
     settings = await _settings(connection)

@@ -56,7 +56,7 @@ class RedisStore(BaseStore):
     async def _grant(self, ttl_s: float) -> int:
         ttl_us = math.ceil(ttl_s * 1e6)
         if ttl_us >= _MAX_LEASE_US:
-            raise InvalidArgument(f"a lease of redis must last less than a century, not {ttl_s} s")
+            raise InvalidArgument(f"a Redis lease must last less than a century, got {ttl_s} s")
         return int(await self._run(scripts.GRANT, self._keep, ttl_us))
 
     async def _renew(self, lease: int) -> None:

@@ -83,7 +83,9 @@ class SpannerClient:
             credentials, _ = await asyncio.to_thread(google.auth.default, _SCOPES)
         except GoogleAuthError as error:
             hint = "set GOOGLE_APPLICATION_CREDENTIALS, or run: gcloud auth application-default login"
-            raise InvalidConfiguration(f"there is no login for Spanner: {error}", hint=hint) from error
+            raise InvalidConfiguration(
+                f"no credentials were found for Spanner: {error}", hint=hint
+            ) from error
         return cls(config, create_channel("spanner.googleapis.com:443", credentials, options=_OPTIONS))
 
     @asynccontextmanager
@@ -168,7 +170,7 @@ class SpannerClient:
         if code is _Code.RESOURCE_EXHAUSTED and "larger than max" in details:
             return TooLarge(text, hint="write less in one commit")
         if code in {_Code.NOT_FOUND, _Code.INVALID_ARGUMENT, _Code.UNIMPLEMENTED} and method != "Commit":
-            hint = "name a database of the dialect GoogleSQL that exists: Coterie creates only its tables"
+            hint = "name an existing database with the GoogleSQL dialect: Coterie creates only its tables"
             return InvalidConfiguration(text, hint=hint)
         if method == "Commit":
             return Unavailable(text, outcome=Outcome.UNKNOWN)

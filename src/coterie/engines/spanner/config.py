@@ -39,13 +39,14 @@ class SpannerConfig(RecordConfig):
         parts = split_url(url)
         if "@" in parts.netloc:
             raise InvalidConfiguration(
-                "a URL of Spanner has no login", hint="the engine uses Application Default Credentials"
+                "a Spanner URL must not contain a login",
+                hint="the engine uses Application Default Credentials",
             )
         is_emulated = parts.scheme == "spanner-emulator"
         database = parts.path[1:] if is_emulated else parts.netloc + parts.path
         if not _DATABASE.fullmatch(database) or parts.fragment or "," in parts.netloc:
             raise InvalidConfiguration(
-                f"{mask_url(url)!r} names no database of Spanner",
+                f"{mask_url(url)!r} must name a Spanner database",
                 hint=f"write spanner://{_PATH}?prefix=shop, or {_ON_THE_EMULATOR}",
             )
         if not is_emulated and os.environ.get("SPANNER_EMULATOR_HOST"):

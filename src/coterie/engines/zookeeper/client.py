@@ -48,7 +48,7 @@ class ZooKeeperConfig(MembersConfig):
         super().__post_init__()
         if self.password and not self.user:
             raise InvalidConfiguration(
-                "the password has no user", hint="write zookeeper://user:password@HOST"
+                "the URL has a password but no user", hint="write zookeeper://user:password@HOST"
             )
 
 
@@ -89,7 +89,7 @@ class ZooKeeperConnection:
         self._write(sized(pack(">iqiq", 0, 0, _SESSION_MS, 0) + sized(bytes(16)) + b"\0"))
         version, timeout_ms = unpack_from(">ii", await self._receive())
         if version or timeout_ms <= 0:
-            raise ConnectionError("that is no answer of ZooKeeper")
+            raise ConnectionError("invalid response for a ZooKeeper server")
         if self._config.user:
             login = sized("digest") + sized(f"{self._config.user}:{self._config.password}")
             self._write(sized(pack(">iii", _LOGIN_XID, Op.AUTH, 0) + login))
@@ -101,7 +101,9 @@ class ZooKeeperConnection:
     def send(self, op: Op, body: bytes) -> asyncio.Future[_Response]:
         """Send a request at once, and return a future that `answer` turns into the response."""
         if len(body) > MAX_REQUEST_BYTES:
-            raise TooLarge(f"a commit to ZooKeeper holds {MAX_REQUEST_BYTES:,} bytes, not {len(body):,}")
+            raise TooLarge(
+                f"a commit to ZooKeeper must have at most {MAX_REQUEST_BYTES:,} bytes, got {len(body):,}"
+            )
         if self.is_broken:
             raise Unavailable("the connection broke", outcome=Outcome.NOT_APPLIED)
         self._xid = self._xid % 2**30 + 1
@@ -116,14 +118,14 @@ class ZooKeeperConnection:
                 zxid, code, body = await sent
         except TimeoutError:
             self.abort()
-            raise Unavailable("a member has not answered") from None
+            raise Unavailable("the server did not respond") from None
         if body or not code:
             return zxid, body
         if code == ErrorCode.UNIMPLEMENTED:
             raise InvalidConfiguration(f"{self._config.server_name} is older than 3.6", hint="upgrade it")
         if code in {ErrorCode.NO_AUTH, ErrorCode.LOGIN_REQUIRED}:
             raise denied(self._config)
-        raise Unavailable(f"ZooKeeper has the error {code}")
+        raise Unavailable(f"ZooKeeper returned the error code {code}")
 
     def abort(self) -> None:
         if not self._is_aborted:
@@ -145,7 +147,7 @@ class ZooKeeperConnection:
     async def _receive(self) -> bytes:
         size = int.from_bytes(await self._reader.readexactly(4))
         if not 16 <= size <= _MAX_RESPONSE_BYTES:
-            raise ConnectionError("that is no answer of ZooKeeper")
+            raise ConnectionError("invalid response for a ZooKeeper server")
         return await self._reader.readexactly(size)
 
     async def _listen(self) -> None:
@@ -199,12 +201,12 @@ class ZooKeeperClient:
                     connection.abort()
                     raise
         except ssl.SSLCertVerificationError as error:
-            hint = "name the certificate of its authority with ca_file"
+            hint = "set ca_file to the certificate of the server's CA"
             raise InvalidConfiguration(
                 f"{member} is not trusted: {error.verify_message}", hint=hint
             ) from error
         except EOFError:
-            why = f"{member} hangs up: it has no quorum, or wants TLS or a certificate"
+            why = f"{member} closed the connection: it has no quorum, or requires TLS or a certificate"
             raise Unavailable(why, outcome=Outcome.NOT_APPLIED) from None
         except OSError as error:
             why = f"{member} cannot be reached: {str(error) or 'no answer'}"

@@ -84,7 +84,8 @@ class ZooKeeper:
             await self._multi([self._create(path) for path in paths])
         if not all(isinstance(each, ZNode) for each in await self._read([get(path) for path in paths])):
             raise CorruptData(
-                f"{self._root} in {self._config.server_name} is not Coterie's", hint="use another prefix"
+                f"{self._root} in {self._config.server_name} was not created by Coterie",
+                hint="use another prefix",
             )
         await self._check_acl()
 
@@ -99,7 +100,7 @@ class ZooKeeper:
             raise denied(self._config)
         if OPEN in rights and self._config.user:
             raise InvalidConfiguration(
-                f"{self._root} in {self._config.server_name} was made without a login, and is open to all",
+                f"{self._root} in {self._config.server_name} was created without a login, and is open to all",
                 hint="use another prefix, or take the login out of the URL",
             )
 
@@ -121,7 +122,7 @@ class ZooKeeper:
             steps = [get(folder), children(folder), *(get(self._path(key)) for key in keys)]
             parent, names, *found = await self._read(steps)
             if not isinstance(parent, ZNode) or not isinstance(names, list):
-                raise CorruptData(f"{folder} is gone from {self._config.server_name}")
+                raise CorruptData(f"{folder} was deleted from {self._config.server_name}")
             nodes = dict(zip(keys, found, strict=True))
             near = (kind + unescaped(name[1:]) for name in names if name.startswith(shared, 1))
             keys = sorted(key for key in near if start <= key < end)[:limit]
@@ -139,7 +140,7 @@ class ZooKeeper:
         owned = list[StoredRecord]()
         [names] = await self._read([children(folder)])
         if not isinstance(names, list):
-            raise CorruptData(f"{folder} is gone from {self._config.server_name}")
+            raise CorruptData(f"{folder} was deleted from {self._config.server_name}")
         for start in range(0, len(names), _READ_AT_ONCE):
             part = names[start : start + _READ_AT_ONCE]
             nodes = await self._read([get(f"{folder}/{name}") for name in part])
@@ -275,7 +276,7 @@ class ZooKeeper:
                 if isinstance(each, FailedStep) and each.code != ErrorCode.NO_NODE:
                     raise self._failure(each.code)
             if barrier and found[0] is not None:  # Without the root, all keys would seem absent.
-                raise CorruptData(f"{self._root} is gone from {self._config.server_name}")
+                raise CorruptData(f"{self._root} was deleted from {self._config.server_name}")
             if len(parts) <= 1 or found == before:
                 return found[len(barriers) :]
             before = found
@@ -292,11 +293,11 @@ class ZooKeeper:
         if code == ErrorCode.NO_AUTH:
             return denied(self._config)
         if code == ErrorCode.QUOTA_EXCEEDED:
-            why = "a quota is used up"
+            why = "a ZooKeeper quota was exceeded"
         elif code in _STALE:
-            why = "other commits keep coming first"
+            why = "the commit repeatedly conflicted with concurrent commits"
         else:
-            why = f"ZooKeeper has the error {code}"
+            why = f"ZooKeeper returned the error code {code}"
         return Unavailable(why, outcome=Outcome.NOT_APPLIED)
 
     def _remember(self, nodes: Mapping[bytes, ZNode | None]) -> None:

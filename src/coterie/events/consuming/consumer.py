@@ -258,7 +258,7 @@ class _Dispatcher:
                 raise
             while self._tasks[task].uncancel():  # It may have taken several timeouts to end.
                 pass
-            failure = task.interrupted or RuntimeError("the handler has raised CancelledError")
+            failure = task.interrupted or RuntimeError("the handler raised CancelledError")
             failure.__cause__ = cancelled  # Its traceback shows where the handler was.
             return failure
         except (GeneratorExit, KeyboardInterrupt):

@@ -190,9 +190,11 @@ class Deliverer:
         scope.batch = await retry_during_outage(partial(checkpoint.resume, last), self._random)
         await retry_during_outage(execution.load, self._random)
         if scope.batch and not self._subscription.batches:
-            raise Diverged("this event stands for a batch, and the handler takes single events now")
+            raise Diverged(
+                "an earlier attempt handled this event in a batch, but the handler now takes single events"
+            )
         if self._is_transactional and execution.pages.have_effects:
-            raise Diverged("an earlier attempt has had effects, and the handler takes a transaction now")
+            raise Diverged("an earlier attempt had effects, but the handler now takes a transaction")
         deaths = SUSPECT if is_suspect else min(1, execution.pages.tries.deaths)
         if last.offset in self.progress.replaying:  # The cursor does not count a replay's crashes.
             deaths = 1
@@ -244,7 +246,9 @@ class Deliverer:
             self.checkpoint.journal, events, self._is_transactional, self._subscription.repeatable, keep
         )
         if queue.batch is not None and not queue.batch.is_whole:
-            raise Refused(Failed(Tries(1), Parked("other events of its batch have been given up or lost")))
+            raise Refused(
+                Failed(Tries(1), Parked("other events of its batch became dead letters or were lost"))
+            )
         began = self._monotonic()
         try:
             await self._resume(task, queue, scope)

@@ -149,7 +149,7 @@ class Fetcher:
         Otherwise the segment's events would be handled now, and again after the recovery.
         """
         if self._publisher.topic_id != self._progress.topic_id:
-            raise NotFound("the topic has been created again")
+            raise NotFound("the topic was recreated")
         if self._time() - self._read_at > _PAUSE_S:
             await self._check(self._progress.marks[-1:])
         self._read_at = self._time()

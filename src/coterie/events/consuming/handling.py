@@ -183,7 +183,7 @@ class EventHandler:
         topic = self.subscription.topic
         part = f"the topic {topic.name}"
         ours = self._runtime.versions[part]
-        reason = f"the event does not fit the type of {topic!r}: {error}"
+        reason = f"the event does not match the type of {topic!r}: {error}"
         for member in self._runtime.block(MembershipBlock).members:
             if dict(member.versions).get(part, ours) != ours:
                 waits = f"{member.name} declares another type, so it waits until the upgrade is complete"

@@ -173,7 +173,7 @@ class SharedCommits:
         if queue.events[queue.staged] is not event:
             raise Rerun("an earlier event of the key has not committed")
         if not self.group.add(txn.draft):
-            raise Rerun("another handler has changed what this one has read")
+            raise Rerun("another handler changed a key that this handler read")
         if not queue.staged:
             self._queues.append(queue)
             self._staged.set()

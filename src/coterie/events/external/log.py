@@ -108,7 +108,7 @@ class ExternalLog:
 
     def missing_right(self, right: str) -> PermissionDenied:
         """Return the error that says that the client lacks a right on the topic."""
-        text = f"the broker does not grant the right {right} on the topic {self.external.name!r}"
+        text = f"the broker does not grant the {right} permission on the topic {self.external.name!r}"
         return PermissionDenied(text, hint="ask the topic's owner for an ACL")
 
     def partition_of(self, key: str) -> int:

@@ -152,7 +152,7 @@ class Raw(Format):
     def bind(self, codec: Codec[Any], name: str) -> Self:
         """Raise `InvalidConfiguration` unless the topic's type is `bytes` or `bytes | None`."""
         if codec.type not in (bytes, bytes | None):
-            raise InvalidConfiguration(f"Raw() needs a topic of bytes, not of {type_name(codec.type)}")
+            raise InvalidConfiguration(f"Raw() requires a topic of bytes, got {type_name(codec.type)}")
         return self
 
     def encode(self, codec: Codec[Any], event: Any) -> tuple[bytes, Headers]:

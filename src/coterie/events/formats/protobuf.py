@@ -162,7 +162,7 @@ class Protobuf(SchemaFormat):
 
 def _full_name(message: type[Any]) -> str:
     if not hasattr(message, "DESCRIPTOR"):
-        raise InvalidConfiguration(f"Protobuf needs a class that protoc has generated, not {message!r}")
+        raise InvalidConfiguration(f"Protobuf requires a class that protoc generated, got {message!r}")
     return str(message.DESCRIPTOR.full_name)
 
 

@@ -54,7 +54,7 @@ def split_prefix(value: bytes, headers: Headers) -> tuple[str, bytes]:
         return f"schemas/ids/{int.from_bytes(value[1:5])}", value[5:]
     if len(value) >= 17 and value[0] == 1:
         return f"schemas/guids/{UUID(bytes=value[1:17])}", value[17:]
-    raise InvalidArgument(f"it does not begin with the id of a schema, but with {value[:8]!r}")
+    raise InvalidArgument(f"the value must begin with a schema id, got {value[:8]!r}")
 
 
 def versions_path(subject: str) -> str:
@@ -84,7 +84,7 @@ class Registry:
         """Return `load()`, which runs once per key in a thread. Raises `SchemaPending` meanwhile."""
         lookup, began = self._lookups.get(key) or self._start(key, load)
         if not lookup.done():
-            raise SchemaPending(f"{self._name} has not answered yet", lookup)
+            raise SchemaPending(f"{self._name} has not responded yet", lookup)
         error = lookup.exception()
         if error is None:
             result: T = lookup.result()
@@ -99,7 +99,7 @@ class Registry:
             oldest = next(iter(self._lookups))
             lookup = self._lookups[oldest][0]
             if not lookup.done():
-                raise SchemaPending(f"{_MAX_LOOKUPS} lookups wait for {self._name}", lookup)
+                raise SchemaPending(f"too many pending lookups at {self._name}: {_MAX_LOOKUPS}", lookup)
             del self._lookups[oldest]
         started = self._lookups[key] = self._threads.submit(load), asyncio.get_running_loop().time()
         return started
@@ -125,7 +125,7 @@ class Registry:
                     text = response.read(_MAX_ANSWER_BYTES)
         except (OSError, HTTPException) as error:
             raise Unavailable(
-                f"{self._name} does not answer: {error}", outcome=Outcome.NOT_APPLIED
+                f"{self._name} did not respond: {error}", outcome=Outcome.NOT_APPLIED
             ) from error
         try:
             answer = dict(json.loads(text))

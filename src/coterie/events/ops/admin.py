@@ -196,8 +196,8 @@ async def dead_letters(
 @action(
     "topics dead-letters replay",
     title="Replay dead letters of {name}: {ids}?",
-    consequence="Only the group that gave an event up gets it again. "
-    "Unless the cause is fixed, it becomes a dead letter again.",
+    consequence="Only the group that failed to handle an event receives it again. Unless the cause is fixed, it "
+    "becomes a dead letter again.",
     done="Dead letters replayed: {result}.",
     json="replayed",
 )
@@ -252,7 +252,9 @@ async def drop_dead_letters(
 
 async def _to_resolve(runtime: Runtime, name: str, ids: tuple[str, ...], *, all_: bool) -> DeadLetters:
     if bool(ids) == all_:
-        raise InvalidArgument("say which dead letters you mean", hint="give either their ids or --all")
+        raise InvalidArgument(
+            "dead letters must be selected in exactly one way", hint="give either their ids or --all"
+        )
     letters = DeadLetters(runtime, _find(runtime, name))
     await letters.prune()
     return letters

@@ -46,7 +46,7 @@ __all__ = ["GROUPS", "dead_letters_", "list_topics", "publish", "replay", "tail"
 
 GROUPS = {
     "topics": "Show the lag of groups; follow, publish and replay events; resolve dead letters.",
-    "topics dead-letters": "Show, replay or drop the events that groups have given up.",
+    "topics dead-letters": "Show, replay or drop the events that groups failed to handle.",
 }
 
 
@@ -228,7 +228,10 @@ def replay(
     events = counted(sum(each.events for each in planned), "event")
     if not dry_run:
         if not yes:  # No connection to the engine is open while the prompt waits.
-            confirm(program, f"the group {group!r} will handle {events}, even those it already has")
+            confirm(
+                program,
+                f"the group {group!r} will handle {events}, including those that it has already handled",
+            )
         program.run(apply)
     if program.json:
         print_json({"group": group, "dry_run": dry_run, "partitions": planned})

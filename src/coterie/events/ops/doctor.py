@@ -43,8 +43,9 @@ CHECKS = DoctorChecks({
     ),
     "handler_waiting": DoctorCheck(
         "warning", "topics", "coterie topics TARGET {0}",
-        "Later events of the same key wait too. What the code has read before its last effect is final: if "
-        "it raises to wait until that changes, it waits for ever. Let it check before it acts.",
+        "Later events of the same key wait too. A retry replays the reads from before the last effect, so "
+        "code that raises until such a value changes never finishes. Check the value before the first "
+        "effect.",
         causes=ENGINE_DOWN,
     ),
     "lag": DoctorCheck(
@@ -70,7 +71,7 @@ async def examine(runtime: Runtime, facts: Facts, brokers: Brokers) -> list[Find
                 found += [each async for each in _groups(runtime, facts, topic)]
         except (CoterieError, TimeoutError) as error:
             if is_broker_checked:
-                reason = getattr(error, "message", "the engine did not answer in time")
+                reason = getattr(error, "message", "the engine did not respond in time")
                 facts.unread[f"the topic {topic.name}"] = reason
             else:
                 reason = str(error) or "its broker did not respond in time"

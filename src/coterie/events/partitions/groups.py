@@ -128,7 +128,7 @@ class Groups:
         releasing = (self._release(each, within_s) for each in tuple(self.owned.values()))
         for error in await asyncio.gather(*releasing, return_exceptions=True):
             if isinstance(error, Exception):
-                _log.warning("a partition is given up only when the lease of this node ends: %s", error)
+                _log.warning("cannot release a partition until this node's lease expires: %s", error)
         await self._background.stop()
 
     async def close(self) -> None:

@@ -86,7 +86,7 @@ class Appender:
         size = size_of(record)
         if self._size > _MAX_WAITING_BYTES:
             raise Overloaded(
-                f"{self._size} bytes of events wait to be written to {self._name}",
+                f"too many pending events for {self._name}: {self._size} bytes",
                 hint="publish fewer events at once, or use publish_many, which waits for the engine",
             )
         if (

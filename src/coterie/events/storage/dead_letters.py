@@ -110,7 +110,7 @@ class DeadLetters:
         publisher = self._runtime.bindings[Publisher, self._topic]
         record = letter.stored.record
         view = header(record, CALL)
-        drop = f"drop the letter {letter.id}"
+        drop = f"drop the dead letter {letter.id}"
         if header(record, OMITTED) and not letter.is_replayed_with_batch:
             raise TooLarge(f"the event {letter.id} is too large to replay", hint="drop its dead letter")
         if view and view not in app.state(Views):

@@ -39,16 +39,20 @@ def checked_start(start: Start, topic: TopicDefinition[Any]) -> Start:
     """Return `start`; raise `InvalidConfiguration` if it is not a valid start position for `topic`."""
     if isinstance(start, datetime):
         if start.tzinfo is None:
-            raise InvalidConfiguration(f"the time {start} has no time zone", hint="datetime.now(UTC) has one")
+            raise InvalidConfiguration(
+                f"the time {start} has no time zone", hint="use an aware datetime, such as datetime.now(UTC)"
+            )
     elif start not in ("earliest", "latest"):
         offsets: Mapping[int, object] = start if isinstance(start, Mapping) else {0: start}
         if any(type(each) is not int or each < 0 for each in (*offsets, *offsets.values())):
             raise InvalidConfiguration(
-                f'start is "earliest", "latest", a time, an offset or offsets by partition, not {start!r}'
+                'start must be "earliest", "latest", a time, an offset or offsets by partition, got '
+                f"{start!r}"
             )
         if max(offsets, default=0) >= topic.declared_partitions and not topic.at:
             raise InvalidConfiguration(
-                f"{topic!r} has partitions 0 to {topic.declared_partitions - 1}, not {max(offsets)}"
+                f"a partition of {topic!r} must be between 0 and {topic.declared_partitions - 1}, got "
+                f"{max(offsets)}"
             )
     return start
 
@@ -148,5 +152,5 @@ def parse_start(text: str, now: float) -> Start:
         time = datetime.fromisoformat(text)
     except ValueError:
         hint = "write earliest, latest, an offset, an age such as 10m, or a time such as 2026-12-01T12:00Z"
-        raise InvalidArgument(f"{text[:60]!r} is not a place to start", hint=hint) from None
+        raise InvalidArgument(f"invalid start position {text[:60]!r}", hint=hint) from None
     return time if time.tzinfo else time.replace(tzinfo=UTC)

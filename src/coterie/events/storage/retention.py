@@ -92,7 +92,7 @@ async def trim(runtime: Runtime, topic: BaseTopic[Any], partition: int, log_cloc
         lost = count_events(offset, end)
         if lost:
             _log.error(
-                "%s has yet to handle about %d events of partition %d that retention deletes now. Raise "
+                "%s has not handled about %d events of partition %d that retention is now deleting. Raise "
                 "retention_s, or declare the topic with wait_for_groups=True",
                 group, lost, partition,
             )  # fmt: skip

@@ -89,7 +89,7 @@ async def check_version(runtime: Runtime, view: BaseView) -> None:
         if was not in {"", view.operator.kind}:
             raise InvalidConfiguration(
                 f"{view!r} cannot take over from {was}: calls would be lost, or made twice",
-                hint="give it another name. It then handles all events that its topics keep",
+                hint="give the view a new name, so that it handles all retained events of its topics",
             )
     if live == view.version:
         return
@@ -98,7 +98,7 @@ async def check_version(runtime: Runtime, view: BaseView) -> None:
         if retention_s is not None:
             lack = f"retention has deleted events of {group.topic!r} that version {live} has counted"
             if not view.partial_rebuild and retention_s < view.operator.history_s:
-                hint = "keep the version, or pass partial_rebuild=True to replace the results all the same"
+                hint = "keep the version, or pass partial_rebuild=True to replace the results anyway"
                 raise InvalidConfiguration(f"{view!r} cannot be rebuilt: {lack}", hint=hint)
             _log.warning("%r is rebuilt although %s: its oldest results will be incomplete", view, lack)
 

@@ -458,7 +458,7 @@ def fold_over(window: object) -> type[Fold]:
         case SessionWindow():
             return SessionFold
     raise InvalidConfiguration(
-        f"a window must be Tumbling, Hopping, Sliding or SessionWindow, not {window!r}"
+        f"a window must be Tumbling, Hopping, Sliding or SessionWindow, got {window!r}"
     )
 
 
@@ -469,4 +469,4 @@ def join_over(window: object) -> type[JoinOperator]:
             return SlidingJoin
         case Latest():
             return TableJoin
-    raise InvalidConfiguration(f"the window of a join must be Sliding(seconds) or Latest(), not {window!r}")
+    raise InvalidConfiguration(f"the window of a join must be Sliding(seconds) or Latest(), got {window!r}")

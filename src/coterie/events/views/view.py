@@ -120,7 +120,9 @@ class BaseView:
         payload_hook: PayloadHook,
     ) -> None:
         if type(version) is not int or not 1 <= version <= _MAX_VERSIONS:
-            raise InvalidConfiguration(f"the version of a view is 1 to {_MAX_VERSIONS}, not {version!r}")
+            raise InvalidConfiguration(
+                f"the version of a view must be between 1 and {_MAX_VERSIONS}, got {version!r}"
+            )
         for topic, key, at in operator.sources:
             check_plain_functions(f"the view {name!r}", key=key, at=at)
             if key is None and not topic.has_keys:
@@ -198,7 +200,8 @@ class BaseView:
         for each in calls:
             if each.error:
                 raise InvalidArgument(
-                    f"a timer of the key {each.key!r} was dropped for {each.error}", hint="drop the letter"
+                    f"a timer of the key {each.key!r} was dropped for {each.error}",
+                    hint="drop the dead letter",
                 )
             result = self.operator.run(txn, each)
             if inspect.isawaitable(result):
@@ -245,7 +248,10 @@ class BaseView:
                 if queue is None:
                     await self._call_now(txn, calls, len(events))
                 elif not self._enqueue(txn, queue, calls):
-                    full = f"{self!r} waits: too many calls for the key {key!r} wait for an outage to end"
+                    full = (
+                        f"{self!r} is blocked: too many calls for the key {key!r} are waiting for an "
+                        "outage to end"
+                    )
                     raise SplitBatch(done) if done else Unavailable(full, outcome=Outcome.NOT_APPLIED)
         if not live:
             await self._copy_matches(txn, cells)
@@ -435,7 +441,7 @@ class BaseView:
         _, key_of, at = self.operator.sources[source]
         key = stored.record.key if key_of is None else key_of(value)
         if type(key) is not str or not key:
-            raise InvalidArgument(f"a key of the view {self.name!r} must be a non-empty str, not {key!r:.60}")
+            raise InvalidArgument(f"a key of the view {self.name!r} must be a non-empty str, got {key!r:.60}")
         published = time_of(stored) if stored.record.headers else stored.time
         time = published if at is None else timestamp(at(value))
         event = Input(source, key, time, published, value)

@@ -225,6 +225,6 @@ def timestamp(time: object) -> float:
         if seconds >= 0:
             return seconds
     raise InvalidArgument(
-        f"an event time must be a datetime with a time zone, from 1970 on, not {time!r:.80}",
-        hint="datetime.now(UTC) is one",
+        f"an event time must be a datetime with a time zone, from 1970 on, got {time!r:.80}",
+        hint="use an aware datetime, such as datetime.now(UTC)",
     )

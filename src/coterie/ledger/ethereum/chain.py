@@ -103,7 +103,8 @@ class Ethereum:
         """
         if type(address) is not str or not ADDRESS.fullmatch(address):
             raise InvalidConfiguration(
-                f"{address!r:.60} is not an address", hint="it is 0x and 40 hexadecimal digits"
+                f"{address!r:.60} is not an address",
+                hint="an address is 0x followed by 40 hexadecimal digits",
             )
         Range(0).whole(f"start of the topic {name!r}", start)
         topic = Topic(self._app, name, ChainLog, key=lambda each: each.address, partitions=1)
@@ -142,6 +143,7 @@ class Ethereum:
     def _require_sender(self) -> Sender:
         if self._sender is None:
             raise InvalidConfiguration(
-                f"{self._rpc.name} has no key to send with", hint="declare it with key_file= or key_env="
+                f"{self._rpc.name} has no key to sign transactions with",
+                hint="declare it with key_file= or key_env=",
             )
         return self._sender

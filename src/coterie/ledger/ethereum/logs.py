@@ -94,7 +94,7 @@ class ContractFollower:
             try:
                 await self._catch_up()
             except (Unavailable, Overloaded) as error:
-                _log.warning("the events of %s wait: %s", self._address, error)
+                _log.warning("the events of %s are delayed: %s", self._address, error)
             except (CorruptData, InvalidArgument, TooLarge) as error:  # The last two: an event is too large.
                 _log.error("the events of %s have stopped: %s", self._address, error)
             await asyncio.sleep(self._poll_s)
@@ -107,9 +107,9 @@ class ContractFollower:
             block = await self._rpc.block(cursor.block)
             if cursor.parent not in {"", block.parent_hash} or cursor.hash not in {"", block.hash}:
                 raise CorruptData(
-                    f"{self._rpc.name} has replaced a block that was taken for final, up to {cursor.block}",
-                    hint="events were published that it no longer has. Follow it anew, under another name "
-                    "and with more confirmations",
+                    f"{self._rpc.name} replaced a block that was considered final, up to {cursor.block}",
+                    hint="some published events are no longer on the chain. Follow it again under a new "
+                    "name, with more confirmations",
                 )
             logs = [each for each in await self._logs(block) if each.position >= cursor.position]
             while len(logs) > (count := self._batch_size(logs)):

@@ -117,7 +117,7 @@ class EthereumRpc:
         http: aiohttp.ClientSession = current().bindings[aiohttp.ClientSession, self]
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}
         body = bytearray()
-        problem = "an answer that cannot be read"
+        problem = "an invalid response"
         try:
             async with http.post(self._url, json=request, allow_redirects=False) as reply:
                 if not reply.ok:
@@ -135,7 +135,7 @@ class EthereumRpc:
             raise RpcRefused(
                 f"{self.name} refuses {method}: {_redact_url(self._url, response.error.message)}"
             )
-        raise Unavailable(f"{method} at {self.name} has ended with {problem}")
+        raise Unavailable(f"{method} at {self.name} failed with {problem}")
 
 
 def _redact_url(url: str, message: str) -> str:

@@ -62,12 +62,13 @@ class ChainCall(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if type(self.to) is not str or not ADDRESS.fullmatch(self.to):
             raise InvalidArgument(
-                f"{self.to!r:.60} is not an address", hint="it is 0x and 40 hexadecimal digits"
+                f"{self.to!r:.60} is not an address",
+                hint="an address is 0x followed by 40 hexadecimal digits",
             )
         if not re.fullmatch(r"[0-9]{1,77}", str(self.wei)):
-            raise InvalidArgument(f"wei must be a whole number that is not negative, not {self.wei!r:.90}")
+            raise InvalidArgument(f"wei must be a non-negative integer, got {self.wei!r:.90}")
         if not isinstance(self.data, bytes):
-            raise InvalidArgument(f"data must be bytes, not {self.data!r:.60}", hint="use bytes.fromhex")
+            raise InvalidArgument(f"data must be bytes, got {self.data!r:.60}", hint="use bytes.fromhex")
         msgspec.structs.force_setattr(self, "wei", str(self.wei))  # Stored numbers have 64 bits.
 
 
@@ -157,7 +158,8 @@ class Sender:
         if found:
             return found[0]
         raise InvalidConfiguration(
-            f"{self._rpc.name} has lost the key of {address}", hint="add it as a line, and restart the nodes"
+            f"{self._rpc.name} no longer has the key of {address}",
+            hint="add the key as a line of key_file or key_env, and restart the nodes",
         )
 
     async def _deliver(self, order: _Order, *, is_filler: bool) -> Mined | None:
@@ -184,7 +186,7 @@ class Sender:
 
         account = (await self.account()).address
         if is_checksum_formatted_address(call.to) and not is_checksum_address(call.to):
-            raise Rejected(f"{call.to} has a typing error: its capitals do not fit (EIP-55)")
+            raise Rejected(f"{call.to} has an invalid checksum (EIP-55): check it for a typing error")
         parameters = {
             "from": account,
             "to": call.to,
@@ -267,7 +269,9 @@ class Sender:
             if cast("Execution", current().execution).pages.tries.deaths:
                 break
             if step_here("send").run.is_leaving:
-                raise Unavailable("the node leaves the transaction to another", outcome=Outcome.UNKNOWN)
+                raise Unavailable(
+                    "this node is handing the transaction over to another node", outcome=Outcome.UNKNOWN
+                )
             await asyncio.sleep(self._poll_s)
         return status
 
@@ -343,4 +347,4 @@ def _accounts(keys: tuple[str, ...]) -> list[LocalAccount]:
     if all(re.fullmatch(r"(0x)?[0-9a-fA-F]{64}", each) for each in keys):
         with suppress(ValueError):  # It is not on the curve. The library's error quotes it.
             return [Account.from_key(each) for each in keys]
-    raise InvalidConfiguration("the key of an account is a private key of 64 hexadecimal digits")
+    raise InvalidConfiguration("the key of an account must be a private key of 64 hexadecimal digits")

@@ -158,7 +158,7 @@ class Detector:
         yield gauge("coterie_detection_suspects", "Nodes that are suspected or dead.", len(self.suspected))
         yield gauge(
             "coterie_detection_health",
-            "How much this node distrusts itself: 0 is healthy.",
+            "The node's local health score: 0 is healthy.",
             gossip.health.score,
         )
         yield gauge("coterie_detection_links", "Connections for failure detection.", len(self._connections))
@@ -174,7 +174,7 @@ class Detector:
         yield counter("coterie_detection_suspected_total", "Suspicions of other nodes.", counted.suspected)
         yield counter("coterie_detection_died_total", "Nodes that were declared dead.", counted.died)
         yield counter(
-            "coterie_detection_refuted_total", "Suspicions of itself that it refuted.", counted.refuted
+            "coterie_detection_refuted_total", "Suspicions of this node that it refuted.", counted.refuted
         )
         yield counter("coterie_detection_paused_total", "Pauses of this node.", counted.paused)
 

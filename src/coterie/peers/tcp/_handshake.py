@@ -45,7 +45,7 @@ def _is_among(proof: bytes, proofs: bytes) -> bool:
 
 def _check_nonce(nonce: bytes) -> None:
     if len(nonce) != _NONCE_BYTES:
-        raise ProtocolError(f"a nonce has {_NONCE_BYTES} bytes, not {len(nonce)}")
+        raise ProtocolError(f"a nonce must have {_NONCE_BYTES} bytes, got {len(nonce)}")
 
 
 class CallerHandshake:
@@ -72,14 +72,16 @@ class CallerHandshake:
                 raise PermissionDenied(reason)
             raise ProtocolError(reason)
         if not isinstance(message, Welcome):
-            raise ProtocolError(f"the peer began with {type(message).__name__} and not with a welcome")
+            raise ProtocolError(f"the peer's first message must be a welcome, got {type(message).__name__}")
         if message.version != VERSION:
-            raise ProtocolError(f"the peer speaks version {message.version} of the wire, not {VERSION}")
+            raise ProtocolError(
+                f"the peer uses protocol version {message.version}, but this node uses {VERSION}"
+            )
         _check_nonce(message.nonce)
         if not self._keys:
             if message.proof:
                 raise PermissionDenied(
-                    "the peer demands a cluster key", hint="set COTERIE_CLUSTER_KEY to the one of the cluster"
+                    "the peer requires a cluster key", hint="set COTERIE_CLUSTER_KEY to the cluster's key"
                 )
             return None
         bound = (self._nonce, message.nonce, self._ends)

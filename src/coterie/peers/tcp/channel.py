@@ -181,7 +181,7 @@ class CallingConnection(TcpConnection):
         if not self.ready.done():
             self.ready.set_exception(reason)
             self.ready.exception()  # Mark it as retrieved, in case no task awaits it any more.
-        why = f"the connection was lost while the call was under way: {reason}"
+        why = f"the connection was lost while the call was in flight: {reason}"
         for id_ in (*self.pending, *self.streams):
             self._end_call(id_, Unavailable(why, outcome=Outcome.UNKNOWN))
         self._channel.replaced.pop(self, None)
@@ -263,7 +263,7 @@ class TcpChannel:
         try:
             return await future
         except _Expired:
-            raise DeadlineExceeded(f"{target} gave no answer in time") from None
+            raise DeadlineExceeded(f"{target} did not respond in time") from None
         except asyncio.CancelledError:
             connection.send(Cancel(id_))
             raise
@@ -317,7 +317,7 @@ class TcpChannel:
         """Raise the error for a call that may not be sent."""
         if size > self._max_body_bytes:
             raise too_large(size, self._max_body_bytes)
-        raise DeadlineExceeded(f"there was no time left for {target}", outcome=Outcome.NOT_APPLIED)
+        raise DeadlineExceeded(f"the deadline passed before {target} was sent", outcome=Outcome.NOT_APPLIED)
 
     def datagram(self, body: bytes) -> None:
         connection = self._connection
@@ -492,7 +492,7 @@ class TcpChannel:
 
 def _reason(error: Exception) -> str:
     if isinstance(error, TimeoutError):
-        return "no answer in time"
+        return "no response in time"
     if isinstance(error, OSError):
-        return error.strerror or str(error) or "the connection was closed while it was made"
+        return error.strerror or str(error) or "the connection was closed during the handshake"
     return str(error)

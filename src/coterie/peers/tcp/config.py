@@ -82,13 +82,13 @@ class Address(msgspec.Struct, frozen=True):
             path = text.removeprefix("unix:")
             if not path or len(path.encode()) > 100:
                 raise InvalidConfiguration(
-                    f"the path of a Unix socket must have 1 to 100 bytes, not {len(path.encode())}: {path!r}"
+                    f"the path of a Unix socket must have 1 to 100 bytes, got {len(path.encode())}: {path!r}"
                 )
             return cls("", 0, path)
         host, colon, port = text.rpartition(":")
         host = host.removeprefix("[").removesuffix("]")
         if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
-            raise InvalidConfiguration(f"an address must be HOST:PORT or unix:/path, not {text!r}")
+            raise InvalidConfiguration(f"an address must be HOST:PORT or unix:/path, got {text!r}")
         return cls(host, int(port))
 
     def __str__(self) -> str:

@@ -177,7 +177,7 @@ class _Spare(Coroutine[Any, Any, object]):
             self._work.close()
 
     def __await__(self) -> Generator[object, object, object]:
-        raise TypeError("a spare is driven by its task only")
+        raise TypeError("a spare coroutine must be driven only by its own task")
 
     def _wait_for(self, future: Any) -> object:
         self._awaited = None

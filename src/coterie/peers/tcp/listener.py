@@ -125,7 +125,7 @@ class AcceptedConnection(TcpConnection):
             self._handshake = ListenerHandshake("", self._nonce)
         elif config.needs_tls(local=self._local):
             raise PermissionDenied(
-                "this node demands mutual TLS: set COTERIE_CLUSTER_KEY, or get a certificate"
+                "this node requires mutual TLS: set COTERIE_CLUSTER_KEY, or get a certificate"
             )
         else:
             ends = self.ends(caller="peername", listener="sockname")
@@ -269,13 +269,13 @@ class AcceptedConnection(TcpConnection):
         """Refuse a call before a handler sees it."""
         error: CoterieError
         if message.id in self.served:
-            raise ProtocolError(f"the call {message.id} is under way already")
+            raise ProtocolError(f"the call {message.id} is already in flight")
         if self.listener.draining:
             error = Unavailable("the node is draining")
         elif len(self.served) >= self.limits.max_in_flight:
-            error = Overloaded(f"this connection has {len(self.served)} calls under way, the most it may")
+            error = Overloaded(f"this connection has reached its limit of {len(self.served)} calls in flight")
         else:
-            error = DeadlineExceeded("its time was over before it started")
+            error = DeadlineExceeded("the deadline passed before the call started")
         self.send(Refusal(message.id, error.code, error.message))
 
     def _reply_when_done(self, id_: int, served: ServedCall, task: asyncio.Task[Any]) -> None:
@@ -309,7 +309,10 @@ class AcceptedConnection(TcpConnection):
         if size > self._max_body_bytes:
             raise too_large(size, self._max_body_bytes, outcome=Outcome.UNKNOWN)
         if self.congested and self._overfull:
-            why = f"the reply of {size} bytes was dropped: {self.unread_bytes} wait for the caller to read"
+            why = (
+                f"the reply of {size} bytes was dropped: the caller has not read {self.unread_bytes} "
+                "earlier bytes"
+            )
             raise Overloaded(why, outcome=Outcome.UNKNOWN)
         self.send(CallReply(id_, body), size)
 
@@ -414,11 +417,9 @@ class TcpListener:
         handshakes = self.handshakes[connection.host]
         self.connections[connection] = None
         if len(handshakes) >= self.config.max_handshakes:
-            return Overloaded(
-                f"{len(handshakes)} connections of your host are in their handshake, the most that may"
-            )
+            return Overloaded(f"your host has reached the limit of {len(handshakes)} concurrent handshakes")
         if known >= self.config.max_connections:
-            full = Overloaded(f"the listener has {known} connections, the most it may")
+            full = Overloaded(f"the listener has reached its limit of {known} connections")
             # Idle unauthenticated connections must not lock cluster members out. So drop the oldest handshake
             # of the host that has the most.
             busiest = max(self.handshakes.values(), key=len)

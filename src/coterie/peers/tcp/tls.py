@@ -131,7 +131,7 @@ class TlsStream:
         if not self.contexts.roots.keys() <= self.credentials.contexts().roots.keys():
             self._trusted_until = min(self._trusted_until, now + _REVERIFY_S)
             if now >= self._trusted_until:
-                raise PermissionDenied("a root is no longer trusted, and the connection is older than that")
+                raise PermissionDenied("a root certificate was removed after this connection was opened")
 
     def set_name(self, nonce: bytes) -> None:
         """Derive the connection's name from the listener's nonce and both certificates.

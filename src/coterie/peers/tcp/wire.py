@@ -109,16 +109,16 @@ class TcpWire:
 
 def _reason(error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
-        return "it is in use"
+        return "the address is in use"
     return error.strerror or str(error)
 
 
 def _hint(error: OSError, where: Address) -> str | None:
     if error.errno == errno.EADDRINUSE:
-        hint = "stop what runs there, or take any free port"
+        hint = "stop the process that uses it, or choose a free port"
         if not where.path:
             hint += f": {where.host}:0"
         return hint
     if error.errno == errno.EACCES and where.port and where.port < 1024:
-        return "ports below 1024 are for root"
+        return "ports below 1024 require root"
     return None

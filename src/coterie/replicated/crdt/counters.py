@@ -60,7 +60,8 @@ class PNCounter(Mergeable):
         path = self._kind.path
         if type(amount) is not int:
             raise InvalidArgument(
-                f"a PNCounter adds integers, not {amount!r}", hint="count in a smaller unit, such as cents"
+                f"the amount for a PNCounter must be an integer, got {amount!r}",
+                hint="count in a smaller unit, such as cents",
             )
         writer, number = draft.dot
         own = tree.between(draft.entries.root, (path, writer), (path, writer + 1))

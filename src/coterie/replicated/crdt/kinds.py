@@ -347,13 +347,15 @@ def _refuse_lost_changes(kind: Kind[Any], draft: CrdtDraft, result: object) -> N
     if inspect.iscoroutine(result):
         result.close()
         raise InvalidArgument(
-            "the function of `update` must not be async", hint="await what you need before you call `update`"
+            "the function passed to `update` must not be async",
+            hint="await what you need before you call `update`",
         )
     for path, checks in draft.copies.items():
         if not draft.edits(path) and any(changed() for changed in checks):
             where = ".".join(paths.names(path)) or kind.name
             raise InvalidArgument(
-                f"the function of `update` changed an element of `{where}` in place, which stores nothing",
+                f"the function passed to `update` changed an element of `{where}` in place, which stores "
+                "nothing",
                 hint="pass the changed element to `set` or `add`; or copy it, if it should not be stored",
             )
     # Lambdas return values by accident, as in `(r.a.add(), r.b.add())` and `"a" in s and s.remove("a")`.
@@ -365,7 +367,7 @@ def _refuse_lost_changes(kind: Kind[Any], draft: CrdtDraft, result: object) -> N
         for each in results
     ):
         raise InvalidArgument(
-            "the function of `update` returned a value, but did not change its draft",
+            "the function passed to `update` returned a value, but did not change its draft",
             hint="call a method of the draft and return nothing, as in `lambda cart: cart.add('apple')`",
         )
 
@@ -397,7 +399,7 @@ def kind_of(tp: type[M], prefix: bytes = b"") -> Kind[M]:
             )
     elif hasattr(cls, "__parameters__"):
         raise InvalidConfiguration(
-            f"the type {name} does not say what it holds", hint=f"write, for example, {cls.__name__}[str]"
+            f"the type {name} requires a type argument", hint=f"write, for example, {cls.__name__}[str]"
         )
     else:
         kind = Kind(cls, prefix)
@@ -411,7 +413,10 @@ def _fields(cls: type[Record], prefix: bytes) -> list[tuple[str, Any]]:
     if len(paths.names(prefix)) >= _MAX_DEPTH:
         raise refusal(f"contains itself, or is nested {_MAX_DEPTH} deep", "refer to other records by key")
     if cls.__setattr__ is not Record.__setattr__:
-        raise refusal("is frozen, or has its own `__setattr__`", "remove that: a Record needs no @dataclass")
+        raise refusal(
+            "is frozen, or has its own `__setattr__`",
+            "remove frozen=True or `__setattr__`: a Record needs no @dataclass",
+        )
     if getattr(cls, "__parameters__", ()):
         raise refusal("is generic", "give its fields concrete types")
     try:

@@ -124,7 +124,7 @@ class Flag(Mergeable):
 
     def _assign(self, plain: object) -> None:
         if not isinstance(plain, bool):
-            raise InvalidArgument(f"a Flag is True or False, not {plain!r}")
+            raise InvalidArgument(f"a Flag must be True or False, got {plain!r}")
         self._draft().put(self._kind.path, b"" if plain else None)
 
     def _plain(self) -> bool:

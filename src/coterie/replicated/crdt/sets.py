@@ -150,7 +150,7 @@ class _Set(Mergeable, Set[E], Generic[E]):  # noqa: PLW1641 - not hashable
     def _assign(self, plain: object) -> None:
         if not isinstance(plain, Iterable) or isinstance(plain, str | bytes | Mapping):
             raise InvalidArgument(
-                f"{self._kind.name} takes a set or list of elements, not {type(plain).__name__}"
+                f"{self._kind.name} requires a set or list of elements, got {type(plain).__name__}"
             )
         elements = list(plain)
         self.clear()

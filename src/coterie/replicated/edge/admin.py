@@ -24,5 +24,5 @@ async def edges(runtime: Runtime) -> list[EdgeRecord]:
         coterie maps edges plant.py --json
     """
     if runtime.config.of(EdgeSettings).edge:
-        raise Unsupported("an edge node does not know the other edges", hint="run this in the centre")
+        raise Unsupported("an edge node cannot list the other edges", hint="run this in the centre")
     return await known_edges(runtime)

@@ -45,7 +45,9 @@ class EdgeSettings(Settings):
         "", "The services that an edge calls on itself, not in the centre; comma-separated.", "NAMES"
     )
     edge_token: str = setting("", "The API key or token that an edge sends.", "TOKEN", secret=True)
-    edge_ca: str = setting("", "The roots by which an edge verifies the centre, if not the system's.", "FILE")
+    edge_ca: str = setting(
+        "", "The CA certificates with which an edge verifies the centre; by default, the system's.", "FILE"
+    )
     edge_certificate: str = setting("", "The PEM file with an edge's client certificate and key.", "FILE")
 
     max_edges: _Limit = 512
@@ -102,7 +104,7 @@ def parse_sync(text: str) -> dict[str, list[str]]:
         name, equals, prefix = part.strip().partition("=")
         if not name or (equals and not prefix) or len(prefix) > 512:
             raise InvalidConfiguration(
-                f"sync must be MAP=PREFIX or MAP, not {part!r}", hint="for instance --sync hours=hall-7/"
+                f"sync must be MAP=PREFIX or MAP, got {part!r}", hint="for instance --sync hours=hall-7/"
             )
         prefixes[name] = sorted({*prefixes.get(name, ()), prefix})
         if len(prefixes[name]) > _MAX_PREFIXES:
@@ -118,7 +120,7 @@ def check_centre(url: str, *, mesh: bool) -> None:
     found = _URL.fullmatch(url)
     if found is None or int(found[3] or 0) > 65535:
         raise InvalidConfiguration(
-            f"edge must be wss://HOST[:PORT][/PATH], not {mask_url(url)!r}",
+            f"edge must be wss://HOST[:PORT][/PATH], got {mask_url(url)!r}",
             hint="name the HTTP gateway of the centre; credentials go in COTERIE_EDGE_TOKEN",
         )
     if found[1] == "ws" and found[2] not in {"localhost", "127.0.0.1", "[::1]"} and not mesh:

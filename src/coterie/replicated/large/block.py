@@ -54,7 +54,7 @@ class LargeMapSettings(Settings):
         super().__post_init__()
         if self.rows and ":" not in self.rows:
             raise InvalidConfiguration(
-                f"rows must be a URL, not {mask_url(self.rows)!r}",
+                f"rows must be a URL, got {mask_url(self.rows)!r}",
                 hint="for instance cassandra://HOST/KEYSPACE",
             )
 
@@ -98,7 +98,7 @@ class LargeMapBlock(Extension):
                 await self._check(each)
             await self._backend.read(self._prefix, fresh=False)
         except Unavailable as error:  # The rest of the application can start without large maps.
-            _log.warning("large maps do not work yet: %s", error)
+            _log.warning("large maps are not available yet: %s", error)
 
     async def _check(self, mapping: MapSpec[Any]) -> None:
         """Check a map's declaration against the engine before the map's first use.

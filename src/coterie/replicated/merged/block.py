@@ -147,7 +147,7 @@ class ReplicationBlock(Extension):
         if log is None:
             raise Unsupported(
                 f"the map {min(self.maps)!r} keeps its changes in the engine's Log, and this engine has none",
-                hint="add one that does: etcd+postgres, for instance",
+                hint="add an engine with a Log, such as etcd+postgres",
             )
         storage = self.storage = await open_storage(
             runtime, dict.fromkeys(each.log for each in self.maps.values())

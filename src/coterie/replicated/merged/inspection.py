@@ -145,7 +145,7 @@ class Inspector:
         keys = {label: len(self._storage.logs[label[0]].logged.table) for label in logs}
         yield gauges("coterie_replication_keys", "Keys in this node's copy.", ("map",), keys)
         undelivered = {label: each.undelivered for label, each in logs.items()}
-        text = "Changes that the engine lacks."
+        text = "Changes that have not reached the engine."
         yield gauges("coterie_replication_undelivered_changes", text, ("map",), undelivered)
         waiting_s = {label: each.waiting_s for label, each in logs.items()}
         text = "For how long no change could be delivered."

@@ -54,7 +54,7 @@ class OfflineStart:
     ) -> None:
         self.opened: OpenedEngines | None = None
         self.connected: asyncio.Event = asyncio.Event()
-        self.failure: CoterieError = Unavailable(f"no answer in {_WAIT_S:g} s")
+        self.failure: CoterieError = Unavailable(f"no response within {_WAIT_S:g} s")
         self._connect = connect
         self._url = mask_url(config.store or config.engine_url(app.name))
         self._path = replicas_directory(app.name, config) / ".engine"

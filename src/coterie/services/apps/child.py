@@ -160,7 +160,7 @@ class RemoteChild:
             await self._pause()
             report = await self._poll()
             if report is None:
-                raise self._lost_track("that app no longer has it")
+                raise self._lost_track("the other app no longer has the run")
         return report
 
     async def _poll(self) -> RunReport | None:

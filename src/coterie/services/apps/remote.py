@@ -136,7 +136,9 @@ class RemoteHandle(Synchronous, Generic[R]):
         with within_scope(None):  # Only the last report belongs into the caller's journal.
             report = await self._provided.runs.poll(self.id)
         if report is None:
-            raise NotFound(f"{self._provided.describe(self.id)} does not exist, or is not this app's")
+            raise NotFound(
+                f"{self._provided.describe(self.id)} does not exist, or was not started by this app"
+            )
         return report
 
     async def _wait_for_end(self) -> RunReport:

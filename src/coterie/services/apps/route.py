@@ -145,7 +145,7 @@ class ProviderRoute:
             "application/json",
             "application/x-ndjson",
         }:
-            raise self._mismatch(method, "one copy is a stream, and the other is not")
+            raise self._mismatch(method, "only one of the two declarations is a stream")
         raise self._not_from_the_gateway(method, response.status)
 
     async def _read(self, response: Response) -> bytes:

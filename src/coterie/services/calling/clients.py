@@ -101,8 +101,8 @@ def client_method(method: object) -> ClientMethod:
     found = called_by(method)
     if found is None:
         raise InvalidConfiguration(
-            f"a fallback needs a method of a client that neither streams nor asks a quorum, "
-            f"or a function with @guard.wrap(...), not {method!r}",
+            "fallback requires a function with @guard.wrap(...), or a method of a client without a stream "
+            f"or a quorum, got {method!r}",
             hint="for instance fallback(client(app, Prices).quote)",
         )
     return found
@@ -191,7 +191,8 @@ def quorum(client: S, agreeing: int, *, of: int) -> S:
     hook = getattr(client, _HOOK, None)
     if hook is None:
         raise InvalidArgument(
-            f"quorum() takes a client of a service, not {client!r}", hint="get one with client(app, Service)"
+            f"quorum() requires a client of a service, got {client!r}",
+            hint="get one with client(app, Service)",
         )
     voting: S = hook(agreeing, of=of)
     return voting

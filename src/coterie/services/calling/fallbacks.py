@@ -109,7 +109,7 @@ def last_good(
     Range(above=0, most=366 * DAY_S, unit="seconds").number("max_age_s", max_age_s)
     if not declared.is_harmless:
         raise InvalidConfiguration(
-            f"{declared.name} may change something, and an old answer would say that it has",
+            f"{declared.name} may have side effects, so a cached reply would falsely report success",
             hint="if it only reads, declare it with @idempotent(by_nature=True), or wrap(idempotent=True)",
         )
     return replace(declared, max_age_s=max_age_s).call
@@ -197,7 +197,7 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
             return spec.decode_result(result.last_good)
         # The earlier attempt ran a version of the application that had a fallback function.
         if self.function is None:
-            raise InvalidConfiguration(f"an earlier attempt has used a fallback function for {spec.target}")
+            raise InvalidConfiguration(f"an earlier attempt used a fallback function for {spec.target}")
         # A replay calls the function again so that its steps replay too, but the first recorded value wins.
         value = spec.result.encode(await self.function(*args, **kwargs))
         name = f"the fallback of {spec.target}"

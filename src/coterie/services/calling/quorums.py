@@ -45,19 +45,19 @@ class Quorum(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if not 1 <= self.agreeing <= self.of <= _MAX_NODES:
             raise InvalidArgument(
-                f"a quorum is of 1 to {_MAX_NODES} nodes, of which at least one and not more than all agree, "
-                f"not {self.agreeing} of {self.of}",
+                f"a quorum must ask 1 to {_MAX_NODES} nodes, and require between one and all of them to "
+                f"agree, got {self.agreeing} of {self.of}",
                 hint="for instance client.quorum(2, of=3)",
             )
 
     def check(self, method: MethodSpec) -> None:
         """Raise `InvalidArgument` if the method cannot be called by a quorum."""
         if method.streaming:
-            raise InvalidArgument(f"{method.target} is a stream, and streams have no quorum")
+            raise InvalidArgument(f"{method.target} is a stream, so it cannot use a quorum")
         if method.keeps_replies:
             raise InvalidArgument(
-                f"{method.target} keeps its replies, so all nodes would give the reply of the first one",
-                hint="a quorum is for methods that answer from what their node has, without an effect",
+                f"{method.target} stores its replies, so all nodes would return the first node's reply",
+                hint="use a quorum only for methods that read their node's own data, without side effects",
             )
 
 
@@ -158,7 +158,9 @@ def _no_quorum_error(
     method: MethodSpec, quorum: Quorum, votes: dict[str, _Vote], peers: list[Peer]
 ) -> CoterieError:
     said = "; ".join(f"{peer.address} {votes.get(peer.address, 'was cancelled')}" for peer in peers)
-    message = f"{method.target}: no {quorum.agreeing} of {quorum.of} nodes gave the same answer: {said}"
+    message = (
+        f"{method.target}: fewer than {quorum.agreeing} of {quorum.of} nodes gave the same answer: {said}"
+    )
     errors = [vote.error for vote in votes.values() if not vote.answered]
     certain = len(errors) == len(peers) and all(
         error is not None and outcome_of(error) is Outcome.NOT_APPLIED for error in errors

@@ -183,9 +183,10 @@ async def _with_key_age(binding: ServiceBinding, method: MethodSpec, here: Call,
     kept_s = current().bindings[ServiceSettings].replies_s
     if elapsed_s > kept_s:
         raise Diverged(
-            f"an earlier attempt has called {method.target} more than {kept_s:g} s ago, and got no final "
-            "reply. Its idempotency key has expired since, so the call could take effect twice",
-            hint="look at what it has done, and restart or end the work; or raise the setting replies_s",
+            f"an earlier attempt called {method.target} more than {kept_s:g} s ago, and got no final reply. "
+            "Its idempotency key has expired since, so the call could take effect twice",
+            hint="check whether the call took effect, and restart or end the work; or raise the setting "
+            "replies_s",
         )
     return here
 
@@ -228,7 +229,9 @@ async def _skip(items: AsyncGenerator[object, None], replayed: deque[bytes], met
     while replayed:
         item = await anext(items, _END)
         if item is _END or digest_of(item) != replayed.popleft():
-            raise diverged(f"{method.target} no longer begins with the items that an earlier attempt has had")
+            raise diverged(
+                f"{method.target} no longer begins with the items that an earlier attempt received"
+            )
 
 
 async def _next_item(

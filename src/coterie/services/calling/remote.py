@@ -382,8 +382,8 @@ class Remote:
                 router.unused(peer, now, 0.0)
             if now >= call.until:
                 raise Unavailable(
-                    f"{len(chosen)} nodes offer {self._service}, and {count} are to be asked",
-                    hint="start more, or ask fewer",
+                    f"{len(chosen)} nodes offer {self._service}, but the quorum requires {count}",
+                    hint="start more nodes, or use a smaller quorum",
                     outcome=Outcome.NOT_APPLIED,
                 )
             await self._wait_changed(min(_POLL_AGAIN_S, call.until - now))
@@ -403,7 +403,7 @@ class Remote:
             return Unavailable(
                 f"none of the {len(endpoints)} nodes that offer {self._service} can be reached"
                 + (f" ({why})" if why else ""),
-                hint="they may just have died: look at `coterie status`",
+                hint="they may have just crashed: check `coterie status`",
                 outcome=Outcome.NOT_APPLIED,
             )
         return Unavailable(

@@ -63,7 +63,7 @@ class GrpcServer(HttpListener):
         except ProtocolError:  # The client has left.
             return
         except Exception:  # noqa: BLE001 - the gateway answers errors itself, so this is a bug
-            _log.exception("the gateway failed while it answered a call of gRPC")
+            _log.exception("the gateway failed while handling a gRPC call")
             call.problem = internal_problem("gRPC")
         with suppress(ProtocolError):
             call.end()
@@ -74,7 +74,7 @@ class GrpcServer(HttpListener):
         path = headers.get(b":path", b"").decode("latin-1")
         # A web page of another site cannot send these types.
         if headers.get(b"content-type") not in {b"application/grpc", b"application/grpc+proto"}:
-            raise HttpError(501, "this port takes only gRPC, with protobuf")
+            raise HttpError(501, "this port accepts only gRPC, with protobuf")
         if path.startswith(f"/{_HEALTH}/"):
             await self._check_health(call, path)
         elif connection in self._shared.excess:
@@ -91,13 +91,13 @@ class GrpcServer(HttpListener):
     async def _check_health(self, call: GrpcCall, path: str) -> None:
         """Answer a gRPC health check. Probes have no credentials, so no authentication is needed."""
         if not path.endswith("/Check"):
-            raise HttpError(501, "there is only Check")
+            raise HttpError(501, "the health service implements only Check")
         try:
             asked = health_pb2.HealthCheckRequest.FromString(
                 await asyncio.wait_for(call.stream.read(), 1.0) or b""
             )
         except (DecodeError, TimeoutError):
-            raise HttpError(400, "the check has had no valid request within 1 s") from None
+            raise HttpError(400, "the health check received no valid request within 1 s") from None
         if asked.service not in self._checked:
             raise HttpError(404, "there is no such service")
         ready = await call.request("GET", "/readyz") == 200
@@ -105,7 +105,7 @@ class GrpcServer(HttpListener):
         with suppress(TimeoutError):
             async with asyncio.timeout(1.0):  # Anonymous clients must not hold streams open.
                 return await call.stream.write(response.SerializeToString())
-        raise DeadlineExceeded("the client has not read the answer within 1 s")
+        raise DeadlineExceeded("the client did not read the response within 1 s")
 
     async def _reflect(self, stream: GrpcStream) -> None:
         async def requests() -> AsyncIterator[object]:

@@ -74,7 +74,7 @@ def check_content_type(value: bytes) -> None:
     if not json_type or (charset and charset[1] not in {"utf-8", "utf8"}):
         raise HttpError(
             415,
-            f"the body must be application/json in UTF-8, not {value.decode('latin-1')!r}"
+            f"the body must be application/json in UTF-8, got {value.decode('latin-1')!r}"
             if value
             else "the body has no content type",
             hint="send the header `Content-Type: application/json`",
@@ -111,7 +111,7 @@ def _bad_body(message: str) -> BadArguments:
 
 def _bad_arguments(method: MethodSpec, error: InvalidArgument) -> BadArguments:
     cause = error.__cause__
-    form = "the query or the JSON body holds" if method.max_age_s else "the body is a JSON object"
+    form = "the query or the JSON body holds" if method.max_age_s else "the body must be a JSON object"
     hint = f"{form}: {signature(method)}"
     if isinstance(cause, msgspec.ValidationError):
         fault = argument_fault(method, cause)

@@ -74,7 +74,9 @@ def query_as_json(exchange: Exchange, method: MethodSpec, body: bytes) -> bytes:
     Raises a 400 if the query is not UTF-8, or if the request has a body, which no cache would look at.
     """
     if body:
-        raise HttpError(400, f"a {exchange.method} has no body", hint="put the arguments into the query")
+        raise HttpError(
+            400, f"a {exchange.method} request must not have a body", hint="put the arguments into the query"
+        )
     try:
         pairs = parse_qsl(exchange.scope["query_string"].decode(), keep_blank_values=True, errors="strict")
     except UnicodeDecodeError:

@@ -24,15 +24,15 @@ __all__ = ["MethodSchemas", "openapi"]
 
 _STATUSES: dict[int, str] = {
     400: "The arguments, or a header of the request, are wrong; `errors` says which.",
-    409: "What the call expected is no longer so.",
+    409: "The call conflicts with the current state.",
     413: "The body is too large.",
     415: "The body is not JSON.",
     422: "The idempotency key was used with other arguments.",
-    429: "A rate is used up; `Retry-After` says for how long.",
+    429: "A rate limit was exceeded; `Retry-After` says how long to wait.",
     500: "The service failed with an error that it does not declare.",
-    502: "The node has no answer. The call may have had its effect.",
-    503: "The node cannot answer now. The call has had no effect.",
-    504: "The deadline is over. The call may have had its effect.",
+    502: "The outcome is unknown. The call may have taken effect.",
+    503: "The service is unavailable. The call had no effect.",
+    504: "The deadline passed. The call may have taken effect.",
 }
 
 
@@ -89,7 +89,7 @@ def _operations(
         {"name": each.name, "in": "query", "required": each.required, "schema": properties[each.name]}
         for each in method.parameters
     ]
-    get["responses"] = post["responses"] | {"304": {"description": "`If-None-Match` names the result."}}
+    get["responses"] = post["responses"] | {"304": {"description": "The result matches `If-None-Match`."}}
     return {"post": post, "get": get}
 
 
@@ -222,11 +222,11 @@ def _probe(summary: str, content_type: str, more: dict[str, object] | None = Non
 _PROBES: dict[str, object] = {
     "/healthz": _probe("The process is alive", "application/json"),
     "/readyz": _probe(
-        "The node takes traffic",
+        "The node is ready for traffic",
         "application/json",
         {
             "503": {
-                "description": "Not now; `reasons` says why.",
+                "description": "The node is not ready; `reasons` says why.",
                 "content": {"application/json": {"schema": {"type": "object"}}},
             }
         },

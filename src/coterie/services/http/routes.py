@@ -192,7 +192,7 @@ class ServiceRoutes:
         if exchange.method == "POST":
             await refer_to_other_versions(self._runtime, exchange.path)
         if not self._access.admits(exchange, "view", "pages"):  # The hint would name methods.
-            raise NotFound("there is nothing at this path")
+            raise NotFound("no route matches this path")
         raise self._no_such_path(exchange.path)
 
     def _no_such_path(self, path: str) -> NotFound:
@@ -208,4 +208,4 @@ class ServiceRoutes:
         else:
             near = most_similar(path, self._gateway.paths)
             hint = f"did you mean {near}?" if near else "POST to /Service/method; GET / lists all services"
-        return NotFound(f"there is nothing at {path!r}", hint=hint)
+        return NotFound(f"no route matches {path!r}", hint=hint)

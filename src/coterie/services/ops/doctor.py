@@ -26,15 +26,15 @@ _CAUSES_OF_FAILED_CALLS = (
 CHECKS = DoctorChecks({
     "calls_failing": DoctorCheck(
         "warning", "services", "coterie logs errors TARGET",
-        "Their callers get an error that the app does not declare, or no answer in time. The command shows "
-        "the line that has raised it, or has waited.",
+        "Their callers get an error that the app does not declare, or a timeout. The command shows the "
+        "line that raised or was waiting.",
         causes=(*_CAUSES_OF_FAILED_CALLS, "crash_loop", "node_dead", "node_restarted"),
         failures=("method", "calls to"), is_noisy=True, logger=OUTAGE_LOGGER,
     ),
     "falling_back": DoctorCheck(
         "warning", "services", "coterie logs errors TARGET",
-        "Their fallback has answered, so callers see no error, but get old or substitute data. Look at what "
-        "they depend on.",
+        "Their fallback responded, so callers see no error, but get stale or substitute data. Check their "
+        "dependencies.",
         causes=_CAUSES_OF_FAILED_CALLS, failures=("fallback", "calls with a fallback to"), is_noisy=True,
     ),
     "retry_budget": DoctorCheck(

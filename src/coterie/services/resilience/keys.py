@@ -19,7 +19,9 @@ def check_key(key: object) -> str:
     """Return `key`, or raise `InvalidArgument` if it is not a valid idempotency key."""
     if not isinstance(key, str) or not 0 < len(key) <= MAX_KEY or not key.isprintable():
         shown = f"{key[:40]!r}" if isinstance(key, str) else repr(key)
-        raise InvalidArgument(f"an idempotency key has 1 to {MAX_KEY} printable characters, unlike {shown}")
+        raise InvalidArgument(
+            f"an idempotency key must have 1 to {MAX_KEY} printable characters, got {shown}"
+        )
     return key
 
 

@@ -76,7 +76,7 @@ class Limiter:
             self._queue.leave(queued)
             if isinstance(error, TimeoutError) and scope.expired():
                 raise DeadlineExceeded(
-                    f"the deadline was over while the call waited for {self._name}",
+                    f"the deadline passed while the call waited for {self._name}",
                     outcome=Outcome.NOT_APPLIED,
                 ) from None
             raise
@@ -117,6 +117,6 @@ class Limiter:
     def _refusal(self) -> Overloaded:
         self.refused += 1
         return Overloaded(
-            f"{self._name} has {self.in_flight} calls under way and {len(self._queue)} waiting",
-            hint="try again later, with less at once",
+            f"{self._name} has {self.in_flight} calls in flight and {len(self._queue)} waiting",
+            hint="try again later, or reduce concurrency",
         )

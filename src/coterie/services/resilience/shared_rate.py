@@ -105,12 +105,12 @@ class SharedRate(Synchronous):
         binding = bound(RateBinding, self)
         if not 1 <= units <= self.rate.burst:
             raise InvalidArgument(
-                f"{self.name}: one call can take 1 to {self.rate.burst} units, not {units}",
+                f"{self.name}: units must be between 1 and {self.rate.burst}, got {units}",
                 hint="raise the burst of the limit",
             )
         if len(key) > _MAX_KEY or "\0" in key:
             raise InvalidArgument(
-                f"{self.name}: a key is text of at most {_MAX_KEY} characters, not {key!r:.60}"
+                f"{self.name}: a key must be a string of at most {_MAX_KEY} characters, got {key!r:.60}"
             )
         if isinstance(current().work, RunningStep):
             # A refusal would restart the task. A wait has only one outcome, so it needs no record.
@@ -211,7 +211,8 @@ class RateBinding:
             if wait_s > 0:
                 self._listener(PolicyEvent(PolicyEventKind.LIMITED, self._limit.name))
                 raise RateLimited(
-                    f"the rate limit {self._limit.name!r} is used up" + (f" for {key[:80]!r}" if key else ""),
+                    f"the rate limit {self._limit.name!r} was exceeded"
+                    + (f" for {key[:80]!r}" if key else ""),
                     retry_after_s=wait_s,
                 )
 
@@ -267,7 +268,7 @@ class RateBinding:
         self.unsure += 1
         if self._limit.when_unsure == "closed":
             raise Unavailable(
-                f"nobody can tell whether the rate limit {self._limit.name!r} is used up: {outage.message}",
+                f"cannot check the rate limit {self._limit.name!r}: {outage.message}",
                 outcome=Outcome.NOT_APPLIED,
             ) from outage
 

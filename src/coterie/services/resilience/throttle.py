@@ -42,7 +42,7 @@ class Throttle:
             wait_s = self._rate.wait_s(self._time())
             if wait_s > 0:
                 self._emit(PolicyEventKind.LIMITED)
-                raise RateLimited(f"the rate of {self._name} is used up", retry_after_s=wait_s)
+                raise RateLimited(f"the rate limit of {self._name} was exceeded", retry_after_s=wait_s)
         if self._limiter is None:
             return await work()
         try:

@@ -257,7 +257,7 @@ class Replies:
                     self.events.add((method.target, "refused"))
                     raise KeyReused(
                         f"the idempotency key of this call of {method.target} was used with other arguments",
-                        hint="use a new key for each thing that is to be done once",
+                        hint="use a new idempotency key for each distinct operation",
                     )
                 if record.kept:
                     return record
@@ -304,7 +304,7 @@ class Replies:
                 final = _without_reply(final, error)
         target = claim.key.removeprefix(self._prefix).partition("/")[0]
         raise Unavailable(
-            f"{target} has run, but the store did not take its reply",
+            f"{target} ran, but its reply could not be stored",
             outcome=Outcome.UNKNOWN,
             hint="call it again with the same key: you get the first reply, or the method runs again",
         )

@@ -17,14 +17,14 @@ CALLS: WorkKind = WorkKind(
     title="Calls",
     labels=("service", "method"),
     count=("coterie_calls_total", "Calls that the node has answered or refused."),
-    errors=("coterie_call_errors_total", "Calls that failed by the service's fault."),
+    errors=("coterie_call_errors_total", "Calls that failed with a server error."),
     duration=("coterie_call_duration_seconds", "How long methods took to answer."),
 )
 PEER_CALLS: WorkKind = WorkKind(
     name="peer",
     labels=("service", "peer"),
     count=("coterie_peer_calls_total", "Attempts to call another node."),
-    errors=("coterie_peer_errors_total", "Attempts that failed by that node's fault."),
+    errors=("coterie_peer_errors_total", "Attempts that failed because of the called node."),
     duration=("coterie_peer_duration_seconds", "How long attempts took; no buckets."),
     buckets_s=(),  # Only the mean, because the number of these series grows with the square of the nodes.
 )
@@ -95,7 +95,7 @@ def call_families(
     )
     yield gauges(
         "coterie_calls_pending",
-        "Calls that are being answered.",
+        "Calls in flight.",
         ("method",),
         {(name,): each.pending for name, each in methods.items()},
     )

@@ -85,7 +85,7 @@ def _compare(terminal: Terminal, target: str, against: str) -> NoReturn:
     elif changes:
         print_table(("verdict", "what", "reason"), [(c.verdict.value, c.what, c.reason) for c in changes])
     else:
-        echo("nothing that other nodes see has changed")
+        echo("no change affects other nodes")
     sys.exit(0 if _all_compatible(changes) else 1)
 
 
@@ -130,7 +130,7 @@ def old_program(target: str, module: str, against: str) -> Generator[tuple[str, 
         if path.stem != name:
             if package:
                 raise InvalidArgument(
-                    f"the old version of {module} must be called {name}.py, not {path.name}"
+                    f"the old version of {module} must be called {name}.py, got {path.name}"
                 )
             (Path(first) / f"{name}.py").write_bytes(path.read_bytes())
         yield first, str(path.parents[module.count(".")])

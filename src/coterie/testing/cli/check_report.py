@@ -40,7 +40,7 @@ def print_review(review: Review, *, as_json: bool) -> None:
             echo("    its comment gives no reason, and so does not silence it")
     count = len(review.findings)
     if count == 0:
-        summary = "No findings. The rules know only the plain form of each mistake."
+        summary = "No findings. The rules detect only the common form of each mistake."
     elif count == 1:
         summary = "One finding."
     else:

@@ -39,7 +39,7 @@ def _names(text: str, what: str, known: Collection[str]) -> tuple[str, ...]:
     names = comma_separated(text)
     for name in names:
         if name not in known:
-            raise click.BadParameter(f"there is no {what} {name!r}; there are {', '.join(known)}")
+            raise click.BadParameter(f"unknown {what} {name!r}; choose from {', '.join(known)}")
     return names
 
 
@@ -145,7 +145,9 @@ def _check(trial: Trial) -> tuple[str, str]:
     if trial.old_name:
         django_project.refuse_second_version()
     if bool(trial.sync.strip(", ")) != bool(trial.edges):
-        raise InvalidArgument("--edges and --sync need each other", hint="--edges 2 --sync 'hours={name}/'")
+        raise InvalidArgument(
+            "--edges and --sync must be used together", hint="--edges 2 --sync 'hours={name}/'"
+        )
     found = importable(trial.app)
     for its_trial, each in trials_of(trial, app):
         plugins_for(its_trial, each)
@@ -161,13 +163,13 @@ def _interrupt(number: int, _frame: object) -> None:
 def _parse_replay(replay: str) -> tuple[int, Edits]:
     seed, _, file = replay.partition(":")
     if not seed.isdecimal():
-        raise InvalidArgument(f"{replay!r} names no universe", hint="write SEED, or SEED:FILE")
+        raise InvalidArgument(f"invalid universe {replay!r}", hint="write SEED, or SEED:FILE")
     try:
         text = Path(file).read_text() if file else "{}"
     except OSError as error:
         raise InvalidArgument(f"the edits in {file} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise InvalidArgument(f"{file} holds no edits of a tape: it is no text") from error
+        raise InvalidArgument(f"{file} must be a text file with the edits of a tape") from error
     return int(seed), Edits.from_json(text)
 
 

@@ -86,13 +86,15 @@ class TextReport:
         for line in _summary(progress, self._trial, interrupted=interrupted):
             print_styled(line)
         if not progress.is_sealed:
-            print_styled("no seal on this system: an unknown C library can reach real servers", "yellow")
+            print_styled(
+                "no network sandbox on this system: an unknown C library can reach real servers", "yellow"
+            )
         if campaign.failing is None and progress.done:
             print_styled(_verdict(progress), "yellow" if progress.doubts() else "green")
         if campaign.failing is not None:
             seed = campaign.failing.seed
             promise = campaign.failing.promise
-            print_styled(f"Universe {seed} has failed ({promise}). Looking for the faults that matter ...")
+            print_styled(f"Universe {seed} failed ({promise}). Looking for the faults that matter ...")
 
     def finding(self, finding: ShrunkFailure) -> None:
         result = finding.result
@@ -112,9 +114,7 @@ class TextReport:
         print_styled("Replay", "bold")
         print_styled(f"  {saved['replay']}", "cyan")
         if not finding.repeatable:
-            print_styled(
-                "A second run went another way: the program does something that is not repeatable.", "red"
-            )
+            print_styled("A second run behaved differently: the program is not deterministic.", "red")
 
 
 class JsonReport:
@@ -209,7 +209,7 @@ def _summary(progress: CampaignProgress, trial: Trial, *, interrupted: bool) -> 
     )
     if progress.operations or progress.calls:
         operations = _counts("operations on maps", progress.operations)
-        yield f"{operations}, {_counts('calls', progress.calls)}, {progress.looks:,} looks at promises"
+        yield f"{operations}, {_counts('calls', progress.calls)}, {progress.looks:,} checks of promises"
     if progress.workflows:
         became = ", ".join(f"{count:,} {status}" for status, count in progress.workflows.most_common())
         yield f"{progress.workflows.total():,} runs of tasks and workflows ({became})"
@@ -230,21 +230,21 @@ def _summary(progress: CampaignProgress, trial: Trial, *, interrupted: bool) -> 
     if progress.never_ran() and (interrupted or progress.done == progress.total):
         yield f"never ran: {', '.join(progress.never_ran())}"
     if progress.idle():
-        yield f"never came to the end of a run: {', '.join(progress.idle())}"
+        yield f"never finished a run: {', '.join(progress.idle())}"
     if progress.not_judged:
         parts = (
             f"{name} in {count} universe{'s' if count > 1 else ''}"
             for name, count in progress.not_judged.most_common()
         )
-        yield f"not judged while clocks were more than a minute apart: {', '.join(parts)}"
+        yield f"not checked while clocks were more than a minute apart: {', '.join(parts)}"
     for result in progress.undecided[:3]:
-        yield f"universe {result.seed} could not be judged: {result.message}"
+        yield f"universe {result.seed} could not be checked: {result.message}"
 
 
 def _verdict(progress: CampaignProgress) -> str:
     doubts = progress.doubts()
     if doubts:
-        return f"No promise was seen broken, but {', and '.join(doubts)}."
+        return f"No broken promise was found, but {', and '.join(doubts)}."
     return "Every promise was kept."
 
 

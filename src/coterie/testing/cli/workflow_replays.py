@@ -47,7 +47,7 @@ def export(
     """
     given = filter_in(options)
     if paths and not is_empty(given):
-        raise InvalidArgument("name runs, or choose them by a filter, and not both")
+        raise InvalidArgument("select runs either by name or by a filter, not both")
 
     async def body(runtime: Runtime) -> RecordedRuns:
         runs = runs_of(runtime)
@@ -84,5 +84,5 @@ def replay(program: CliProgram, files: Annotated[tuple[str, ...], Cli(metavar="F
     else:
         for run, problem in wrong.items():
             echo(click.style(visible(run), fg="red") + f": {visible(problem)}")
-        echo(f"{len(problems) - len(wrong)} of {len(problems)} recorded runs could continue this code.")
+        echo(f"{len(problems) - len(wrong)} of {len(problems)} recorded runs can continue with this code.")
     sys.exit(1 if wrong else 0)

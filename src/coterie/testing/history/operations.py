@@ -157,7 +157,8 @@ def _pair(history: History) -> list[Interval]:
             if process in begun:
                 open_line = history.line(begun[process])
                 problem = (
-                    f"process {process!r} begins {operation.f!r} inside what it began on line {open_line}"
+                    f"process {process!r} begins {operation.f!r} before it completes the operation on line "
+                    f"{open_line}"
                 )
                 raise _wrong(history, position, problem, "a process does one operation at a time")
             begun[process] = position

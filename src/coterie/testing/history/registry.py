@@ -136,7 +136,7 @@ def check(history: History | Iterable[HistoryRecord], model: str, **options: obj
     unknown model or option, and for records that are no history or do not fit the model.
     """
     if model not in MODELS:
-        raise InvalidArgument(f"there is no model {model!r}", hint=f"there are: {', '.join(MODELS)}")
+        raise InvalidArgument(f"unknown model {model!r}", hint=f"there are: {', '.join(MODELS)}")
     chosen = MODELS[model]
     for name in options:
         if name not in chosen.options:

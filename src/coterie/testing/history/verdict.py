@@ -37,11 +37,11 @@ class Verdict:
 
     def __bool__(self) -> bool:
         # There are three statuses, so `if verdict` would be ambiguous.
-        raise TypeError("a verdict is not true or false; use verdict.ok or verdict.status")
+        raise TypeError("a verdict cannot be used as a bool; use verdict.ok or verdict.status")
 
     def __str__(self) -> str:
         if self.status == "ok":
-            return f"ok: {self.checked} operations keep the promises of {self.model}"
+            return f"ok: {self.checked} operations satisfy the model {self.model}"
         head = f"{self.status}: {self.sentence}"
         return "\n".join([head, *(f"  {_line(interval)}" for interval in self.witness)])
 

@@ -64,7 +64,7 @@ class MemoryCall:
 
     def expire(self) -> None:
         """End the call at once because its deadline has passed."""
-        self._abort(DeadlineExceeded("the call took longer than its time", outcome=self._outcome()))
+        self._abort(DeadlineExceeded("the call timed out", outcome=self._outcome()))
 
     def cancel(self) -> None:
         """Cancel the handler if it still runs, because the caller has left."""

@@ -189,7 +189,9 @@ class MemoryChannel:
         if len(request.body) > WIRE.max_body_bytes:
             raise too_large(len(request.body), WIRE.max_body_bytes)
         if request.deadline is not None and asyncio.get_running_loop().time() >= request.deadline:
-            raise DeadlineExceeded("the call's time was over before it was sent", outcome=Outcome.NOT_APPLIED)
+            raise DeadlineExceeded(
+                "the deadline passed before the call was sent", outcome=Outcome.NOT_APPLIED
+            )
         listener = self._wire.reach(self.address)
         call = MemoryCall(listener.node)
         listener.answer(call, request, stream=stream)
@@ -217,7 +219,7 @@ class Switchboard:
         scheme, colon, name = address.partition(":")
         if scheme != "memory" or not colon:
             raise InvalidConfiguration(
-                f"{address!r} is no address of the memory wire", hint="write memory:name, or memory:0 for any"
+                f"invalid in-memory address {address!r}", hint="write memory:name, or memory:0 for any"
             )
         if name in {"", "0"}:
             address = self._free_address()
@@ -244,7 +246,7 @@ class Switchboard:
         """Return the listener at `address`. Raises `Unavailable` if `node` cannot reach it."""
         listener = self._listeners.get(address)
         if listener is None:
-            raise Unavailable(f"nobody listens at {address}", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable(f"no node is listening at {address}", outcome=Outcome.NOT_APPLIED)
         if self.is_cut(node, listener.node):
             raise Unavailable(
                 f"the link between {node} and {listener.node} is cut", outcome=Outcome.NOT_APPLIED

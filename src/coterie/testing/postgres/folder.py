@@ -53,7 +53,7 @@ class Folder:
         """Create `data` with `initdb` and these further options, and return PostgreSQL's major version."""
         usual = ("--username=postgres", "-EUTF8", "--locale=C", "--no-sync", "--wal-segsize=1")
         if self._start([self._programs / "initdb", *usual, *options, self.data], subprocess.DEVNULL).wait():
-            raise Unavailable(f"initdb has failed\n{tail(self.log)}", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable(f"initdb failed\n{tail(self.log)}", outcome=Outcome.NOT_APPLIED)
         return int((self.data / "PG_VERSION").read_text().partition(".")[0])
 
     def configure(self, settings: Mapping[str, object]) -> None:

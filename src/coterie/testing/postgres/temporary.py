@@ -61,5 +61,5 @@ def _wait_ready(folder: Folder) -> None:
     end_s = time.monotonic() + _START_S
     while not is_ready(folder.data):
         if b"FATAL" in folder.log.read_bytes() or time.monotonic() > end_s:
-            raise Unavailable(f"PostgreSQL has not started\n{tail(folder.log)}", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable(f"PostgreSQL did not start\n{tail(folder.log)}", outcome=Outcome.NOT_APPLIED)
         time.sleep(0.01)

@@ -38,7 +38,7 @@ def changes_of_type(
     what: str, old: inspect.Type, new: inspect.Type, further: str = ""
 ) -> Iterator[DeclarationChange]:
     for problem in unreadable(new, old):
-        hint = "declare something new beside it, and copy what is there"
+        hint = "declare a new one beside it, and copy the data"
         yield DeclarationChange(
             Compatibility.BREAKS,
             what,

@@ -56,7 +56,9 @@ def _payload_codec(old: App, new: App) -> Iterator[DeclarationChange]:
         yield DeclarationChange(Compatibility.BREAKS, "the payload codec", reason)
     elif old.payload_hook.is_active and not new.payload_hook.is_active:
         yield DeclarationChange(
-            Compatibility.BREAKS, "the payload codec", "it is gone, so all that it has encoded is unreadable"
+            Compatibility.BREAKS,
+            "the payload codec",
+            "it was removed, so all data that it encoded is unreadable",
         )
 
 
@@ -75,7 +77,7 @@ def _stored(
         what = f"the {kind} {name!r}"
         if name not in new:
             yield DeclarationChange(
-                Compatibility.COMPATIBLE, what, "it is gone; its data stays in the engine"
+                Compatibility.COMPATIBLE, what, "it was removed; its data stays in the engine"
             )
         elif name not in old:
             yield DeclarationChange(Compatibility.COMPATIBLE, what, "it is new")
@@ -111,7 +113,7 @@ def _workflows(old: App, new: App) -> Iterator[DeclarationChange]:
     for name in old.declared(Workflow).keys() - new.declared(Workflow).keys():
         version = name if "@" in name else f"{name}@1"
         reason = (
-            "its runs under way need it: first release a version that starts none, and remove it when the "
+            "its unfinished runs need it: first release a version that starts none, and remove it when the "
             f"last one has ended: `coterie runs count TARGET --task {version}` counts them"
         )
         yield DeclarationChange(
@@ -127,20 +129,20 @@ def _workflows(old: App, new: App) -> Iterator[DeclarationChange]:
 
 def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> Iterator[DeclarationChange]:
     for patch in sorted(set(old.patches) - set(new.patches)):
-        reason = f"the patch {patch!r} is gone: remove it when the last run has ended that began with it"
+        reason = f"the patch {patch!r} was removed: remove it when the last run has ended that began with it"
         yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     beside = f"declare the new one beside it: @app.{new.kind}(name={old.base!r}, version=...)"
     removed = next(removed_fields(new.arguments.info, old.arguments.info), "")
     problem = next(unreadable(new.arguments.info, old.arguments.info), "")
     if removed:
         reason = (
-            f"the new version cannot go on with runs of the old one: the field `{removed}` is gone from its "
-            f"arguments; {beside}. If nothing else has changed, you can instead drop the field after the "
-            f"upgrade: `coterie runs retry TARGET --task {old.base} --accept-changes`"
+            f"the new version cannot continue runs of the old one: the field `{removed}` was removed from "
+            f"its arguments; {beside}. If nothing else has changed, you can instead drop the field after "
+            f"the upgrade: `coterie runs retry TARGET --task {old.base} --accept-changes`"
         )
         yield DeclarationChange(Compatibility.BREAKS, what, reason)
     elif problem:
-        reason = f"the new version cannot go on with runs of the old one: {problem}; {beside}"
+        reason = f"the new version cannot continue runs of the old one: {problem}; {beside}"
         yield DeclarationChange(Compatibility.BREAKS, what, reason)
     elif outline(old.arguments.info) != outline(new.arguments.info) or set(new.patches) - set(old.patches):
         reason = "its parameters or patches have changed: old nodes leave runs of the new version to new ones"
@@ -150,7 +152,7 @@ def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> It
 
 def _signals_and_queries(old: App, new: App) -> Iterator[DeclarationChange]:
     for name in old.declared(Signal).keys() - new.declared(Signal).keys():
-        reason = "runs under way may wait for it: remove it when the last one has ended"
+        reason = "unfinished runs may wait for it: remove it when the last one has ended"
         yield DeclarationChange(Compatibility.TWO_STEPS, f"the signal {name!r}", reason)
     for name in new.declared(Signal).keys() - old.declared(Signal).keys():
         yield DeclarationChange(Compatibility.COMPATIBLE, f"the signal {name!r}", "it is new")
@@ -178,7 +180,7 @@ def _queues(old: App, new: App) -> Iterator[DeclarationChange]:
         )
     for name in before.keys() & after.keys():
         if vars(before[name]) != vars(after[name]):
-            reason = "its limits have changed: until the end of the upgrade, each version goes by its own"
+            reason = "its limits have changed: until the end of the upgrade, each version enforces its own"
             yield DeclarationChange(Compatibility.COMPATIBLE, f"the queue {name!r}", reason)
 
 
@@ -197,7 +199,7 @@ def _locks(old: App, new: App) -> Iterator[DeclarationChange]:
         before = getattr(old.state(NamedLocks)[name], "places", None)
         after = getattr(new.state(NamedLocks)[name], "places", None)
         if before != after:
-            reason = f"each version goes by its own number of places, {before} and {after}"
+            reason = f"each version enforces its own number of slots, {before} and {after}"
             yield DeclarationChange(Compatibility.COMPATIBLE, f"the {name}", reason)
 
 

@@ -43,9 +43,9 @@ async def inspect_engine(url: str) -> EngineFacts:
             engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
             stack.push_async_callback(engine.close)
             if engine.store is None:
-                return EngineFacts(trouble=f"{engine.name} keeps no state: name an engine with --store")
+                return EngineFacts(trouble=f"{engine.name} cannot store state: name an engine with --store")
             return EngineFacts(engine.store.guarantees)
     except CoterieError as error:
-        return EngineFacts(trouble=f"the engine cannot be asked: {error.message}")
+        return EngineFacts(trouble=f"cannot query the engine: {error.message}")
     except TimeoutError:
-        return EngineFacts(trouble=f"{mask_url(url)} has not answered within {_TIMEOUT_S:g} s")
+        return EngineFacts(trouble=f"{mask_url(url)} did not respond within {_TIMEOUT_S:g} s")

@@ -68,7 +68,7 @@ def answers(program: ReviewedProgram, engine: EngineFacts) -> list[DesignAnswer]
             _deadlines(program),
             "how long calls take, and the timeouts of libraries",
         ),
-        "Which dependencies lack a fallback?": (_fallbacks(program), "dependencies that are no services"),
+        "Which dependencies lack a fallback?": (_fallbacks(program), "dependencies that are not services"),
         "Are monitoring and tracing on?": (
             _monitoring(program),
             "whether anybody collects them, or is alerted",
@@ -124,12 +124,12 @@ def _single_point(program: ReviewedProgram, engine: EngineFacts) -> _AnswerAndEv
     if store is None:
         return _UNKNOWN, [engine.trouble]
     has_topics = any(support.has_topics(program.app) for support in program.supports)
-    log = ["the engine for events was not asked"] if program.config.events and has_topics else []
+    log = ["the engine for events was not queried"] if program.config.events and has_topics else []
     if store.scope < SharingScope.NETWORK:
         return f"one {store.scope}", [f"{store.engine} keeps the state, so all nodes must share it", *log]
     if store.durability < Durability.MACHINE_LOSS:
-        return "the engine", [f"{store.engine} does not outlive the loss of a machine", *store.notes, *log]
-    replicated = f"the writes of {store.engine} outlive the loss of a machine"
+        return "the engine", [f"{store.engine} does not survive the loss of a machine", *store.notes, *log]
+    replicated = f"the writes of {store.engine} survive the loss of a machine"
     return _UNKNOWN, [replicated, *store.notes, *log]
 
 
@@ -159,10 +159,12 @@ def _repeated_effects(program: ReviewedProgram, part: Part) -> Iterator[str]:
             yield f"{part} is declared safe to run again from the top, and that repeats {what}"
             return
         if _may_have_external_effect(use):
-            yield f"{part} may repeat {what}; if that changes another system, it needs a key that stays"
+            yield (
+                f"{part} may repeat {what}; if that changes another system, it needs a stable idempotency key"
+            )
             for new in (each for each in uses if is_unique(each.target)):
                 if not any(up.target is remember for up in new.chain()):
-                    yield f"{part} makes up another {ast.unparse(new.call)} in each attempt ({new.place})"
+                    yield f"{part} generates a new {ast.unparse(new.call)} in each attempt ({new.place})"
             return
 
 
@@ -228,11 +230,11 @@ def _capacity(engine: EngineFacts) -> _AnswerAndEvidence:
     if engine.store.scope < SharingScope.NETWORK:
         return f"those of one {engine.store.scope}", [f"{engine.store.engine} is embedded"]
     if engine.connections is None:
-        return _UNKNOWN, [f"{engine.store.engine} names no limit; measure it under your load"]
+        return _UNKNOWN, [f"{engine.store.engine} reports no limit; measure it under your load"]
     allowed, idle, busy = engine.connections
     return f"{allowed // busy} busy ones, or {allowed // idle} idle ones", [
         f"the server allows {allowed} connections; an idle node needs {idle}, and a busy one {busy}",
-        "other clients take from the same number, and a pooler in front of the server raises it",
+        "other clients share this limit, and a pooler in front of the server raises it",
     ]
 
 

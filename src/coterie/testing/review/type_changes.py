@@ -117,7 +117,7 @@ def _unreadable_object(
     if not has_same_tag or _by_position(reader) != _by_position(writer):
         yield f"{_type_label(writer)} has another tag or form"
     if _by_position(reader) and list(known)[: len(written)] != list(written)[: len(known)]:
-        yield f"the fields of {_type_label(reader)} travel by position, and their order has changed"
+        yield f"the fields of {_type_label(reader)} are encoded by position, and their order has changed"
     if _forbids_fields(reader) and written.keys() - known.keys():
         yield f"{_type_label(reader)} forbids fields that it does not know"
     for name, field in known.items():

@@ -53,15 +53,15 @@ def _partition(world: World, stream: Stream, names: Sequence[str]) -> Injected |
     kind = stream.choose(("split", "one-way", "partial"))
     if kind == "one-way":
         cuts = world.block(group, rest)
-        what = f"nothing passes from {_list(group)} to {_list(rest)}"
+        what = f"all packets are dropped from {_list(group)} to {_list(rest)}"
     elif kind == "partial" and len(names) > 2:
         bridge = stream.choose(sorted(rest))
         far_side = (rest - {bridge}) or rest
         cuts = world.partition(group, far_side)
-        what = f"{_list(group)} and {_list(far_side)} are cut apart"
+        what = f"{_list(group)} and {_list(far_side)} are partitioned"
     else:
         cuts = world.partition(group, rest)
-        what = f"{_list(group)} and {_list(rest)} are cut apart"
+        what = f"{_list(group)} and {_list(rest)} are partitioned"
     return Injected(what, lambda: world.heal(cuts))
 
 
@@ -96,7 +96,9 @@ def _loss(world: World, stream: Stream, names: Sequence[str]) -> Injected | None
 @fault_class("duplicate")
 def _duplicate(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
     share = stream.uniform(0.1, 0.9)
-    return _disturb_links(world, stream, names, f"{share:.0%} of the datagrams come twice", duplicate=share)
+    return _disturb_links(
+        world, stream, names, f"{share:.0%} of the datagrams are duplicated", duplicate=share
+    )
 
 
 @fault_class("bandwidth")
@@ -143,7 +145,7 @@ def _kill(world: World, stream: Stream, names: Sequence[str]) -> Injected | None
         return None
     world.kill(victim)
     disk = world.replace_disk(victim, stream)
-    return Injected(f"{victim} is killed, and started again after it{disk}", lambda: world.revive(victim))
+    return Injected(f"{victim} is killed, and restarts afterwards{disk}", lambda: world.revive(victim))
 
 
 @fault_class("crash")
@@ -153,7 +155,7 @@ def _crash(world: World, stream: Stream, names: Sequence[str]) -> Injected | Non
         return None
     world.crash(victim)
     disk = world.replace_disk(victim, stream)
-    return Injected(f"{victim} loses power, and comes back after it{disk}", lambda: world.revive(victim))
+    return Injected(f"{victim} loses power, and comes back afterwards{disk}", lambda: world.revive(victim))
 
 
 @fault_class("clock")
@@ -206,7 +208,7 @@ def _dns(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
         silenced.add(victim)
         return Injected(f"{victim} gets no answer from its name server", lambda: silenced.discard(victim))
     table[victim] = (NOWHERE,)
-    return Injected(f"the name of {victim} leads nowhere", lambda: table.pop(victim, None))
+    return Injected(f"the name of {victim} does not resolve", lambda: table.pop(victim, None))
 
 
 @fault_class("schedule")
@@ -216,7 +218,7 @@ def _schedule(world: World, stream: Stream, names: Sequence[str]) -> Injected | 
     def undo() -> None:
         world.loop.schedule = None
 
-    return Injected("the order of what happens at one moment on different hosts is drawn", undo)
+    return Injected("simultaneous events on different hosts run in random order", undo)
 
 
 @fault_class("engine")
@@ -234,11 +236,11 @@ def _scale(world: World, stream: Stream, names: Sequence[str]) -> Injected | Non
         return None
     if stream.chance(0.5):
         name = members.join()
-        return Injected(f"{name} joins, and leaves after it", lambda: members.leave(name, for_good=True))
+        return Injected(f"{name} joins, and leaves afterwards", lambda: members.leave(name, for_good=True))
     present = members.present
     there = [name for name in names if name in present]
     if len(present) < 2 or not there:
         return None
     victim = stream.choose(there)
     members.leave(victim)
-    return Injected(f"{victim} is told to leave, and joins again after it", lambda: members.rejoin(victim))
+    return Injected(f"{victim} is told to leave, and joins again afterwards", lambda: members.rejoin(victim))

@@ -96,7 +96,7 @@ def load_app(engine: StandIn, app: App | str) -> App:
         return app
     process = engine.world.loop.environment
     if not isinstance(process, Process):
-        raise InvalidArgument("an app is loaded by code that runs on a host")
+        raise InvalidArgument("an app must be loaded by code that runs on a host")
     target, _, other = app.partition("#")
     found: App = engine.world.modules.find(process.host, target if ":" in target else f"{target}:app")
     if other:

@@ -49,10 +49,10 @@ class Edit:
 
     def __post_init__(self) -> None:
         if self.calm_from is not None and self.calm_from < 0:
-            raise InvalidArgument(f"calm_from must be None or at least 0, not {self.calm_from}")
+            raise InvalidArgument(f"calm_from must be None or at least 0, got {self.calm_from}")
         for index, value in self.values.items():
             if index < 0 or not (value is None or 0.0 <= value < 1.0):
-                raise InvalidArgument(f"the draw {index} must be None or in [0, 1), not {value!r}")
+                raise InvalidArgument(f"the draw {index} must be None or in [0, 1), got {value!r}")
 
 
 class Edits:
@@ -112,7 +112,7 @@ class Edits:
                 edits[label] = Edit(calm_from, {int(index): value for index, value in values.items()})
         except (AttributeError, TypeError, ValueError) as error:
             short = text if len(text) <= _MAX_QUOTED else f"{text[:_MAX_QUOTED]}..."
-            raise InvalidArgument(f"{short!r} holds no edits of a tape: {error}") from error
+            raise InvalidArgument(f"invalid tape edits {short!r}: {error}") from error
         return cls(edits)
 
 

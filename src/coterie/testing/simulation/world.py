@@ -114,13 +114,13 @@ class World:
             return self.hosts[name]
         except KeyError:
             known = ", ".join(self.hosts) or "none"
-            raise InvalidArgument(f"there is no host called {name!r}; there are {known}") from None
+            raise InvalidArgument(f"unknown host {name!r}; the hosts are {known}") from None
 
     def add_host(self, name: str) -> Host:
         """Return the host called `name`, creating it without any process if it does not exist."""
         if name not in self.hosts:
             if not name or name == self.loop.world.name:
-                raise InvalidArgument(f"a host cannot be called {name!r}")
+                raise InvalidArgument(f"invalid host name {name!r}")
             self.hosts[name] = Host(self.loop, name, len(self.hosts) + 1)
         return self.hosts[name]
 
@@ -195,7 +195,7 @@ class World:
     @staticmethod
     def _set_path(host: Host, path: Iterable[str]) -> None:
         if host.running:
-            raise InvalidArgument(f"{host.name} runs already, and has imported its program")
+            raise InvalidArgument(f"{host.name} is already running, and has imported its program")
         host.path = (path,) if isinstance(path, str) else tuple(path)
         host.modules = {}
 
@@ -377,7 +377,7 @@ class World:
                     name = type(process.error).__name__
                     raise ProcessFailed(
                         f"the process on {host.name} ended with {name}: {process.error}",
-                        hint="catch it in the program; if a scenario means it, set world.strict = False",
+                        hint="catch it in the program; if the scenario expects it, set world.strict = False",
                     ) from process.error
         if self.loop.refusals:
             raise self.loop.refusals[0]
@@ -473,9 +473,7 @@ def _checked_classes(classes: Iterable[str] | None) -> tuple[str, ...]:
     wanted = tuple(CLASSES if classes is None else classes)
     for name in wanted:
         if name not in CLASSES:
-            raise InvalidArgument(
-                f"there is no class of faults called {name!r}; there are {', '.join(CLASSES)}"
-            )
+            raise InvalidArgument(f"unknown class of faults {name!r}; choose from {', '.join(CLASSES)}")
     return wanted
 
 

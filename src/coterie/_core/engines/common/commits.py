@@ -22,7 +22,7 @@ def validate_numbers(commit: Commit) -> None:
     """Raise `InvalidArgument` if a lease id, version or fencing token is not a 64-bit integer."""
     for put in commit.puts:
         if put.lease and not is_lease(put.lease):
-            raise InvalidArgument(f"a lease must be an id that grant returned, not {put.lease!r}")
+            raise InvalidArgument(f"a lease must be an id that grant returned, got {put.lease!r}")
     for check in commit.checks:
         if type(check.version) is not int or not 0 <= check.version < _INT64_LIMIT:  # Inlined for speed.
             _validate(check.version, "a version")
@@ -32,7 +32,7 @@ def validate_numbers(commit: Commit) -> None:
 
 def _validate(number: object, what: str) -> None:
     if type(number) is not int or not -_INT64_LIMIT <= number < _INT64_LIMIT:
-        raise InvalidArgument(f"{what} must be a 64-bit integer, not {number!r}")
+        raise InvalidArgument(f"{what} must be a 64-bit integer, got {number!r}")
 
 
 def is_lease(lease: object) -> bool:

@@ -27,7 +27,7 @@ def parse_advertise(text: str) -> tuple[str, int]:
         port = int(match[3] or 0)
     if not host or host.isdigit() or port > 65535 or _is_wildcard(host) or (":" in host and not _ip(host)):
         raise InvalidConfiguration(
-            f"advertise must be a HOST or HOST:PORT that other nodes can connect to, not {mask_url(text)!r}",
+            f"advertise must be a HOST or HOST:PORT that other nodes can connect to, got {mask_url(text)!r}",
             hint="for example 10.0.0.5, [fd00::5]:7400 or shop-0.internal",
         )
     return host, port

@@ -73,7 +73,7 @@ def check_upload(
         raise TooLarge(f"an upload has more than {4 * MAX_UPDATE_ENTRIES:,} entries")
     for writer, (after, last) in spans.items():
         if after > seen.get(writer, 0) or last <= after:
-            raise ProtocolError("an upload leaves a gap in the numbers of its writer")
+            raise ProtocolError("an upload has a gap in its writer's sequence numbers")
     if len({patch.key for patch in patches}) < len(patches):
         raise ProtocolError("an upload names a key twice")
     for patch in patches:

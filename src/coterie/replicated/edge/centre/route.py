@@ -32,7 +32,7 @@ class _AsgiLink:
     async def receive(self) -> bytes:
         message: bytes | None = (await self._receive()).get("bytes")
         if message is None:
-            raise Unavailable("the edge has left")
+            raise Unavailable("the edge disconnected")
         return message
 
 
@@ -51,14 +51,16 @@ async def serve_edge(runtime: Runtime, gateway: Gateway, exchange: Exchange) -> 
     guard = exchange.guard
     if b"origin" in exchange.headers or b"sec-fetch-site" in exchange.headers:
         access.denied("connect", "as an edge", "the request comes from a web page")
-        raise PermissionDenied("only edge nodes connect here, and no web pages")
+        raise PermissionDenied("only edge nodes may connect here, not web pages")
     access.authorize(exchange, "connect", "as an edge")
     if not runtime.config.of(EdgeSettings).edge_maps:
         raise NotFound(
             "this node serves no edges", hint="start it with --edge-maps and the names of the maps"
         )
     if not exchange.websocket:
-        raise InvalidArgument("this path takes a WebSocket", hint="a proxy must pass the Upgrade header on")
+        raise InvalidArgument(
+            "this path requires a WebSocket", hint="a proxy must pass the Upgrade header on"
+        )
     block = runtime.block(CentreBlock)
     who = exchange.principal
     session = EdgeSession(block.centre, who, _AsgiLink(exchange), config.max_timeout_s)

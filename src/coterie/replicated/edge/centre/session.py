@@ -172,7 +172,7 @@ class EdgeSession:
 
     async def _sync(self, body: bytes) -> bytes:
         if self._waiting > 1:  # Allow for one cancelled request that has not ended yet.
-            raise Overloaded("an edge sends one such request at a time")
+            raise Overloaded("an edge must wait for one such request to finish before it sends another")
         self._waiting += 1
         request = None
         try:
@@ -185,7 +185,7 @@ class EdgeSession:
             raise
         except Exception as error:
             if not isinstance(error, CoterieError):
-                _log.exception("a request of the edge %r has failed", self.record.name)
+                _log.exception("a request of the edge %r failed", self.record.name)
             raise
         finally:
             self._waiting -= 1
@@ -194,7 +194,7 @@ class EdgeSession:
         is_repeated = is_hello and self._has_begun
         is_premature = not is_hello and not self.record.name
         if is_repeated or is_premature:
-            raise ProtocolError("an edge must say hello first, and only once")
+            raise ProtocolError("an edge must send hello first, and only once")
         self._has_begun = True
 
     async def _answer(self, request: protocol.Request) -> object:
@@ -302,7 +302,7 @@ class EdgeSession:
             raise PermissionDenied(error.message, hint=hint) from None
         except CorruptData as error:
             # The reason may quote the value, so it goes into the hint, which observers do not see.
-            message = f"the centre refuses a value of {mapping.name!r}"
+            message = f"the centre refused a value of {mapping.name!r}"
             raise InvalidArgument(message, hint=f"{error.message}; {hint}") from None
         # Remove only entries that the Log has. A node that has yet to deliver the entry would diverge.
         return Patch(stored, patch.added, [each for each in patch.removed if feed.log.seen.covers(each[1:])])

@@ -157,7 +157,7 @@ class CentreStore(CentreOnly):
                 return await self._edge.connection().ask(request, tp)
         except TimeoutError:
             outcome = Outcome.UNKNOWN if isinstance(request, StrongWrite) else Outcome.NOT_APPLIED
-            raise Unavailable(f"the centre did not answer in {wait_s:.3g} s", outcome=outcome) from None
+            raise Unavailable(f"the centre did not respond within {wait_s:.3g} s", outcome=outcome) from None
 
     async def get(self, key: str) -> Entry | None:
         validate_key(key, self.guarantees.max_key_bytes)
@@ -177,8 +177,8 @@ class CentreStore(CentreOnly):
         }
         if others or commit.fences or not (commit.puts or commit.deletes):
             raise Unsupported(
-                f"an edge node changes one key of the strong map {self._name!r} at a time",
-                hint="that rules out fences, and writes within idempotent methods",
+                f"an edge node can change only one key of the strong map {self._name!r} at a time",
+                hint="an edge cannot use fences, or write within idempotent methods",
             )
         value = commit.puts[0].value if commit.puts else None
         expect = commit.checks[0].version if commit.checks else None

@@ -153,7 +153,9 @@ class EdgeBlock(Block):
         status = self.edge.status()
         yield from Traffic(status.bytes_sent, status.bytes_received).families(connections=bool(status.centre))
         yield gauge(
-            "coterie_edge_pending_keys", "Keys with changes that the centre lacks.", status.pending_keys
+            "coterie_edge_pending_keys",
+            "Keys with changes that have not reached the centre.",
+            status.pending_keys,
         )
 
 

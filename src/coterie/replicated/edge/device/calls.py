@@ -74,7 +74,7 @@ class CentreRoute(CentreOnly):
             async with asyncio.timeout(timeout_s):
                 response = await self._post(request_of(method, target, body, metadata, timeout_s))
         except TimeoutError:
-            message = f"the centre did not answer in {timeout_s:.3g} s"
+            message = f"the centre did not respond within {timeout_s:.3g} s"
             raise DeadlineExceeded(message, outcome=Outcome.UNKNOWN) from None
         except Unavailable as error:
             if error.outcome is Outcome.UNKNOWN:
@@ -111,7 +111,7 @@ def _error_of(response: Response, errors: ErrorRegistry) -> Exception:
     """Convert an HTTP error response of the centre to the exception that a `Channel` would raise."""
     problem = read_problem(response.body)
     if problem is None:
-        message = f"the centre answered {response.status}, but that answer is not from a gateway"
+        message = f"the centre responded with {response.status}, but the response is not from a gateway"
         return Unavailable(message, hint="check any proxy in between", outcome=Outcome.UNKNOWN)
     if response.status == HTTPStatus.UNAUTHORIZED and not errors.declares(problem.code):
         problem = replace(problem, code=PermissionDenied.code)

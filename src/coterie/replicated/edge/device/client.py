@@ -199,7 +199,7 @@ class Edge:
             else:
                 reason = "it is asleep"
             raise Unavailable(
-                f"that needs the centre, and this edge is offline: {reason}",
+                f"this operation requires the centre, but the edge is offline: {reason}",
                 hint="try again later, or use an eventual map",
                 outcome=Outcome.NOT_APPLIED,
             )

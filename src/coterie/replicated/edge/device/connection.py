@@ -89,7 +89,7 @@ class CentreConnection:
             raise ErrorRegistry().from_failure(failure) from None
         except DeadlineExceeded as error:
             raise Unavailable(
-                f"the centre did not answer in {SILENCE_S:g} s", outcome=error.outcome
+                f"the centre did not respond within {SILENCE_S:g} s", outcome=error.outcome
             ) from None
         return answer
 

@@ -72,7 +72,7 @@ async def _refusal(response: aiohttp.ClientResponse) -> CoterieError:
     try:
         problem = msgspec.json.decode(body, type=_Problem)
     except msgspec.DecodeError:
-        problem = _Problem("that answer is not from a gateway", "check the URL, and any proxy in between")
+        problem = _Problem("the response is not from a gateway", "check the URL, and any proxy in between")
     message = f"the centre answered {response.status}: {problem.detail}"
     if response.status == 401:
         return PermissionDenied(message, hint="set COTERIE_EDGE_TOKEN to a valid API key")

@@ -144,7 +144,7 @@ class MergedBinding:
             if not timeout.expired():
                 raise
             outcome = Outcome.NOT_APPLIED if reads else Outcome.UNKNOWN
-            raise DeadlineExceeded("no node answered before the deadline", outcome=outcome) from None
+            raise DeadlineExceeded("no node responded before the deadline", outcome=outcome) from None
 
     async def _on_a_node(self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]]) -> T:
         problems = list[Unavailable]()

@@ -105,8 +105,8 @@ class Frontier:
         if self._repeats.admit("lost", now):
             _log.warning(
                 "a token depends on changes of causal maps that have not reached the engine for a minute, "
-                "so operations go on without them. Their node is cut off or has lost its disk, or the token "
-                "is forged. Writes with durable=True cannot be lost in this way"
+                "so operations continue without them. Their node is cut off or has lost its disk, or the "
+                "token is forged. Writes with durable=True cannot be lost in this way"
             )
         return True
 

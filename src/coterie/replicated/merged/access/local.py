@@ -66,7 +66,8 @@ async def engine_timeout(
     else:
         outcome = Outcome.NOT_APPLIED
         hint = (
-            "try again; without fresh= and durable=, and outside of steps and handlers, the map works alone"
+            "try again; without fresh= and durable=, and outside of steps and handlers, the map does not "
+            "need the engine"
         )
     if wait_s is None:
         wait_s = engine_timeout_s()
@@ -74,8 +75,8 @@ async def engine_timeout(
         async with asyncio.timeout(wait_s):
             yield
     except TimeoutError:
-        reason = follower.problem or f"it did not answer in {wait_s:.3g} s"
-        message = f"that needs the engine of {follower.replica}: {reason}"
+        reason = follower.problem or f"the engine did not respond within {wait_s:.3g} s"
+        message = f"this operation requires the engine of {follower.replica}: {reason}"
         raise Unavailable(message, hint=hint, outcome=outcome) from None
     except CoterieError as error:
         error.outcome = outcome

@@ -182,7 +182,7 @@ class MergedMap(MapSpec[M], Synchronous):
         try:
             size = len(str.encode(key))
         except (TypeError, UnicodeError):
-            raise InvalidArgument(f"a key of the map {self.name!r} must be text, not {key!r:.80}") from None
+            raise InvalidArgument(f"a key of the map {self.name!r} must be text, got {key!r:.80}") from None
         if size > MAX_KEY_BYTES:
             raise TooLarge(f"a key of the map {self.name!r} has {size} bytes; the limit is {MAX_KEY_BYTES}")
         return key
@@ -191,7 +191,7 @@ class MergedMap(MapSpec[M], Synchronous):
 def _check_flags(**flags: object) -> None:
     for name, flag in flags.items():
         if type(flag) is not bool:
-            raise InvalidArgument(f"{name}= must be True or False, not {flag!r:.60}")
+            raise InvalidArgument(f"{name}= must be True or False, got {flag!r:.60}")
 
 
 def _differs(known: dict[str, int], key: str, entries: CrdtEntries) -> bool:

@@ -153,4 +153,6 @@ async def change_once(
                 )
             return await finish(answer)
         mutate(CrdtEntries.decode(step.answer), NO_DOT)
-        raise diverged(f"the function of {update.name!r} has failed in an earlier attempt, and does not now")
+        raise diverged(
+            f"the function of {update.name!r} failed in an earlier attempt, but succeeded in this one"
+        )

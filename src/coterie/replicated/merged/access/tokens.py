@@ -121,5 +121,5 @@ def _parse(token: object) -> Iterable[Dot]:
     except (ValueError, msgspec.DecodeError):
         raise InvalidArgument(
             f"{token!r:.40} is not a token of a causal map",
-            hint='pass it on exactly as an operation has returned it, or use "" if there is none yet',
+            hint='pass the token exactly as an operation returned it, or use "" if there is none yet',
         ) from None

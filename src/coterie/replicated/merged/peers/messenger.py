@@ -111,7 +111,7 @@ class Messenger:
                 # After a long partition, TCP would retry only minutes later.
                 self.channels.drop(node.address)
             raise Unavailable(
-                f"{node.name} did not answer in {timeout_s:g} s", outcome=error.outcome
+                f"{node.name} did not respond within {timeout_s:g} s", outcome=error.outcome
             ) from error
         self.counters.bytes_sent += len(request)
         return self._decode(reply, tp)

@@ -262,10 +262,10 @@ class ReplicaFollower:
                         for _ in logged.take(stored, self.codec.decode(stored)):
                             pass
         except TimeoutError:
-            raise Unavailable("the restored engine does not take this node's changes") from None
+            raise Unavailable("the restored engine did not accept this node's changes") from None
         has_moved = any(after != logged.last_of(writer) for writer, (after, _) in record.spans.items())
         if not has_moved or logged.generation != record.generation:
-            raise Unavailable("the Log was restored or trimmed while this node made its changes again")
+            raise Unavailable("the Log was restored or trimmed while this node reapplied its changes")
 
     async def _catch_up(self, logged: LogState, wanted: int) -> bool:
         """Apply the records that follow a snapshot. Return whether the Log has the record `wanted`."""
@@ -297,7 +297,7 @@ class ReplicaFollower:
                 f"the Log no longer has the changes of {self.replica} that follow the snapshot in the Store. "
                 "Was the Store restored alone?",
                 hint="start a node that has its disk, which saves a new snapshot; or restore both to the "
-                f"same time; or delete the topic {self.topic} to go on from the snapshot",
+                f"same time; or delete the topic {self.topic} to continue from the snapshot",
             )
         await self._begin(logged)
         return await self._catch_up(logged, wanted)

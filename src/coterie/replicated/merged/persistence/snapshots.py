@@ -75,7 +75,7 @@ class Snapshots:
             found = await asyncio.gather(*(self._store.get(self._pieces + name) for name in names))
             for name, entry in zip(names, found, strict=True):
                 if entry is None:
-                    raise CorruptData(f"the Store lacks {self._pieces}{name}", hint="restore the engine")
+                    raise CorruptData(f"the Store is missing {self._pieces}{name}", hint="restore the engine")
                 stream += entry.value
                 for part in map(self._payload_hook.decode, _whole_parts(stream)):
                     if is_first:

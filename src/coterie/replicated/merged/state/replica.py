@@ -147,7 +147,7 @@ class Replica(Durable):
                 break
         if self.view.size > MAX_UNDELIVERED_BYTES:
             raise Overloaded(
-                f"{MAX_UNDELIVERED_BYTES >> 20} MiB of changes of {self} wait for the engine",
+                f"{MAX_UNDELIVERED_BYTES >> 20} MiB of changes of {self} are waiting for the engine",
                 hint="bring the engine back; reads still work",
             )
 

@@ -171,7 +171,8 @@ def _add(found: _Appends, txn: Interval, internal: bool) -> Verdict | None:
             agrees = known.get(frozen, elements) == elements and elements[len(elements) - len(mine) :] == mine
             if internal and not agrees:
                 sentence = (
-                    f"process {txn.process} read {show(value)} in {show(key)}, against what it did before"
+                    f"process {txn.process} read {show(value)} in {show(key)}, which contradicts its own "
+                    "earlier operations"
                 )
                 return violated("internal", sentence, [txn])
             known[frozen] = elements
@@ -205,7 +206,7 @@ def _against_longest(found: _Appends, read: _Read) -> Verdict | None:
         sentence = f"process {read.txn.process} read {show(twice)} twice in {read.name}"
         return violated("duplicate-element", sentence, [found.writer[read.key, twice], read.txn])
     if longest.elements[: len(read.elements)] != read.elements:
-        sentence = f"two reads saw the appends to {read.name} in orders that do not fit"
+        sentence = f"two reads saw the appends to {read.name} in incompatible orders"
         return violated("incompatible-order", sentence, [read.txn, longest.txn])
     if read.elements:
         last = read.elements[-1]

@@ -42,7 +42,7 @@ def _decide(
         if not isinstance(read.result, dict) or not all(type(v) is int for v in read.result.values()):
             raise refuse(read, _EXPECTED)
     if not reads:
-        return inconclusive("nobody read the balances")
+        return inconclusive("the history has no read of the balances")
     start = reads[0] if initial is None and total is None else None
     expected = total
     if expected is None:
@@ -73,7 +73,7 @@ def _transfer(op: Interval) -> tuple[str, str, int]:
 def _snapshot(read: Interval, expected: int, start: Interval | None, allow_negative: bool) -> Verdict:
     seen = sum(read.result.values())
     if seen != expected:
-        sentence = f"process {read.process} read balances of {seen} in all, not {expected}"
+        sentence = f"process {read.process} read a total balance of {seen}, not {expected}"
         return violated("wrong-total", sentence, [read] if start is None else [start, read])
     if not allow_negative:
         for account, balance in read.result.items():

@@ -57,12 +57,14 @@ def _decide(group: list[Interval], initial: int, exact: bool, budget: Budget) ->
     present = [op for op in group if op.outcome == "ok" or (op.outcome == "unknown" and op.f != "read")]
     found = _ordered(present, initial, budget)
     if found is None:
-        return inconclusive("each read is within its bounds, but the search for one order took all its steps")
+        return inconclusive(
+            "each read is within its bounds, but the search for one order reached its step limit"
+        )
     if found:
         return passed()
     witness = _few_reads(present, initial)
     return violated(
-        "not-linearizable", "each read is possible by itself, but no order is right for all", witness
+        "not-linearizable", "each read is possible by itself, but no single order explains all reads", witness
     )
 
 

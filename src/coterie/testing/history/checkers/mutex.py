@@ -188,8 +188,8 @@ def _in_order(group: list[Interval], budget: Budget) -> Verdict:
         return passed()
     if found is None:
         return inconclusive(
-            f"the search for an order of {len(group)} acquisitions and releases took all its steps;"
-            " allow more (max_steps)"
+            f"the search for an order of {len(group)} acquisitions and releases reached its step limit; "
+            "allow more (max_steps)"
         )
 
     def still(ops: list[Interval]) -> bool:

@@ -147,7 +147,7 @@ def _explain(group: list[Interval], register: RegisterOperations) -> Verdict:
     smallest = shrink(prefix, value_units, lambda ops: still(ops, initial))
     kept = {op.start for op in smallest}
     witness = [op for op in group if op.start in kept]
-    sentence = f"no order of {summarize(witness)} is right for a register{before}"
+    sentence = f"no order of {summarize(witness)} is valid for a register{before}"
     return violated("not-linearizable", sentence, witness)
 
 
@@ -179,6 +179,6 @@ def _gave_up(group: Sequence[Interval]) -> Verdict:
     key = group[0].key
     which = "the register" if key is None else f"key {key!r}"
     return inconclusive(
-        f"the search for an order of the {len(group)} operations of {which} took all its steps;"
-        " write distinct values, which needs no search, or allow more (max_steps)"
+        f"the search for an order of the {len(group)} operations of {which} reached its step limit; write "
+        "distinct values, which needs no search, or allow more (max_steps)"
     )

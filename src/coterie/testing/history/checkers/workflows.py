@@ -39,7 +39,7 @@ def _decide(group: list[Interval]) -> Verdict:
         if end.result not in {"done", *_UNDONE}:
             return violated("stuck", f"the run {show(end.key)} has not ended: {end.result}", [end])
         if end.result != ended[0].result:
-            sentence = f"the run {show(end.key)} has ended as {ended[0].result}, and as {end.result}"
+            sentence = f"the run {show(end.key)} ended both as {ended[0].result}, and as {end.result}"
             return violated("two-results", sentence, [ended[0], end])
     for read in reads:
         if not isinstance(read.result, dict) or read.result.keys() != {"did", "calls"}:
@@ -54,7 +54,9 @@ def _decide(group: list[Interval]) -> Verdict:
                 witness.append(before)
             return violated(anomaly, f"the run {show(read.key)} {what}", witness)
     if runs and not any(end.precedes(read) for end in ended for read in reads):
-        return inconclusive(f"nobody has seen the end of the run {show(runs[0].key)}, and read what it did")
+        return inconclusive(
+            f"the history lacks the end of the run {show(runs[0].key)}, or a later read of its effects"
+        )
     return passed()
 
 
@@ -71,7 +73,7 @@ def _what_is_wrong(
     if done != steps[: len(done)] or undone != backwards[: len(undone)]:
         return "wrong-order", f"{story}, and has the steps {show(steps)}"
     if len({key for _, key in calls}) > 1:
-        return "two-keys", f"has called the same step of a service with several keys: {show(calls)}"
+        return "two-keys", f"called the same step of a service with several keys: {show(calls)}"
     if end is None:
         return None
     paid = {what for what, _ in calls} == {"charge"}

@@ -102,13 +102,13 @@ def _groups(old: App, new: App) -> Iterator[DeclarationChange]:
         before = old.declared(Subscription).get(name)
         after = new.declared(Subscription).get(name)
         if after is None:
-            reason = "it is gone: once the last old node has stopped, nobody handles its events"
+            reason = "it was removed: once the last old node has stopped, nobody handles its events"
         elif before is None:
             reason = f"it is new and starts at {after.start}: if you renamed a group, its progress is lost"
         elif (before.ordered, before.transaction is None) != (after.ordered, after.transaction is None):
             reason = "it is ordered, or has a transaction, in one version only: expect the weaker promise"
         elif before.start != after.start:
-            reason = "another start does not move a group that has run: use `coterie topics replay`"
+            reason = "changing start= does not move a group that has run: use `coterie topics replay`"
         else:
             continue
         yield DeclarationChange(Compatibility.COMPATIBLE, f"the group {name!r}", reason)

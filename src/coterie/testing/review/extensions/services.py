@@ -127,16 +127,16 @@ def _parameter(
 ) -> Iterator[DeclarationChange]:
     what = f"{method.target}({name})"
     if new is None:
-        reason = "old callers may still give it: first release a version that does not, then remove it"
+        reason = "old callers may still pass it: first release a version that does not, then remove it"
         yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     elif old is None and new.required:
-        reason = "old callers do not give it: first release it with a default, then remove the default"
+        reason = "old callers do not pass it: first release it with a default, then remove the default"
         yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     elif old is None:
-        reason = "it is new: calls that give it go to the nodes that know it"
+        reason = "it is new: calls that pass it go to the nodes that know it"
         yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
     elif new.required and not old.required:
-        reason = "old callers may leave it out: first release a version that always gives it"
+        reason = "old callers may leave it out: first release a version that always passes it"
         yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     elif old.required != new.required or old.default != new.default:
         reason = "the default has changed: until the end of the upgrade it depends on the node that answers"

@@ -45,7 +45,7 @@ def clocks_in_workflows(program: ReviewedProgram) -> Iterator[DesignFinding]:
                 "unrepeatable-workflow",
                 use.place,
                 f"the body of {part} calls {ast.unparse(use.function)}(), and a replay gets another value",
-                "use coterie.now()" if is_clock else "draw the value in a step, and return it",
+                "use coterie.now()" if is_clock else "compute the value in a step, and return it",
             )
 
 

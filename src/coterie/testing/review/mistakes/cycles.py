@@ -24,7 +24,7 @@ def call_cycles(program: ReviewedProgram) -> Iterator[DesignFinding]:
         yield DesignFinding(
             "circle",
             calls[caller].pop(called),
-            f"services call each other in a circle, so none can be deployed alone: {' -> '.join(cycle)}",
+            f"services call each other in a cycle, so none can be deployed alone: {' -> '.join(cycle)}",
             f"let {caller} publish an event that {called} subscribes to, or merge the services",
             tuple(places.values()),
         )

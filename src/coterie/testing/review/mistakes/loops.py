@@ -29,7 +29,9 @@ def calls_in_loops(program: ReviewedProgram) -> Iterator[DesignFinding]:
         batch = _batch_for(use, batches)
         if use.callee and not use.callee.method.streaming:
             what = use.callee.method.target
-            remedy = "make the calls at once, with asyncio.gather, or give the method all items in one call"
+            remedy = (
+                "make the calls concurrently, with asyncio.gather, or give the method all items in one call"
+            )
         elif batch and not use.call.keywords:
             what = ast.unparse(use.function)
             remedy = f"use {batch}"

@@ -35,9 +35,7 @@ def maps_that_only_grow(program: ReviewedProgram) -> Iterator[DesignFinding]:
             remedy = "use a PNCounter or an AddWinsSet in a coterie.replicated.EventualMap"
         elif all(map(_adds_a_key, writes)):
             harmless = {"scan", "watch"}
-            problem = (
-                "each write makes a new key, and none is ever looked up or deleted, so it grows for ever"
-            )
+            problem = "each write makes a new key, and none is ever looked up or deleted, so it grows forever"
             remedy = "publish to a topic, which has a retention, or put with ttl_s="
         else:
             continue

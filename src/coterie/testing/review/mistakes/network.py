@@ -30,7 +30,7 @@ def calls_without_timeouts(program: ReviewedProgram) -> Iterator[DesignFinding]:
             each.arg in {"timeout", None} for each in use.call.keywords
         )
         if not is_limited and use.function is use.call.func:
-            problem = f"{part} calls {ast.unparse(use.function)} without a timeout, and so may wait for ever"
+            problem = f"{part} calls {ast.unparse(use.function)} without a timeout, and so may wait forever"
             yield DesignFinding("no-timeout", use.place, problem, "pass timeout=")
 
 
@@ -39,7 +39,9 @@ def retry_loops(program: ReviewedProgram) -> Iterator[DesignFinding]:
     for part, use in program.uses():
         for inner, loop in itertools.pairwise(use.around):
             if isinstance(inner, ast.Try) and _is_long(use.code, loop) and _repeats(use, inner, loop):
-                problem = f"{part} repeats {ast.unparse(use.function)} at once, which worsens an outage"
+                problem = (
+                    f"{part} retries {ast.unparse(use.function)} without a backoff, which worsens an outage"
+                )
                 remedy = "leave retries to a Policy or a Guard, which have a backoff and a budget"
                 yield DesignFinding("retry-storm", place_of(use.code, loop), problem, remedy, (use.place,))
 

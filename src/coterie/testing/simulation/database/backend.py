@@ -126,7 +126,7 @@ class ServerProcess:
         before = self.take()
         self.send([message])
         if not self.work(SERVER_TIMEOUT_S):
-            raise SimulationError(f"PostgreSQL has not answered within {SERVER_TIMEOUT_S:g} s")
+            raise SimulationError(f"PostgreSQL did not respond within {SERVER_TIMEOUT_S:g} s")
         responses = self._responses
         self._responses = before
         return responses
@@ -136,7 +136,7 @@ class ServerProcess:
         responses = self.exchange(query(sql))
         failures = [each.field(b"M") for each in responses if each.kind == b"E"]
         if failures:
-            raise SimulationError(f"PostgreSQL has not taken a statement of the simulator: {failures[0]}")
+            raise SimulationError(f"PostgreSQL rejected a statement of the simulator: {failures[0]}")
         self._responses += (each for each in responses if each.kind == b"A")
         return [each.body[6:].decode() for each in responses if each.kind == b"D"]
 

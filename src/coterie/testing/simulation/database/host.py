@@ -104,7 +104,7 @@ class SimulatedDatabase:
             refusal = Refused(f"{error.message} cannot be simulated, at {place}", hint=error.hint)
             self.world.loop.refusals.append(refusal)
         except Exception as error:  # noqa: BLE001 - it must not pass for a lost connection
-            self.world.loop.refusals.append(Refused(f"the simulated database has failed: {error!r}"))
+            self.world.loop.refusals.append(Refused(f"the simulated database failed: {error!r}"))
         writer.close()
 
     async def _hold_session(

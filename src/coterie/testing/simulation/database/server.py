@@ -78,7 +78,7 @@ class PostgresServer:
             time.sleep(0.005)
             if is_ready(self.folder):
                 return ServerProcess(self.folder)
-        raise SimulationError(f"PostgreSQL has not started\n{tail(self.folder.parent / 'log')}")
+        raise SimulationError(f"PostgreSQL did not start\n{tail(self.folder.parent / 'log')}")
 
     def end(self) -> None:
         """Stop the server, and remove its data directory unless that is the template."""

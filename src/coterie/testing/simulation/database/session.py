@@ -132,7 +132,7 @@ class SimulatedSession:
         failure = next((each.field(b"M") for each in responses if each.kind == b"E"), "")
         if failure.startswith(("extension ", "could not open extension")) and "exist" not in failure:
             hint = "install it, or set COTERIE_LAB_POSTGRES to the path of a postgres that has it"
-            raise Refused(f"what needs a missing extension ({failure})", hint=hint)
+            raise Refused(f"a statement that needs a missing extension ({failure})", hint=hint)
         for statement, values in statements:
             text = statement.text
             if values:

@@ -121,7 +121,7 @@ def draw_detail(scene: Scene) -> Markup:
     for arrow in scene.arrows:
         _arrow(drawing, arrow, x, scale)
     _spans(drawing, scene, x, scale, columns)
-    return drawing.render("The close look")
+    return drawing.render("Detail view")
 
 
 def _columns(scene: Scene) -> dict[str, float]:

@@ -20,7 +20,7 @@ _TITLES = {
     Verdict.OK: "Every promise was kept",
     Verdict.VIOLATED: "A promise was broken",
     Verdict.CRASHED: "The program failed",
-    Verdict.INCONCLUSIVE: "It could not be judged",
+    Verdict.INCONCLUSIVE: "The universe could not be checked",
 }
 _PAGE = Template(
     PAGE.style
@@ -69,14 +69,14 @@ def render(result: Result, *, title: str, replay: str = "") -> str:
         element("h2", "The whole universe"),
         element(
             "p",
-            "Time is to scale. Each stroke is an operation; the frame is what the close look shows.",
+            "Time is to scale. Each stroke is an operation; the frame is what the detail view shows.",
             class_="soft",
         ),
         element("div", draw_overview(scene, window(close)), class_="panel"),
         element("h2", "A close look"),
         element(
             "p",
-            "Time runs down, and is cut short where nothing happens. Point at anything to see all of it.",
+            "Time runs downwards, and idle periods are shortened. Hover over an item to see its details.",
             class_="soft",
         ),
         _legend(),

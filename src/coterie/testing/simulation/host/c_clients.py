@@ -48,7 +48,7 @@ def patch(patches: Patches, *, always: bool = False) -> None:
 
         def checked(*args: Any, **options: Any) -> object:
             if (always or current_environment() is not None) and not is_bridging():
-                remark = "" if is_sealed() else " (this process has no seal)"
+                remark = "" if is_sealed() else " (this process has no network sandbox)"
                 raise note_attempt(f"{client}{remark}")
             if function is object.__new__:
                 return function(args[0])

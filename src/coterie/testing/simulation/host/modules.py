@@ -70,7 +70,7 @@ class PrivateModules:
         if isinstance(target, str):
             module, colon, path = target.partition(":")
             if not colon:
-                raise InvalidArgument(f"a program is named as module:function, not {target!r}")
+                raise InvalidArgument(f"a program must be named as module:function, got {target!r}")
             if self._shares_all:
                 return attrgetter(path)(import_module(module))
             if not self._is_named(module):
@@ -163,7 +163,7 @@ class PrivateModules:
             return
         if self._mounted is not None and self._importing_thread != threading.get_ident():
             raise refuse(
-                "an import while another host waits in one", "let no module wait while it is imported"
+                "an import while another host waits in one", "do not block while a module is being imported"
             )
         outer = self._mounted
         before = self._remove_private()

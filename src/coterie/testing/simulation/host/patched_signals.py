@@ -68,7 +68,7 @@ def _alarm(here: Process, seconds: float) -> int:
 
 def _timer(here: Process, which: int, seconds: float, interval: float = 0.0) -> tuple[float, float]:
     if which != signal.ITIMER_REAL or interval:
-        raise refuse("a timer of processor time, or one that repeats", "use signal.alarm, or a task")
+        raise refuse("a CPU-time timer or a repeating timer", "use signal.alarm, or a task")
     return here.set_alarm(seconds), 0.0
 
 

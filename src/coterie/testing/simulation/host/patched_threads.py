@@ -30,7 +30,7 @@ __all__ = ["after_round_trip", "patch"]
 _ROUND_TRIP_S = 0.001
 _RAW = refused("a thread of the module _thread", "use threading.Thread")
 _CONNECTION = refused(
-    "a connection of .sync", "use handles in what a node runs, or in a workload, and not at import"
+    "a connection of .sync", "use handles in code that a node runs, or in a workload, and not at import time"
 )
 _C_ARES = refused(
     "a lookup by aiodns or pycares",
@@ -51,7 +51,7 @@ _LIBRARIES: dict[str, Callable[[Patches, ModuleType], None]] = {
 def _refuse_to_connect(*_: object) -> NoReturn:
     raise NotRunning(
         "this handle was used outside of a running node, and nothing connects implicitly in a simulation",
-        hint="use handles in what a node runs, or in a workload",
+        hint="use handles in code that a node runs, or in a workload",
     )
 
 

@@ -273,7 +273,8 @@ def _cut_inherited() -> None:
             near, far = (each.detach() for each in _socket.socketpair())
             _libc.shutdown(far, _socket.SHUT_WR)
             signal.signal(
-                signal.SIGIO, lambda _, frame: note_attempt("a connection from before the universe", frame)
+                signal.SIGIO,
+                lambda _, frame: note_attempt("a connection that was opened before the simulation", frame),
             )
             fcntl.fcntl(far, fcntl.F_SETOWN, os.getpid())
             fcntl.fcntl(far, fcntl.F_SETFL, os.O_ASYNC)

@@ -329,7 +329,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         if not timers:
             waiting = describe_waiting(self)
             raise Deadlock(
-                f"nothing is left to do at {self._now:.6f} s, but tasks still wait:\n{waiting}",
+                f"deadlock at {self._now:.6f} s: nothing can run, but tasks are still waiting:\n{waiting}",
                 hint="they wait for an event that no task, timer or packet can bring any more",
             )
         when = timers[0][0]
@@ -345,7 +345,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         raise BudgetExhausted(
             f"the universe used more than {self.max_events:,} events in {self._now:.3f} s; its tasks:\n"
             + describe_waiting(self),
-            hint="does something spin without waiting? Otherwise raise max_events",
+            hint="look for a busy loop, or raise max_events",
         )
 
     def _interleave(self, stream: Stream) -> None:

@@ -199,4 +199,4 @@ class Fabric:
             return self._stacks[name]
         except KeyError:
             known = ", ".join(sorted(self._stacks))
-            raise InvalidArgument(f"there is no host called {name!r}; there are {known}") from None
+            raise InvalidArgument(f"unknown host {name!r}; the hosts are {known}") from None

@@ -43,13 +43,17 @@ class Conditions:
     def __post_init__(self) -> None:
         for name in ("tail", "loss", "duplicate", "fragment"):
             if not 0.0 <= getattr(self, name) <= 1.0:
-                raise InvalidArgument(f"{name} is a probability, not {getattr(self, name)!r}")
+                raise InvalidArgument(
+                    f"{name} must be a probability between 0 and 1, got {getattr(self, name)!r}"
+                )
         for name in ("latency_s", "tail_s"):
             low, high = getattr(self, name)
             if not 0.0 <= low <= high < math.inf:
-                raise InvalidArgument(f"{name} must be a range (low, high) from 0 on, not {(low, high)!r}")
+                raise InvalidArgument(
+                    f"{name} must be a range (low, high) of non-negative numbers, got {(low, high)!r}"
+                )
         if not self.bytes_per_s > 0:
-            raise InvalidArgument(f"bytes_per_s must be above 0, not {self.bytes_per_s!r}")
+            raise InvalidArgument(f"bytes_per_s must be above 0, got {self.bytes_per_s!r}")
 
 
 LOOPBACK = Conditions(latency_s=(20e-6, 20e-6))

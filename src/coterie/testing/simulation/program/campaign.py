@@ -121,12 +121,12 @@ class CampaignProgress:
         """Return the reasons why the campaign is inconclusive even if no simulation failed."""
         doubts = []
         if self.undecided:
-            doubts.append(f"{len(self.undecided)} universes could not be judged")
+            doubts.append(f"{len(self.undecided)} universes could not be checked")
         if self.runs and not self.worked:
             doubts.append("no run of a workload has ever succeeded")
         for name, error in self.refused.items():
             if name not in self.worked:
-                doubts.append(f"{name!r} only met with {error}")
+                doubts.append(f"{name!r} always raised {error}")
         for name, times in self.sometimes.items():
             if not times:
                 doubts.append(f"{name!r} was never true")

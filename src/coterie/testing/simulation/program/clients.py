@@ -85,7 +85,7 @@ class WorkloadClient:
             if isinstance(error, CoterieError) and not self._stage.exceptions.is_caused_by_fault(error):
                 self.refusal = describe_error(error)
             if not self._stage.exceptions.is_expected(error):
-                sentence = f"the client {self.name} met with {describe_error(error)}"
+                sentence = f"the client {self.name} raised {describe_error(error)}"
                 self.failed = ProgramFailure(f"workload {declared.name}", sentence, error)
                 self._stage.writes.mark(self.failed.promise)
         finally:

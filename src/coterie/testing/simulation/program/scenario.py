@@ -240,8 +240,8 @@ async def _settle(stage: Stage, clients: list[WorkloadClient]) -> None:
         if not client.ended and not stage.history.has_succeeded_since(client.name, halfway_ns):
             await _check_guarantees(stage)
             raise Violation(
-                f"the client {client.name} is stuck: it has got no answer "
-                f"in the last {stage.trial.settle_s / 2:g} s, although all faults are over",
+                f"the client {client.name} is stuck: it got no response in the last "
+                f"{stage.trial.settle_s / 2:g} s, although all faults are over",
                 promise="liveness",
             )
         if not client.ended:
@@ -270,7 +270,7 @@ async def _final_check(stage: Stage, observer: PromiseChecker) -> None:
             await stage.world.wait(OBSERVER)
     except TimeoutError:
         raise Violation(
-            f"what the app promises could not be looked at within {limit_s:g} s after the last fault",
+            f"the app's promises could not be checked within {limit_s:g} s after the last fault",
             promise="liveness",
         ) from None
 

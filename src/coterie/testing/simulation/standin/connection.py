@@ -127,7 +127,7 @@ class _Attempt:
         if not self._future.done():
             outcome = Outcome.UNKNOWN if self._writes else Outcome.NOT_APPLIED
             name = self._connection.server.name
-            self._future.set_exception(Unavailable(f"the engine {name!r} gave no answer", outcome=outcome))
+            self._future.set_exception(Unavailable(f"the engine {name!r} did not respond", outcome=outcome))
 
     def _arrive(self) -> None:
         """Start serving a request that has reached the engine, or wait while it is down or leaderless."""

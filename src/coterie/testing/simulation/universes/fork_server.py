@@ -63,7 +63,9 @@ class Target:
         """Import the scenario; raise `InvalidArgument` if it cannot be found."""
         place, colon, name = self.name.rpartition(":")
         if not colon:
-            raise InvalidArgument(f"a scenario is named as module:name or file.py:name, not {self.name!r}")
+            raise InvalidArgument(
+                f"a scenario must be named as module:name or file.py:name, got {self.name!r}"
+            )
         try:
             module = _module_of_file(Path(place)) if place.endswith(".py") else importlib.import_module(place)
             found: Any = attrgetter(name)(module)

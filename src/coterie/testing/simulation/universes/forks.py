@@ -106,7 +106,7 @@ def run_sealed(function: Callable[[], T]) -> T:
 def how_it_ended(status: int) -> str:
     """Describe a process's exit, as in "died with status 1". A negative `status` is a signal."""
     if status == -signal.SIGSYS:  # The thread takes no signals, so the seal could not say more.
-        return "was stopped: a thread of a C library has tried to reach a real server"
+        return "was stopped: a thread of a C library tried to reach a real server"
     return f"died with status {status}"
 
 
@@ -153,7 +153,7 @@ def _collect(children: dict[int, _Child], selector: selectors.BaseSelector) -> I
     for key, _ in selector.select(wait_s):
         child = children.get(key.fd)
         if child is None:
-            raise EOFError("nobody waits for these universes any more")
+            raise EOFError("the parent process no longer waits for these universes")
         data = os.read(key.fd, 1 << 20)
         if data:
             child.received += data

@@ -49,7 +49,7 @@ __all__ = [
 
 Scenario = Callable[[World], Coroutine[Any, Any, object]]
 
-HUNG = "the universe did not end in time: something computes or blocks without end"
+HUNG = "the universe did not end in time: look for an infinite loop or a blocking call"
 
 
 class Violation(SimulationError):
@@ -173,7 +173,7 @@ def run_universe(
         except BaseException as error:  # noqa: BLE001 - a universe is judged by what it raises
             verdict, judged = _judge(error)
             if world.loop.refusals and judged["detail"]:
-                judged["detail"] += f"\nA program was refused something: {world.loop.refusals[0]}\n"
+                judged["detail"] += f"\nThe simulator refused an operation: {world.loop.refusals[0]}\n"
         return result_of(world, request, verdict, cpu_s=time.process_time() - began, value=value, **judged)
 
 

@@ -134,7 +134,7 @@ class ExceptionChecker(Observer):
         error = _unwrap(error)
         if self._world.loop.refusals:  # That fails the universe anyway, and is the likely cause.
             return False
-        sentence = f"{part} on {host or self._world.loop.scope.name} has raised {describe_error(error)}"
+        sentence = f"{part} on {host or self._world.loop.scope.name} raised {describe_error(error)}"
         if self._failed is None:
             self._failed = ProgramFailure(f"exception in {part}", sentence, error)
         self._writes.mark(self._failed.promise)

@@ -83,5 +83,5 @@ async def _why_stuck(app: App, runs: Runs, run: RunRecord) -> ProgramFailure | N
         problem = replay(app.declared(Workflow), app.errors, run, records).problem
     if not problem:
         return None
-    sentence = f"the run {run.path}, which began on {run.title}, cannot go on: {problem}"
+    sentence = f"the run {run.path}, which began on {run.title}, cannot continue: {problem}"
     return ProgramFailure(f"workflow {run.workflow}", sentence, Violation(sentence))

@@ -19,7 +19,7 @@ class _TwoPhase(Plugin):
         if databases:
             raise InvalidConfiguration(
                 f"the database {min(databases)!r} of coterie.two_phase cannot be simulated",
-                hint="two-phase commit is not; the tables of app.sqlalchemy and coterie.django are",
+                hint="the simulator supports app.sqlalchemy and coterie.django, but not two-phase commit",
             )
 
 

@@ -60,7 +60,7 @@ class _SimulatedWorkers(Workers):
         finally:
             worker.end(ProcessState.KILLED)
         if fault is not None or not replies:
-            raise RemoteError(f"the worker process of {name} has died", outcome=Outcome.UNKNOWN)
+            raise RemoteError(f"the worker process of {name} died", outcome=Outcome.UNKNOWN)
         return replies[0]
 
 

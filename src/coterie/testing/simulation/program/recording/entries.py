@@ -96,14 +96,14 @@ class ObservedStream:
         """Compare an item that has arrived with the next one that was sent."""
         self.received += 1
         if not self.under_way:
-            self.wrong = self.wrong or f"item {self.received} came and was not sent"
+            self.wrong = self.wrong or f"item {self.received} was received but never sent"
         elif self.under_way.popleft() != item:
             self.wrong = self.wrong or f"item {self.received} was not the next that had been sent"
 
     def check_complete(self) -> None:
         """Check at the end of the stream that all items have arrived."""
         if self.handled and (self.under_way or not self.sent_all):
-            self.wrong = self.wrong or f"it ended after {self.received} items and was not sent to its end"
+            self.wrong = self.wrong or f"it ended after {self.received} items, before the sender finished"
 
 
 @dataclass(slots=True, eq=False)
