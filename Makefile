@@ -69,7 +69,7 @@ test-all: $(call installed,dev) ## Every test, with all seeds, engines, Pythons 
 	COTERIE_TEST_SEED=$(or $(COTERIE_TEST_SEED),$(shell date +%s)) $(PYTEST_WAITING) --tier all $(if $(PACKAGE),$(TESTS)) $(ARGS)
 
 universe: $(call installed,run) ## Run the example shop in 200 simulated universes of faults (ARGS=--help)
-	@$(BIN)/coterie sim examples/shop.py --judges lab.judges --universes 200 $(ARGS)
+	@$(BIN)/coterie sim examples/shop.py --checks lab.judges --universes 200 $(ARGS)
 
 bench: $(call installed,dev peers server-pgbouncer) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
 	$(BIN)/python -m benchmarks $(ARGS)

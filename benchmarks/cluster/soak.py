@@ -110,7 +110,7 @@ class Site:
         self._nodes: dict[str, asyncio.subprocess.Process] = {}
 
     async def start(self, name: str) -> None:
-        options = ("--name", name, "--data", self._folder, "--replies-s", str(KEPT_S), "--workers", "1")
+        options = ("--name", name, "--data", self._folder, "--replies-s", str(KEPT_S), "--processes", "1")
         self._nodes[name] = await start_node("benchmarks.cluster._soak_shop:app", self._servers.url, *options)
 
     async def kill(self, *names: str) -> None:

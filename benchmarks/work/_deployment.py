@@ -24,7 +24,7 @@ from .tasks import cpu_time_s, read_waits, start_server
 __all__ = ["Cost", "Deployment", "measure_by_turns"]
 
 _SITE = "benchmarks.work._site"
-_NODE = "django coterie run --workers=4 --http=off --log-level=error"
+_NODE = "django coterie run --processes=4 --http=off --log-level=error"
 _CELERY = f"celery --quiet --app={_SITE} worker --concurrency=4"
 _WORKERS = {
     "celery": _CELERY,

@@ -185,7 +185,7 @@ async def process_calls(*, quick: bool) -> list[Row]:
         return Sample(count / (cpu_time_s([psutil.Process().pid]) - before))
 
     samples: dict[str, list[Sample]] = {"ProcessPoolExecutor": [], "coterie": []}
-    async with Cluster(calls.app, nodes=1, lease_s=10, workers=2):
+    async with Cluster(calls.app, nodes=1, lease_s=10, processes=2):
         with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool:
             in_pool = partial(asyncio.get_running_loop().run_in_executor, pool, calls.nothing, 1)
             for _ in range(2 if quick else 4):
@@ -206,13 +206,13 @@ async def mapped(*, quick: bool) -> list[Row]:
         return Sample(cpu_time_s([me.pid]) - before)
 
     async def wall_s(workers: int) -> Sample:
-        async with Cluster(calls.app, nodes=1, lease_s=10, workers=workers, engine="sqlite"):
+        async with Cluster(calls.app, nodes=1, lease_s=10, processes=workers, engine="sqlite"):
             await asyncio.gather(*(calls.spin(100_000) for _ in range(workers)))
             began = time.perf_counter()
             await (await calls.spin.map([count // 2] * 100)).reduce(operator.add, 0)
             return Sample(time.perf_counter() - began)
 
-    async with Cluster(calls.app, nodes=1, lease_s=10, workers=2, engine="sqlite"):
+    async with Cluster(calls.app, nodes=1, lease_s=10, processes=2, engine="sqlite"):
         await cpu_s(count // 10)
         costs = {"coterie": [await cpu_s(count) for _ in range(3)]}
         memory = {f"{count:,}": [Sample(me.memory_info().rss / 1e6)]}

@@ -1,7 +1,7 @@
 """Checkers for the simulator: do Coterie's maps, calls, locks, topics and actors keep their guarantees?
 
-    coterie sim examples/shop.py --judges lab.judges
-    Campaign(Trial(app="shop:app", judges="lab.judges"), ...)
+    coterie sim examples/shop.py --checks lab.judges
+    Campaign(Trial(app="shop:app", checks="lab.judges"), ...)
 
 They read the history that the simulator records in every universe, so a program needs no test code for them.
 

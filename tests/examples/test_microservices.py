@@ -109,7 +109,7 @@ def test_the_books_balance_in_the_simulator(universes: int) -> None:
         "simulation.py",
         "--nodes=2",
         "--time=8s",
-        "--judges=lab.judges",
+        "--checks=lab.judges",
         f"--universes={universes}",
     )
     assert "Every promise was kept" in printed

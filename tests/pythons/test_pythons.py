@@ -85,7 +85,7 @@ def test_the_sync_api_passes_on_each_python_version(version: str, tmp_path: Path
 @each_version
 def test_the_simulator_passes_the_shop_and_fails_it_on_a_weak_engine(version: str, tmp_path: Path) -> None:
     sim = ("-m", "coterie", "sim", SHOP, "--jobs", "1", "--time", "10s", "--universes", "3")
-    sim += ("--judges", "lab.judges")
+    sim += ("--checks", "lab.judges")
     run(version, *sim, folder=tmp_path)
     printed = run(version, *sim, "--weak", "stale-reads", "--shrink", "2", folder=tmp_path, status=1)
     assert "not repeatable" not in printed

@@ -44,11 +44,11 @@ def node_settings(app: App, worker: WorkerOptions) -> NodeSettings:
     # Each thread and each process may hold a connection to the site's database.
     if "threads" in unset:
         config = dataclasses.replace(config, threads=min(config.threads, worker.concurrency))
-    if "workers" in unset:
-        config = dataclasses.replace(config, workers=min(config.worker_count, worker.concurrency))
+    if "processes" in unset:
+        config = dataclasses.replace(config, processes=min(config.worker_count, worker.concurrency))
     if "queues" in unset and (worker.queues or worker.excluded_queues):
         config = dataclasses.replace(config, queues=",".join(_selected_queues(app, worker)))
-    return NodeSettings(config, has_explicit_retention="runs_s" not in unset)
+    return NodeSettings(config, has_explicit_retention="keep_runs_s" not in unset)
 
 
 def _selected_queues(app: App, worker: WorkerOptions) -> list[str]:

@@ -111,7 +111,7 @@ class Cluster:
     is the memory engine, or SQLite if the app requires durable writes.
 
     `edge_maps` names the maps that `add_edge` may use. The nodes then serve HTTP on loopback. With
-    `workers=0`, tasks with `process=True` run on threads, where mocks and debuggers can reach them.
+    `processes=0`, tasks with `process=True` run on threads, where mocks and debuggers can reach them.
 
     External topics stay in the cluster's engine: see `feed` and `published`. Only with `brokers=True` do the
     nodes connect to the real Kafka, RabbitMQ and schema registries.
@@ -126,7 +126,7 @@ class Cluster:
         lease_s: float = 1.0,
         engine: str | None = None,
         edge_maps: str = "",
-        workers: int | None = None,
+        processes: int | None = None,
         brokers: bool = False,
     ) -> None:
         check_distinct((app, *others))
@@ -141,7 +141,7 @@ class Cluster:
             raise InvalidConfiguration(f"nodes must be at least 1, got {nodes}")
         self._count = nodes
         self._edge_maps = edge_maps
-        self._workers = workers
+        self._processes = processes
         self._brokers = brokers
         self._edges: list[Node] = []
         self._lease_s = lease_s
@@ -154,7 +154,7 @@ class Cluster:
         self._call: Call = Call("cluster", Bindings())
         """The call context inside the `async with` block. `_use_first_node` points it at a live node."""
         self._others = [
-            Cluster(each, nodes=nodes, lease_s=lease_s, engine=engine, workers=workers, brokers=brokers)
+            Cluster(each, nodes=nodes, lease_s=lease_s, engine=engine, processes=processes, brokers=brokers)
             for each in others
         ]
         self._by_app: dict[str, Cluster] = {each.app.name: each for each in (self, *self._others)}
@@ -319,7 +319,7 @@ class Cluster:
         http = "127.0.0.1:0" if self._edge_maps else "off"
         extensions = settings_for(self.app, edge_maps=self._edge_maps)
         config = NodeConfig(name=name, zone=zone, queues=queues, data=data, http=http)
-        return await self._start(replace(config, workers=self._workers, extensions=extensions))
+        return await self._start(replace(config, processes=self._processes, extensions=extensions))
 
     async def restart(self, node: Node) -> Node:
         """Restart a killed or stopped node with the same name and disk. Return the new `Node`."""

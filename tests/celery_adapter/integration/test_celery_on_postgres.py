@@ -311,12 +311,12 @@ def test_a_copy_of_the_site_works_after_loading_a_dump(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("runs_s", "success_days"), [("", 1), ("604800", 7)])
+@pytest.mark.parametrize(("keep_runs_s", "success_days"), [("", 1), ("604800", 7)])
 def test_only_a_success_with_a_random_id_expires_after_a_day(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, runs_s: str, success_days: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keep_runs_s: str, success_days: int
 ) -> None:
-    if runs_s:
-        monkeypatch.setenv("COTERIE_RUNS_S", runs_s)
+    if keep_runs_s:
+        monkeypatch.setenv("COTERIE_KEEP_RUNS_S", keep_runs_s)
     site = PostgresSite(tmp_path)
     site.manage("migrate")
     site.manage("shell", "-c", SEND_THREE_KINDS)

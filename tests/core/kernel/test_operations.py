@@ -85,7 +85,7 @@ async def test_every_kind_of_operation_is_seen_with_its_outcome() -> None:
         assert cluster.nodes[0].pending == 0
     found = set(seen.names())
     assert found >= {
-        ("play", "buy", "ok"),
+        ("execute", "buy", "ok"),
         ("scan", "stock", "ok"),
         ("read", "stock", "ok"),
         ("commit", "stock", "ok"),

@@ -65,13 +65,18 @@ def test_no_message_shows_a_secret(tmp_path: Path) -> None:
     ("content", "message"),
     [
         ("node.nmae = 'x'", "unknown key 'nmae'.*did you mean 'name'"),
+        ("work.workers = 3", "the setting workers was renamed to processes"),
+        ("retention.runs_s = 7200", "the setting runs_s was renamed to keep_runs_s"),
         ("node.name = 3", "name must be text, not 3"),
         ("node.lease_s = 'soon'", "lease_s must be a number, not 'soon'"),
         (
             "node.lease_s = true",
             "lease_s must be a number, not True .lease_s from .*between 0.2 and 3600 seconds",
         ),
-        ("retention.runs_s = inf", "runs_s must be a finite number, not inf .runs_s from .*366 days"),
+        (
+            "retention.keep_runs_s = inf",
+            "keep_runs_s must be a finite number, not inf .keep_runs_s from .*366 days",
+        ),
         ("node.lease_s = nan", "lease_s must be a finite number, not nan"),
         (
             "security.tls = 'mash'",
@@ -132,3 +137,11 @@ async def test_a_generated_node_name_fits_into_messages(monkeypatch: pytest.Monk
 def test_a_name_cannot_control_a_terminal() -> None:
     with pytest.raises(InvalidConfiguration, match="printable"):
         NodeConfig(name="a\x1b[2J")
+
+
+def test_an_old_variable_is_refused_unless_the_new_one_is_set_too(tmp_path: Path) -> None:
+    environment = {"COTERIE_RUNS_S": "7200"}
+    with pytest.raises(InvalidConfiguration, match="COTERIE_RUNS_S was renamed to COTERIE_KEEP_RUNS_S"):
+        resolve({}, environment, tmp_path)
+    config, _ = resolve({}, environment | {"COTERIE_KEEP_RUNS_S": "9000"}, tmp_path)
+    assert config.keep_runs_s == 9000

@@ -26,7 +26,7 @@ async def test_only_the_bad_inputs_of_a_map_fail() -> None:
         "type": "Expected `bytes`",
     }
     inputs = [each for how in (*guilty, "declared") for each in (f"before {how}", how)] + ["last"]
-    async with Cluster(app, nodes=1, workers=2, lease_s=20):
+    async with Cluster(app, nodes=1, processes=2, lease_s=20):
         batch = await misbehave.map(inputs, chunk=100)
         found = dict(zip(inputs, [each async for each in batch.results()], strict=True))
         assert await batch.progress() == Progress(done=7, failed=6, total=13)
@@ -38,7 +38,7 @@ async def test_only_the_bad_inputs_of_a_map_fail() -> None:
 
 async def test_an_input_keeps_its_key_and_one_that_hangs_times_out(tmp_path: Path) -> None:
     files = [tmp_path / name for name in ("first", "hang", "last")]
-    async with Cluster(app, nodes=1, workers=1, lease_s=20):
+    async with Cluster(app, nodes=1, processes=1, lease_s=20):
         await square(0)  # So that no timeout includes the start of the workers.
         first, hung, last = [each async for each in (await noted.map([*map(str, files)], chunk=3)).results()]
     assert first is last is None
@@ -52,7 +52,7 @@ async def test_an_input_keeps_its_key_and_one_that_hangs_times_out(tmp_path: Pat
 @pytest.mark.parametrize("workers", [0, 2])
 def test_synchronous_code_can_map_many_inputs(workers: int) -> None:
     count = 50_000 if workers else 50
-    with Cluster(app, nodes=1, workers=workers, lease_s=20).sync:
+    with Cluster(app, nodes=1, processes=workers, lease_s=20).sync:
         batch = square.sync.map((n for n in range(count)), id="all")
         assert batch.reduce(operator.add, 0) == sum(n * n for n in range(count))
         assert next(iter(square.sync.batch("all").results())) == 0

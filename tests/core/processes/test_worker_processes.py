@@ -37,7 +37,7 @@ async def all_end(processes: list[int]) -> None:
 
 @pytest.mark.slow
 async def test_a_bad_call_in_a_worker_process_fails_no_other_call(tmp_path: Path) -> None:
-    async with Cluster(app, nodes=1, workers=2, lease_s=20):
+    async with Cluster(app, nodes=1, processes=2, lease_s=20):
         neighbour = await forever.start(str(tmp_path / "pids"))
         processes = await processes_in(tmp_path / "pids")
         for how, message in {
@@ -92,7 +92,7 @@ async def test_memory_leaked_by_earlier_runs_does_not_count_against_memory_mb(
 ) -> None:
     if not has_proc:
         monkeypatch.setattr(pool, "_STATM", "/nowhere/{}")
-    async with Cluster(app, nodes=1, workers=1, lease_s=20):
+    async with Cluster(app, nodes=1, processes=1, lease_s=20):
         assert await leak_freely(400) == await leak_freely(0)
         for _ in range(3):
             await leak_within_limit(200)
@@ -101,7 +101,7 @@ async def test_memory_leaked_by_earlier_runs_does_not_count_against_memory_mb(
 
 
 async def test_without_workers_a_process_task_runs_on_a_thread() -> None:
-    async with Cluster(app, nodes=1, workers=0):
+    async with Cluster(app, nodes=1, processes=0):
         assert await pid() == os.getpid()
 
 

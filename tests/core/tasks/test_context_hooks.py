@@ -122,7 +122,7 @@ async def test_each_attempt_is_wrapped_once_where_its_function_runs() -> None:
 
 @pytest.mark.slow
 async def test_the_hook_runs_in_a_worker_process() -> None:
-    async with Cluster(app, nodes=1, workers=1):
+    async with Cluster(app, nodes=1, processes=1):
         for name in ("acme", None):
             tenant.set(name)
             assert await in_a_process() == name

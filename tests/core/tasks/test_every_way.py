@@ -57,7 +57,7 @@ class Shop:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         async with self.cluster(
-            self.app, nodes=1, engine=f"sqlite:///{self.folder}/engine.db", lease_s=60, workers=1
+            self.app, nodes=1, engine=f"sqlite:///{self.folder}/engine.db", lease_s=60, processes=1
         ) as cluster:
             self.node = cluster.nodes[0]
             yield

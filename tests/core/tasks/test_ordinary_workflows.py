@@ -129,7 +129,7 @@ async def test_an_error_keeps_its_type_and_fields_also_in_a_replay(kind: str, th
 
 @pytest.mark.slow
 async def test_an_error_keeps_its_type_from_a_worker_process() -> None:
-    async with Cluster(app, nodes=1, lease_s=30, workers=1):
+    async with Cluster(app, nodes=1, lease_s=30, processes=1):
         assert (await catch("os", "process")).startswith("FileNotFoundError(2")
         assert (await catch("final", "process")).startswith("ValueError('no such card')")
         assert sorted(run.attempt for run in await failing_process.find()) == [1, 2]

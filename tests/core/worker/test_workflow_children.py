@@ -119,7 +119,7 @@ async def reader(size: int) -> int:
 
 @asynccontextmanager
 async def keeping_runs_for_an_hour() -> AsyncIterator[Node]:
-    node = Node(app, NodeConfig(engine="memory://", http="off", lease_s=60, runs_s=3600))
+    node = Node(app, NodeConfig(engine="memory://", http="off", lease_s=60, keep_runs_s=3600))
     await node.start()
     try:
         yield node

@@ -222,7 +222,7 @@ async def test_a_step_streams_its_progress_while_it_runs() -> None:
 
 
 async def keep_for_an_hour() -> None:
-    node = Node(app, NodeConfig(engine="memory://", http="off", lease_s=60, runs_s=3600))
+    node = Node(app, NodeConfig(engine="memory://", http="off", lease_s=60, keep_runs_s=3600))
     await node.start()
     try:
         await downloads.options(id="1").run()

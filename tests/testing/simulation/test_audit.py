@@ -38,7 +38,7 @@ def test_every_seed_is_deterministic(scenario: str, seeds: int) -> None:
 )
 def test_every_trial_of_an_app_is_deterministic(app: str, seeds: int) -> None:
     path = (str(EXAMPLES), str(HERE / "program" / "programs"), *sys.path)
-    trial = Trial(app=app, judges="lab.judges", duration_s=30.0)
+    trial = Trial(app=app, checks="lab.judges", duration_s=30.0)
     target = Target("coterie.testing.simulation.program.scenario:scenario", (trial,), path)
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 

@@ -150,7 +150,7 @@ def test_sqlite_uses_the_time_and_randomness_of_the_universe() -> None:
 @pytest.mark.slow
 def test_a_task_that_writes_twice_after_a_crash_is_found(tmp_path: Path) -> None:
     (tmp_path / "counting.py").write_text(PROGRAM)
-    trial = Trial(app="counting:app", judges="lab.judges", duration_s=20, faults=("aimed",))
+    trial = Trial(app="counting:app", checks="lab.judges", duration_s=20, faults=("aimed",))
     campaign = Campaign(trial, path=(str(tmp_path), *sys.path), seeds=range(10))
     list(campaign.run())
     assert campaign.failing is not None

@@ -16,7 +16,7 @@ The core has the following kinds of operation. A block may add its own.
     acquire      A wait for a lock, election or semaphore. The subject is the `QueueSpec`, the result a lease.
     run          A scheduled function runs for one tick. The subject is the `Schedule` and the `Tick`.
     lead         The function of a leader runs. The subject is the lease.
-    play         The body of a workflow or task runs until it finishes or waits. The result is what it raised.
+    execute      The body of a workflow or task runs until it finishes or waits. The result is what it raised.
     step         One attempt at a step or a task. The subject is the function.
     undo         One attempt to undo a step. The subject is the function.
 """

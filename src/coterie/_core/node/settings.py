@@ -21,6 +21,7 @@ from ..kernel.secrets import read_secret
 from ..kernel.settings.config import (
     CONFIG_FILE,
     OPTIONS,
+    RENAMED,
     NodeConfig,
     Option,
     Settings,
@@ -96,6 +97,7 @@ def resolve(
             raise InvalidConfiguration(
                 f"--{name.replace('_', '-')} belongs to an extension that the app does not use"
             )
+    _refuse_old_variables(environ)
     file = read_file(path, extensions, strict=strict)
     settings = {name: _find(option, command_line, environ, file, path) for name, option in options.items()}
     try:
@@ -108,6 +110,14 @@ def resolve(
     except InvalidConfiguration as error:
         raise _with_sources(error, settings) from error
     return config, list(settings.values())
+
+
+def _refuse_old_variables(environ: Mapping[str, str]) -> None:
+    """Both names may be set during a rolling upgrade, in which old and new nodes share an environment."""
+    for old, new in RENAMED.items():
+        variable = f"COTERIE_{old.upper()}"
+        if variable in environ and OPTIONS[new].environment not in environ:
+            raise InvalidConfiguration(f"{variable} was renamed to {OPTIONS[new].environment}")
 
 
 def _find(
@@ -258,6 +268,8 @@ def _check_key_table(
     key: str, table: str, places: Mapping[str, str], others: tuple[str, ...], path: Path
 ) -> None:
     """Raise `InvalidConfiguration` unless `key` is a setting of `table`. The error may suggest `others`."""
+    if key in RENAMED and key not in places:
+        raise InvalidConfiguration(f"{path}: the setting {key} was renamed to {RENAMED[key]}")
     where = f"under [{table}]" if table else "above all tables"
     check_known(key, (*others, *places), f"{path} has an unknown key {key!r} {where}")
     if (home := places.get(key, table)) != table:

@@ -74,7 +74,7 @@ class Runs:
         self.worker: LocalWorker | None = None
         self.outboxes: list[StartOutbox] = []
         """One outbox for each of the application's SQL databases."""
-        self.retention: Retention = Retention(self.store, runtime.config.runs_s)
+        self.retention: Retention = Retention(self.store, runtime.config.keep_runs_s)
         self.other_retentions: dict[float, Retention] = {}
         """The leases for finished runs that have their own `keep_s`, by that value."""
         self.watches: int = 0

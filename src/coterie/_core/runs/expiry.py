@@ -43,7 +43,7 @@ async def time_out(runs: Runs, path: str) -> None:
 def retention_of(runs: Runs, run: RunRecord) -> Retention:
     """Return the leases for a finished run.
 
-    A run that did not succeed is retained for at least `runs_s`, because a person may still need it.
+    A run that did not succeed is retained for at least `keep_runs_s`, because a person may still need it.
     """
     keep_s = run.request.keep_s
     external = runs.runtime.bindings.get(ExternalPool)
@@ -51,7 +51,7 @@ def retention_of(runs: Runs, run: RunRecord) -> Retention:
         keep_s = external.keep_s(run.path)
     if keep_s is None:
         return runs.retention
-    if run.status is not Status.DONE and keep_s <= runs.runtime.config.runs_s:
+    if run.status is not Status.DONE and keep_s <= runs.runtime.config.keep_runs_s:
         return runs.retention
     if keep_s not in runs.other_retentions:
         runs.other_retentions[keep_s] = Retention(runs.store, keep_s)

@@ -90,7 +90,7 @@ read_batch: Callable[[bytes], BatchRecord] = record_decoder(BatchRecord, "a batc
 class Batch(Synchronous, Generic[R]):
     """A reference to a batch. It works on any node, and in any connected process.
 
-    The methods raise `NotFound` if the batch does not exist. A batch is retained for `runs_s` after its
+    The methods raise `NotFound` if the batch does not exist. A batch is retained for `keep_runs_s` after its
     start, by default a week.
     """
 

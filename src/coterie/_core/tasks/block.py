@@ -60,7 +60,7 @@ class WorkflowBlock(Block):
     @classmethod
     def retention_s(cls, app: str, config: NodeConfig, entry: Entry) -> float:
         if entry.key.startswith(RunKeys(app).all):
-            return config.runs_s
+            return config.keep_runs_s
         return 0.0
 
     async def open(self) -> None:

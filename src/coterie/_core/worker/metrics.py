@@ -32,7 +32,7 @@ class RunMetrics:
     def __init__(self, runs: Runs) -> None:
         self.events: Counter = Counter(
             "coterie_workflow_events_total",
-            "Runs of workflows: started, adopted, and how they ended.",
+            "Runs of workflows: started, claimed, and how they ended.",
             ("workflow", "event"),
         )
         self._definitions = runs.runtime.bindings[Definitions]

@@ -35,7 +35,7 @@ class TaskExecutor:
             return
         arguments = await self._arguments()
         call = self._task.step_of(arguments)
-        with runs.operations.begin("play", self._task.name) as operation:
+        with runs.operations.begin("execute", self._task.name) as operation:
             record = self._writer.records.get(TASK_STEP)
             if record is None:
                 record = await self.steps.execute(call, may_have_started=self._owned.is_recovered)
@@ -62,7 +62,7 @@ class TaskExecutor:
         failed = []
         if progress.began:
             call = self._task.step_of(await self._arguments())
-            with self._owned.runs.operations.begin("play", self._task.name):
+            with self._owned.runs.operations.begin("execute", self._task.name):
                 record = await self.steps.interrupt(call, may_have_started=True)
             if read_detail(record.detail).cause is not None:
                 failed.append(TASK_STEP)

@@ -224,7 +224,8 @@ CHECKS = DoctorChecks({
     ),
     "backlog": DoctorCheck(
         "warning", "workflows", "coterie queues TARGET",
-        "Tasks arrive faster than they end. Add nodes, raise `threads` or `workers`, or move bulk work into "
+        "Tasks arrive faster than they end. Add nodes, raise `threads` or `processes`, or move bulk work "
+        "into "
         "a queue of its own.",
         causes=_WAITING,
     ),

@@ -196,7 +196,8 @@ async def dead_letters(
 @action(
     "topics dead-letters replay",
     title="Replay dead letters of {name}: {ids}?",
-    consequence="Only the group that failed to handle an event receives it again. Unless the cause is fixed, it "
+    consequence="Only the group that failed to handle an event receives it again. "
+    "Unless the cause is fixed, it "
     "becomes a dead letter again.",
     done="Dead letters replayed: {result}.",
     json="replayed",

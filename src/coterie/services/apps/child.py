@@ -46,7 +46,7 @@ _log = logging.getLogger("coterie.workflows")
 _SHORTEST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 300.0
 _MIN_RETENTION_S = 3600.0
-"""The shortest time for which an app can keep its finished runs: the least value of `runs_s`."""
+"""The shortest time for which an app can keep its finished runs: the least value of `keep_runs_s`."""
 _UNREACHABLE = "whose app cannot be reached"
 
 

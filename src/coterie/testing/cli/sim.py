@@ -62,7 +62,7 @@ def command(
     duration_s: Annotated[float | None, Cli("--time", time=("1s", "24h"))] = None,
     intensity: Annotated[int, Meta(ge=1, le=100)] = 1,
     weak: _Weaknesses = (),
-    judges: str = "",
+    checks: str = "",
     old: Annotated[str | None, Cli("--from")] = None,
     shrink: Annotated[int, Meta(ge=0, le=100_000)] = 200,
     replay: str | None = None,
@@ -91,7 +91,7 @@ def command(
         --time: How long faults are injected, in virtual time; by default each universe picks 8s to 1m.
         --intensity: Inject at least this many times as many faults at random times.
         --weak WEAKNESS,...: Let the engine break its guarantees: stale-reads, lost-writes, repeated-writes.
-        --judges MODULE: A module whose PLUGIN runs additional checks in each universe.
+        --checks MODULE: A module whose PLUGIN runs additional checks in each universe.
         --from OLD: Upgrade from this version in each universe: its file, or git:REVISION for TARGET in that
             revision.
         --shrink: The maximum number of universes to run while shrinking a failure.
@@ -106,7 +106,7 @@ def command(
         coterie sim examples/shop.py --replay 42
     """
     synced = ",".join(sync)
-    requested = Trial(app=target, edges=edges, sync=synced, judges=judges, old_name=old or "")
+    requested = Trial(app=target, edges=edges, sync=synced, checks=checks, old_name=old or "")
     app, folder = run_sealed(lambda: _check(requested))
     with contextlib.ExitStack() as stack:
         folders: tuple[str, ...] = ()
@@ -122,7 +122,7 @@ def command(
             intensity=intensity,
             faults=faults,
             weak=weak,
-            judges=judges,
+            checks=checks,
             old=folders,
             old_name=old or "",
         )

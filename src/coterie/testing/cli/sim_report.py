@@ -318,7 +318,7 @@ def _options(trial: Trial) -> Iterator[str]:
         yield from ("--intensity", str(trial.intensity))
     if trial.weak:
         yield from ("--weak", ",".join(trial.weak))
-    if trial.judges:
-        yield from ("--judges", trial.judges)
+    if trial.checks:
+        yield from ("--checks", trial.checks)
     if trial.old:
         yield from ("--from", trial.old_name)

@@ -158,7 +158,7 @@ async def run_node(
         http=f"{name}:{_EDGE_PORT}" if edge_maps else "off",
         http_token=_EDGE_TOKEN if edge_maps else "",
         extensions=settings_for(loaded, edge_maps=edge_maps),
-        workers=0,
+        processes=0,
         lease_s=lease_s,
         data=DATA,
         cluster_key=_CLUSTER_KEY,

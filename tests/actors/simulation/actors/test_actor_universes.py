@@ -19,7 +19,7 @@ if not hasattr(App, "broken"):  # Every host imports this, and all share Coterie
 
 
 def run(module: str, folder: Path, universes: int, **options: Any) -> Campaign:
-    trial = Trial(app=f"{module}:app", judges="lab.judges", **options)
+    trial = Trial(app=f"{module}:app", checks="lab.judges", **options)
     campaign = Campaign(trial, path=(str(folder), *sys.path), seeds=range(universes))
     for _ in campaign.run():
         pass

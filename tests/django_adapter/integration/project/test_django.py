@@ -81,7 +81,7 @@ class Project:
                 process.terminate()
 
     def node(self) -> Any:
-        return self.started(MANAGE, "coterie", "run", "--http", "off", "--workers", "1", "--lease-s", "2")
+        return self.started(MANAGE, "coterie", "run", "--http", "off", "--processes", "1", "--lease-s", "2")
 
     @asynccontextmanager
     async def served(self, application: str) -> AsyncIterator[httpx.AsyncClient]:

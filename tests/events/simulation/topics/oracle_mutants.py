@@ -26,5 +26,5 @@ def mutated(safeguard: str) -> Any:
     """Return the scenario of `coterie sim`, without a safeguard."""
     switch_off(safeguard)
     return scenario(
-        Trial(app="courier:app", judges="lab.judges", faults=MUTANTS[safeguard].faults, duration_s=30)
+        Trial(app="courier:app", checks="lab.judges", faults=MUTANTS[safeguard].faults, duration_s=30)
     )

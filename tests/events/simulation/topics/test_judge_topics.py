@@ -29,7 +29,7 @@ FAULTS = ("crash", "pause", "scale", "partition", "engine")
 )
 def test_topics_keep_their_promises(app: str, universes: int) -> None:
     campaign = Campaign(
-        Trial(app=app, judges="lab.judges", faults=FAULTS, duration_s=30),
+        Trial(app=app, checks="lab.judges", faults=FAULTS, duration_s=30),
         path=PATH,
         seeds=range(universes),
         jobs=1,

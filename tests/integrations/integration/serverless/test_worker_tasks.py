@@ -25,7 +25,7 @@ EXAMPLES = Path(__file__).parents[4] / "examples"
 
 @asynccontextmanager
 async def running_node() -> AsyncIterator[None]:
-    node = Node(app, NodeConfig(engine="memory:", http="off", lease_s=60, workers=2))
+    node = Node(app, NodeConfig(engine="memory:", http="off", lease_s=60, processes=2))
     await node.start()
     try:
         yield

@@ -17,11 +17,11 @@ from coterie.testing.simulation.program.recording.entries import RecordedOperati
 
 HERE = Path(__file__).parent
 PATH = (str(HERE), *sys.path)
-WANDERERS = Trial(app="wanderers:app", judges="lab.judges", duration_s=1.5, intensity=40)
+WANDERERS = Trial(app="wanderers:app", checks="lab.judges", duration_s=1.5, intensity=40)
 """The settings for simulating the causal maps of `wanderers.py`."""
 COURIERS = Trial(
     app="couriers:app",
-    judges="lab.judges",
+    checks="lab.judges",
     duration_s=6,
     intensity=12,
     faults=("partition", "kill", "latency"),

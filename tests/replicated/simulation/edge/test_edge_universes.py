@@ -47,7 +47,7 @@ def test_edges_converge_and_lose_no_acknowledged_write(scenario: str, count: int
 )
 def test_coterie_sim_runs_and_judges_edges(scenario: str, verdict: Verdict) -> None:
     trial = Trial(
-        app="edge_tills:app", judges="lab.judges", nodes=2, edges=2, sync="sales", duration_s=10, settle_s=20
+        app="edge_tills:app", checks="lab.judges", nodes=2, edges=2, sync="sales", duration_s=10, settle_s=20
     )
     target = Target(f"edge_tills:{scenario}", (trial,), (str(Path(__file__).parent), *sys.path))
     (result,) = explore_pinned(

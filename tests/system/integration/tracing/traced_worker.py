@@ -17,7 +17,7 @@ def trace_id() -> str:
 if __name__ == "__main__":
     from coterie.testing import Cluster
 
-    with Cluster(app, nodes=1, workers=1).sync:
+    with Cluster(app, nodes=1, processes=1).sync:
         for _ in range(2):
             with trace.get_tracer("program").start_as_current_span("request") as span:
                 assert trace_id.sync() == f"{span.get_span_context().trace_id:032x}"

@@ -33,7 +33,7 @@ BRIEF = ("aimed", "kill", "crash", "pause", "partition", "reset")
 
 
 def explored(app: str, universes: int, **options: Any) -> Campaign:
-    campaign = Campaign(Trial(app=app, judges="lab.judges", **options), path=PATH, seeds=range(universes))
+    campaign = Campaign(Trial(app=app, checks="lab.judges", **options), path=PATH, seeds=range(universes))
     for _ in campaign.run():
         pass
     return campaign
@@ -50,7 +50,7 @@ def telling_its_seed(trial: Trial) -> Scenario:
 
 
 def target_of(app: str, **options: Any) -> Target:
-    return Target(f"{__file__}:telling_its_seed", (Trial(app=app, judges="lab.judges", **options),), PATH)
+    return Target(f"{__file__}:telling_its_seed", (Trial(app=app, checks="lab.judges", **options),), PATH)
 
 
 def results_of(app: str, seeds: list[int], *, jobs: int = 1, **options: Any) -> list[Result]:
@@ -110,7 +110,7 @@ def test_a_schema_that_fails_is_shown_and_two_phase_commit_is_refused(tmp_path: 
     ):
         (tmp_path / f"{name}.py").write_text(head + source)
         campaign = Campaign(
-            Trial(app=f"{name}:app", judges="lab.judges"), path=(str(tmp_path), *sys.path), seeds=[0]
+            Trial(app=f"{name}:app", checks="lab.judges"), path=(str(tmp_path), *sys.path), seeds=[0]
         )
         with pytest.raises(InvalidConfiguration, match=expected):
             next(campaign.run())

@@ -18,7 +18,7 @@ PATH = (str(Path(__file__).parent / "programs"), *sys.path)
 
 def campaign(app: str, universes: int, **options: Any) -> Campaign:
     return Campaign(
-        Trial(app=f"aimed_at:{app}", judges="lab.judges", **options), path=PATH, seeds=range(universes)
+        Trial(app=f"aimed_at:{app}", checks="lab.judges", **options), path=PATH, seeds=range(universes)
     )
 
 

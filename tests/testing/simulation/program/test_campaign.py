@@ -21,7 +21,7 @@ PATH = (str(PROGRAMS), str(EXAMPLES), *sys.path)
 
 
 def campaign(app: str, universes: int, *, seed: int = 0, **options: Any) -> Campaign:
-    trial = Trial(app=app, judges="lab.judges", **options)
+    trial = Trial(app=app, checks="lab.judges", **options)
     return Campaign(trial, path=PATH, seeds=range(seed, seed + universes), jobs=2)
 
 

@@ -21,7 +21,7 @@ SOUND = ROOT / "tests" / "examples" / "upgrades"
 
 
 def upgraded(module: str, new: Path, old: tuple[str, ...], universes: int, **options: Any) -> Campaign:
-    trial = Trial(app=f"{module}:app", judges="lab.judges", old=old, **options)
+    trial = Trial(app=f"{module}:app", checks="lab.judges", old=old, **options)
     campaign = Campaign(trial, path=(str(new), *sys.path), seeds=range(universes), jobs=2)
     for _ in campaign.run():
         pass

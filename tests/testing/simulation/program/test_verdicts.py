@@ -49,7 +49,7 @@ def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def universe(faults: tuple[str, ...] = (), duration_s: float = 4, app: str = "raising:app") -> Result:
-    trial = Trial(app=app, judges="lab.judges", nodes=1, duration_s=duration_s, faults=faults, intensity=10)
+    trial = Trial(app=app, checks="lab.judges", nodes=1, duration_s=duration_s, faults=faults, intensity=10)
     return run_forked(scenario(trial), UniverseRequest(seed=1))
 
 

@@ -173,7 +173,7 @@ class Stage:
 
 
 class Plugin:
-    """The hooks by which an extension or a `--judges` module adds hosts and checks to a simulation.
+    """The hooks by which an extension or a `--checks` module adds hosts and checks to a simulation.
 
     A module offers its subclass as `PLUGIN`. The methods are listed in the order in which they are called.
     """
@@ -240,14 +240,14 @@ class Plugin:
 
 
 def plugins_for(trial: Trial, app: App) -> list[type[Plugin]]:
-    """Return the plugins for the extensions of `app` and for `trial.judges`, and prepare them."""
+    """Return the plugins for the extensions of `app` and for `trial.checks`, and prepare them."""
     modules = modules_for(f"{__package__}.extensions", app)
     plugins: list[type[Plugin]] = [module.PLUGIN for module in modules]
-    if trial.judges:
+    if trial.checks:
         try:
-            plugins.append(import_module(trial.judges).PLUGIN)
+            plugins.append(import_module(trial.checks).PLUGIN)
         except (ImportError, AttributeError) as error:
-            raise InvalidConfiguration(f"the judges {trial.judges!r} cannot be loaded: {error}") from error
+            raise InvalidConfiguration(f"the checks {trial.checks!r} cannot be loaded: {error}") from error
     if trial.edges and not any(extension.works_offline for extension in app.extensions):
         raise InvalidConfiguration(
             f"the app {app.name!r} has no eventual or causal map that edges could sync"

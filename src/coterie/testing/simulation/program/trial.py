@@ -33,7 +33,7 @@ class Trial:
     """The fault classes to inject. With None, each simulation picks a random subset."""
     weak: tuple[str, ...] = ()
     """The anomalies that the simulated engine shows, such as stale reads. See `standin.Weakness`."""
-    judges: str = ""
+    checks: str = ""
     """The name of a module whose `PLUGIN` makes further checks in each universe."""
     old: tuple[str, ...] = ()
     """The folders in which an old version of the program is found under the same name. If there are any, each

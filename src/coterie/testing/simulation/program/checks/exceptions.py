@@ -142,7 +142,7 @@ class ExceptionChecker(Observer):
 
     def ended(self, operation: Operation) -> None:
         error = operation.error
-        if not error and operation.kind == "play":  # A failed workflow has its exception as the result.
+        if not error and operation.kind == "execute":  # A failed workflow has its exception as the result.
             error = operation.result
         if isinstance(error, BaseException):
             part = f"the {PARTS[operation.kind]} {operation.name}"

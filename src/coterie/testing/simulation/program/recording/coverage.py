@@ -23,7 +23,7 @@ __all__ = ["PARTS", "Coverage", "parts_of"]
 PARTS: dict[str, str] = {
     "serve": "method",
     "message": "method",
-    "play": "workflow",
+    "execute": "workflow",
     "step": "step",
     "undo": "undo of",
     "handle": "handler",
