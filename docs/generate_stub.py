@@ -18,13 +18,10 @@ from importlib.util import resolve_name
 from pathlib import Path
 from typing import ParamSpec, TypeVar, TypeVarTuple
 
-from public_api import is_internal
-
 import coterie
 from coterie import App
 from coterie._core.concurrency.synchronous import Synchronous
 from coterie._core.node import Connection
-from coterie._core.schedules.functions import TickTask
 from coterie.testing import Cluster
 
 __all__ = ["stubs"]
@@ -101,7 +98,7 @@ def descendants(cls: type) -> Iterator[type]:
             yield each
 
 
-HANDLES = [each for each in descendants(Synchronous) if each is not TickTask]  # Users never hold that one.
+HANDLES = list(descendants(Synchronous))
 CLASSES = [*HANDLES, App, Cluster, Connection]
 
 
@@ -142,7 +139,7 @@ def methods(cls: type) -> Iterator[Function]:
     body = next(each.body for each in classes if each.name == cls.__name__)
     left_out = {"sync", *WITHOUT_SYNC.get(cls.__name__, "").split()}
     for node in body:
-        if not isinstance(node, Function) or node.name in left_out or is_internal(cls.__name__, node.name):
+        if not isinstance(node, Function) or node.name in left_out:
             continue
         if node.name in SPECIAL or not node.name.startswith("_"):
             yield node

@@ -78,7 +78,7 @@ async def work(url: str) -> None:
     """Be one of the processes: make a run for each line of the input, and print what it has measured."""
     node = Node(app, NodeConfig(engine=url, http="off"))
     await node.start()
-    CURRENT.set(node.call)
+    CURRENT.set(node._call)
     async with asyncpg.create_pool(url, min_size=CONNECTIONS, max_size=CONNECTIONS) as pool:
         functions: dict[str, Callable[[str, str], Awaitable[None]]]
         functions = {"asyncpg": partial(sell_by_hand, pool), "coterie": sell}

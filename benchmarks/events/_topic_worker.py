@@ -48,7 +48,7 @@ async def open_coterie(load: Load, store: str, name: str) -> Publish:
         load.handled(event)
 
     async def count_at_least_once(event: Order) -> None:
-        CURRENT.set(node.call)  # Otherwise Coterie would make even this write happen once, at a cost.
+        CURRENT.set(node._call)  # Otherwise Coterie would make even this write happen once, at a cost.
         before = await counts.get(event.key, 0)
         load.handled(event)  # Before the commit, as in `count`.
         await counts.put(event.key, before + 1)

@@ -71,7 +71,7 @@ async def store_runs(url: str, count: int, *, of: int) -> None:
     """Store the oldest `count` runs, `of` so many."""
     began = time.time() - SPAN_S
     async with app.connect(url):
-        runs = relay.runs()
+        runs = relay._definition.runs()
         for first in range(0, count, 500):
             records = [_record(number, began + SPAN_S * number / of) for number in range(first, first + 500)]
             commits = [runs.storage.change(None, ABSENT, run) for run in records]

@@ -104,7 +104,7 @@ async def started(url: str) -> AsyncGenerator[Node, None]:
     """Run a node with the usual lease; within the block the handles work."""
     node = Node(app, NodeConfig(engine=url, http="off"))
     await node.start()
-    token = CURRENT.set(node.call)
+    token = CURRENT.set(node._call)
     try:
         yield node
     finally:

@@ -78,7 +78,7 @@ def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
     try:
         assert job.stdout is not None
         printed: list[str] = []
-        while not printed or printed[-1] != "Ctrl-C ends it.":
+        while not printed or printed[-1] != "Press Ctrl-C to stop.":
             line = job.stdout.readline()
             assert line, printed
             printed.append(line.strip())

@@ -82,7 +82,7 @@ def overwrite_the_state(patch: pytest.MonkeyPatch) -> None:
 
     async def overwrite(saver: Saver, batch: Any) -> None:
         actor = saver._actor
-        actor.version = await actor.resources.spec.states.put(actor.key, 1)
+        actor.version = await actor.resources.spec._states.put(actor.key, 1)
         await commit(saver, batch)
 
     patch.setattr(Saver, "_commit", overwrite)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from coterie import App
+from coterie.events import Topic
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -41,6 +43,9 @@ EXEMPT = {
     # Only `coterie.testing` passes these to `Node`.
     "Block",
     "Ports",
+    # Parts of `coterie status --json`, whose fields may change between releases.
+    "ExternalWorker",
+    "NodeFacts",
     # In the hooks `listeners`, `network` and `opening`, which only Coterie's own extensions override.
     "HttpListener",
     "Network",
@@ -53,7 +58,7 @@ Annotation = str | griffe.Expr | None
 @pytest.fixture(scope="module")
 def package() -> griffe.Module:
     """The package as the API reference sees it."""
-    extensions = griffe.load_extensions(str(ROOT / "docs/public_api.py"))
+    extensions = griffe.load_extensions(str(ROOT / "docs/constructors.py"))
     return griffe.load("coterie", search_paths=[ROOT / "src"], extensions=extensions)
 
 
@@ -80,12 +85,17 @@ def exports_of(module: griffe.Module) -> list[griffe.Object]:
     return exports
 
 
+def is_extension(export: griffe.Class) -> bool:
+    """Return whether users only pass the class to `app.use`."""
+    return any(base.name == "Extension" for base in export.mro())
+
+
 def documented_parts(export: griffe.Object) -> Iterator[griffe.Object]:
     """Yield a function or a constant itself, or the fields and documented members of a class."""
     if not export.is_class:
         yield export
         return
-    if any(base.name == "Extension" for base in export.mro()):  # Users only pass it to `app.use`.
+    if is_extension(export):
         return
     is_struct = any(str(base) in {"msgspec.Struct", "NamedTuple"} for base in export.bases)
     for name, member in export.all_members.items():
@@ -123,7 +133,7 @@ def classes_in(annotation: Annotation, package: griffe.Module) -> Iterator[str]:
 
 
 def test_every_type_in_a_public_signature_has_a_public_import(package: griffe.Module) -> None:
-    """If this fails, export the type, or list the member as internal in docs/public_api.py."""
+    """If this fails, export the type, or give the member an underscore."""
     importable: set[str] = set()
     parts: list[griffe.Object] = []
     for module in public_modules(package):
@@ -149,3 +159,55 @@ def test_the_blocking_types_work_in_annotations_at_run_time() -> None:
 def test_the_api_reference_names_no_class_by_a_private_path() -> None:
     pages = "".join(page.read_text() for page in ROOT.glob("docs/api/*.md"))
     assert not re.findall(r"::: coterie\._\S*\.[A-Z]\w+", pages)
+
+
+def reference_entries() -> dict[str, str]:
+    """Return the options of each entry of the API reference, by the path that it names."""
+    pages = "\n".join(page.read_text() for page in ROOT.glob("docs/**/*.md"))
+    return dict(re.findall(r"^::: (\S+)\n((?: .*\n)*)", pages, re.MULTILINE))
+
+
+def test_the_reference_shows_every_public_class_with_all_its_members(package: griffe.Module) -> None:
+    """An entry shows every member without an underscore, unless its options select members."""
+    shown: set[str] = set()
+    for path, options in reference_entries().items():
+        entry = definition_of(package.modules_collection[path])
+        if "members:" not in options:
+            shown.update(each.path for each in (exports_of(entry) if entry.is_module else [entry]))
+    missing = [
+        f"{module.path}.{export.name}"
+        for module in public_modules(package)
+        for export in exports_of(module)
+        if export.is_class and export.path not in shown and not export.name.startswith("Blocking")
+        if not is_extension(export)
+    ]
+    assert not missing, "\n".join(missing)
+
+
+def test_an_editor_offers_only_what_is_meant_for_users() -> None:
+    app = App("shop")
+
+    @app.task
+    def send_mail() -> None: ...
+
+    @app.workflow
+    async def checkout() -> None: ...
+
+    @app.every(60)
+    async def report() -> None: ...
+
+    def offered(handle: object) -> str:
+        return " ".join(name for name in dir(handle) if not name.startswith("_"))
+
+    assert offered(checkout) == "continue_as_new find handle name options run start start_many sync"
+    assert offered(send_mail) == (
+        "batch continue_as_new find function handle local map name options run start start_many sync"
+    )
+    assert offered(checkout.handle("1")) == (
+        "cancel follow fork id path query read result retry signal status sync terminate update"
+    )
+    assert offered(report) == "backfill function history name owner pause policy resume sync trigger unpark"
+    assert offered(Topic(app, "orders", int)) == (
+        "at dead_letters event format key max_bytes name partitions publish publish_many read retention_s "
+        "settings subscribe subscribe_events subscribe_many subscribe_many_events sync type wait_for_groups"
+    )

@@ -71,6 +71,7 @@ class CoterieError(Exception):
     """A stable identifier, used on the wire, in problem+json and in metrics."""
 
     default_outcome: ClassVar[Outcome] = Outcome.UNKNOWN
+    """The `outcome` of errors of this class, unless they are given another."""
 
     retry_after_s: float | None = None
     """The minimum number of seconds to wait before a retry, if known."""
@@ -85,8 +86,11 @@ class CoterieError(Exception):
     ) -> None:
         super().__init__(message)
         self.message = message
+        """What went wrong, without the hint."""
         self.hint = hint
+        """What to do about it, if that is known."""
         self.outcome: Outcome = outcome if outcome is not None else self.default_outcome
+        """Whether the operation may have taken effect."""
         if retry_after_s is not None:
             self.retry_after_s = retry_after_s
 
@@ -291,6 +295,7 @@ class FinalError(CoterieError):
     ) -> None:
         super().__init__(str(error), hint=hint, outcome=outcome)
         self.error: Exception | None = None
+        """The exception that it wraps, if any."""
         if isinstance(error, Exception):
             self.error = error
 
@@ -315,7 +320,9 @@ class RemoteError(CoterieError):
     ) -> None:
         super().__init__(message, hint=hint, outcome=outcome)
         self.type_name = type_name
+        """The name of the original exception's class."""
         self.remote_traceback = remote_traceback
+        """The original traceback, as text."""
         if remote_traceback:
             self.add_note(f"\nRemote traceback:\n{remote_traceback}")
 

@@ -240,10 +240,10 @@ async def _for_each_outbox(
 ) -> None:
     """Call a method of each database's `EngineRecord` with the old and the new engine."""
     for tables in app.declared(BaseTables).values():
-        record = EngineRecord(tables.connector, tables.source)
+        record = EngineRecord(tables._connector, tables._source)
         old = await source.identity()
         new = await target.identity()
-        await run_once(tables.connector, partial(action, record, old=old, new=new))
+        await run_once(tables._connector, partial(action, record, old=old, new=new))
 
 
 async def _share_a_log(source: _Data, target: _Data) -> bool:

@@ -35,14 +35,14 @@ _LOOP_S = 30.0
 def asgi(app: Extensible, *, config: NodeConfig | None = None, member: bool = True) -> MountedNode:
     """Return an ASGI app that runs a node of `app`, configured as `coterie run` would be."""
     if config is None:
-        config, _ = resolve({"http": "off"}, os.environ, extensions=app.extensions)
+        config, _ = resolve({"http": "off"}, os.environ, extensions=app._extensions)
     return MountedNode(app, config, member=member)
 
 
 async def _relay(node: Node, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
     """Run a request on the event loop of a test's node. Starlette's `TestClient` uses a different loop."""
     here = asyncio.get_running_loop()
-    there = node.call.bindings[ProgramThreads].loop
+    there = node._call.bindings[ProgramThreads].loop
     if here is there:
         await app(scope, receive, send)
     else:
@@ -83,6 +83,7 @@ class MountedNode:
     """
 
     def __init__(self, app: Extensible, config: NodeConfig, *, member: bool = True) -> None:
+        """Only Coterie calls this constructor."""
         self._app = app
         self._member = member
         self._config = config
@@ -154,8 +155,8 @@ class MountedNode:
         try:
             await app(scope, receive, sending)
         except Exception as error:
-            correct_outcome(error, self._app.errors, CURRENT.get())
-            found = None if begun else problem_of(error, self._app.errors)
+            correct_outcome(error, self._app._errors, CURRENT.get())
+            found = None if begun else problem_of(error, self._app._errors)
             if found is None:
                 raise
             problem, headers = found
@@ -174,7 +175,7 @@ class MountedNode:
 
         The thread of a synchronous test has no current call, so the app's test clusters are searched too.
         """
-        calls = CURRENT.get(None), *reversed(self._app.presence.tested)
+        calls = CURRENT.get(None), *reversed(self._app._presence.tested)
         return next((call for call in calls if call and call.bindings.get((Node, self._app))), None)
 
     async def _start(self) -> Gateway:
@@ -185,13 +186,13 @@ class MountedNode:
                 node = Node(self._app, config, member=self._member)
                 await node.start()
                 self._node = node
-                self._call = node.call
+                self._call = node._call
                 self._gateway = self._open_gateway(node)
-                node.metrics.include(self._gateway)
+                node._metrics.include(self._gateway)
             return self._gateway
 
     def _open_gateway(self, node: Node) -> Gateway:
-        return node.open_gateway(
+        return node._open_gateway(
             GatewayConfig.from_table(self._config.gateway, token=self._config.http_token)
         )
 

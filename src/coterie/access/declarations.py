@@ -28,9 +28,16 @@ class _Rules(TypedDict, total=False):
 def grant(app: App, role: Role, *, to: Iterable[str] = ()) -> Role:
     """Give `role` to the principals that match a pattern, such as `user:*@example.org` or `group:staff`.
 
-    Without `to`, a caller has the role only through an API key or a login link that names it. Returns `role`.
+    Args:
+        app: The app in which the role applies.
+        role: The role to give.
+        to: The patterns. Without any, a caller has the role only through an API key or a login link that
+            names it.
+
+    Returns:
+        The role.
     """
-    permissions_of(app).grant(Grant(role, to))
+    permissions_of(app)._grant(Grant(role, to))
     return role
 
 

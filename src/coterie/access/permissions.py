@@ -75,6 +75,7 @@ class Permissions(Authorizer):
     """The rules and grants of an app. Extensions add the rules of their own declarations here."""
 
     app: App
+    """The app whose rules these are."""
     hint: str | None = "`coterie security can` explains why"
 
     def __init__(self) -> None:
@@ -117,7 +118,7 @@ class Permissions(Authorizer):
             self.rules[action, target] = Rule(role.holds or (role,), None, "built in")
             self._roots.append(role)
 
-    def grant(self, grant: Grant) -> None:
+    def _grant(self, grant: Grant) -> None:
         """Give the grant's role to the principals that match its patterns."""
         self._install_and_invalidate()
         self._roots.append(grant.role)

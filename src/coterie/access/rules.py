@@ -36,7 +36,9 @@ class Role:
         if not re.fullmatch(r"[\w-]{1,64}", name):
             raise InvalidConfiguration(f"the name of a role must be letters, digits, _ or -, got {name!r}")
         self.name: str = name
+        """The name of the role."""
         self.holds: tuple[str | Role, ...] = _checked(holds)
+        """The permissions and roles that it includes."""
 
     def __str__(self) -> str:
         return self.name
@@ -115,9 +117,12 @@ Who: TypeAlias = str | Role | Rule
 def allow(*who: str | Role, when: Callable[[Question], bool] | None = None) -> Rule:
     """Return a rule that allows the principals that have any of these permissions or roles.
 
-    Use the rule to decorate a method, or pass it as `allow=`, `read=`, `write=` and so on. `when` adds a
-    condition, which must be quick to evaluate. Access is denied if the condition raises an exception or
-    returns anything other than `True`.
+    Use the rule to decorate a method, or pass it as `allow=`, `read=`, `write=` and so on.
+
+    Args:
+        *who: Roles, or permissions such as `"orders:write"`.
+        when: A further condition, which must be quick to evaluate. Access is denied if it raises an exception
+            or returns anything other than `True`.
     """
     if not who:
         raise InvalidConfiguration("allow() needs a permission or a role", hint="or ANYONE")

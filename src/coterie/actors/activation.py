@@ -124,7 +124,7 @@ class Activation:
         instance = self._instance
         reply = b""
         failure = None
-        codec = self._resources.spec.states.codec
+        codec = self._resources.spec._states._codec
         here.execution = turn
         here.work = turn
         turn.instance = instance
@@ -170,7 +170,7 @@ class Activation:
             self.mailbox.release(turn)
         if self._ended or not self.actor.partition.is_owned():
             raise self._moved()
-        codec = self._resources.spec.states.codec
+        codec = self._resources.spec._states._codec
         reader = copy.copy(self._instance)
         reader.state = codec.decode(self.actor.saved)
         turn.read = self.actor.version
@@ -278,7 +278,7 @@ class Activation:
         """
         if not turn.stores_reply:
             return None
-        entry = await self.actor.get(self._resources.spec.keys.replies + turn.id)
+        entry = await self.actor.get(self._resources.spec._keys.replies + turn.id)
         stored = None if entry is None else entry.value
         if (
             stored is None and turn.caller is not None and turn.caller.resent
@@ -304,13 +304,13 @@ class Activation:
         instance = spec.cls()
         self._instance = instance
         instance.key = self.actor.key
-        instance.state = spec.states.type() if entry is None else spec.states.decode(entry)
-        self._newer_entry = entry if spec.states.has_unknown_fields(self.actor.state_key) else None
-        self._state = spec.states.codec.encode(instance.state)
+        instance.state = spec._states.type() if entry is None else spec._states._decode(entry)
+        self._newer_entry = entry if spec._states._has_unknown_fields(self.actor.state_key) else None
+        self._state = spec._states._codec.encode(instance.state)
         self.actor.mark_saved(version_of(entry), self._state)
-        if "on_activate" in spec.hooks:
+        if "on_activate" in spec._hooks:
             hook = Turn(
-                self.actor, spec.method("on_activate"), (), resources.new_id(), (*turn.callers, turn.label)
+                self.actor, spec._method("on_activate"), (), resources.new_id(), (*turn.callers, turn.label)
             )
             token = CURRENT.set(self._background_call(here.deadline))
             try:
@@ -370,7 +370,7 @@ class Activation:
             writes[self.actor.state_key] = None
             newer = None
         elif deleted or state != self._state:
-            value = self._resources.spec.states.encode(self._instance.state, None if deleted else newer)
+            value = self._resources.spec._states._encode(self._instance.state, None if deleted else newer)
             writes[self.actor.state_key] = value
             if newer is not None:
                 newer = Entry(self.actor.state_key, value, ABSENT)
@@ -523,12 +523,12 @@ class Activation:
             timer.cancel()
         for turn in tuple(self.mailbox.waiting):
             self.mailbox.refuse(turn, self._moved())
-        if self._ready and "on_passivate" in self._resources.spec.hooks:
+        if self._ready and "on_passivate" in self._resources.spec._hooks:
             self._resources.spawn(self._call_on_passivate())
 
     async def _call_on_passivate(self) -> None:
         with self._resources.logging_failure(f"{self.actor.name}.on_passivate"):
-            turn = Turn(self.actor, self._resources.spec.method("on_passivate"), (), "")
+            turn = Turn(self.actor, self._resources.spec._method("on_passivate"), (), "")
             await self._wait(turn)
             self.mailbox.release(turn)
             CURRENT.set(self._background_call(None))

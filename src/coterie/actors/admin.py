@@ -77,7 +77,7 @@ async def actors(runtime: Runtime) -> Actors:
     answers = await ACTORS.ask_all(runtime, None)
     types = []
     for name, spec in sorted(specs.items()):
-        owned = len(await read_all(runtime.ports.store, spec.keys.owners))
+        owned = len(await read_all(runtime.ports.store, spec._keys.owners))
         nodes = [each[name] for each in answers.answered.values() if name in each]
         types.append(ActorType(name, PARTITIONS, PARTITIONS - owned, nodes))
     return Actors(types, answers.silent)
@@ -106,16 +106,16 @@ async def actor(runtime: Runtime, name: str, key: str) -> ActorDetail:
     """
     spec = _spec(runtime, name)
     store = runtime.ports.store
-    spec.checked_key(key)
+    spec._checked_key(key)
     partition = partition_of(key)
-    states = spec.states
-    owner = await store.get(group_keys(runtime.app.name).owner(spec.keys.unit, partition))
+    states = spec._states
+    owner = await store.get(group_keys(runtime.app.name).owner(spec._keys.unit, partition))
     node = next((each.name for each in members_of(runtime) if owner and each.id.encode() == owner.value), "")
-    entry = await store.get(spec.keys.states + key)
-    text = json_of(states.codec, states.type() if entry is None else states.decode(entry))
+    entry = await store.get(spec._keys.states + key)
+    text = json_of(states._codec, states.type() if entry is None else states._decode(entry))
     state = shown(runtime, text)
     active = bool(await _active(runtime, name, key, 1))
-    found = await find_reminders(runtime, spec, spec.keys.reminder(key), 100, failing=False)
+    found = await find_reminders(runtime, spec, spec._keys.reminder(key), 100, failing=False)
     return ActorDetail(name, key, partition, node, active, state, version_of(entry), found)
 
 
@@ -136,7 +136,9 @@ async def reminders(
     if name:
         specs = [_spec(runtime, name)]
     for spec in specs:
-        found += await find_reminders(runtime, spec, spec.keys.reminders, limit - len(found), failing=failing)
+        found += await find_reminders(
+            runtime, spec, spec._keys.reminders, limit - len(found), failing=failing
+        )
     return sorted(found, key=lambda each: each.due)
 
 
@@ -196,7 +198,7 @@ async def resume_reminder(
 
 
 async def _reminder_entry(runtime: Runtime, spec: ActorSpec, key: str, reminder: str) -> Entry:
-    entry = await runtime.ports.store.get(spec.keys.reminder(spec.checked_key(key), reminder))
+    entry = await runtime.ports.store.get(spec._keys.reminder(spec._checked_key(key), reminder))
     if entry is None:
         raise NotFound(
             f"{spec.name}[{key!r}] has no reminder {reminder!r}", hint="`coterie actors show` lists them"

@@ -66,7 +66,14 @@ class Actor(Generic[S]):
         """Call a method of this actor after `after_s` seconds, and then every `every_s` if that is given.
 
         A reminder survives passivation and crashes, and is retried if it fails. Setting the same reminder
-        again replaces it. To have several reminders for one method, give each a `name`.
+        again replaces it.
+
+        Args:
+            method: A method of this actor, such as `self.expire`.
+            *args: Its arguments.
+            after_s: Seconds until the first call.
+            every_s: Seconds between later calls. None means that there is only one.
+            name: Tells several reminders for one method apart.
         """
         effects_of(self).remind(_name_of(self, method), name, args, after_s, every_s)
 

@@ -95,7 +95,7 @@ class ActorBlock(Extension):
             for spec, placement in self._placements.items()
         }
         for spec, remote in self._remotes.items():
-            self.services.send_with(spec.service, remote.send)
+            self.services.send_with(spec._service, remote.send)
         ACTORS.answer(runtime, lambda _: self.summary())
         EDITED.answer(runtime, self._on_edited)
         CAN_READ.answer(runtime, self._can_read)
@@ -116,15 +116,15 @@ class ActorBlock(Extension):
         membership = self.runtime.block(MembershipBlock)
         membership.followers.append(self._disconnect_departed)
         for spec, placement in self._placements.items():
-            watch = partial(follow, runtime.ports.store, spec.keys.owners, placement.apply)
+            watch = partial(follow, runtime.ports.store, spec._keys.owners, placement.apply)
             self._background.run(f"the placement of {spec}", watch)
             if runtime.node:
                 self.hosts[spec.name] = self._host(spec, placement)
             host = self.hosts.get(spec.name)
-            binding = runtime.bindings[ServiceBinding, spec.service]
+            binding = runtime.bindings[ServiceBinding, spec._service]
             forward = partial(_forward, self._remotes[spec], binding)
-            for name, method in spec.service.methods.items():
-                receive = _no_host if host is None else host.receiver(spec.method(name))
+            for name, method in spec._service.methods.items():
+                receive = _no_host if host is None else host.receiver(spec._method(name))
                 self.services.receive_with(method, Receiver(receive, forward))
 
     def _host(self, spec: ActorSpec, placement: Placement) -> ActorHost:
@@ -155,7 +155,7 @@ class ActorBlock(Extension):
         runtime = self.runtime
         units = {}
         for host in self.hosts.values():
-            unit = host.spec.keys.unit
+            unit = host.spec._keys.unit
             units[unit] = Unit(unit, PARTITIONS, host.take, _HANDOVER_S)
         runtime.units += tuple(units)
         self._groups = Groups(runtime, group_keys(runtime.app.name), units)
@@ -251,10 +251,10 @@ class ActorBlock(Extension):
         name, target, body = call
         try:
             host = self.hosts[name]
-            method = host.spec.method_at(target)
+            method = host.spec._method_at(target)
             spec = method.spec
             if KEY in names_in(target):
-                spec = host.spec.service.methods[method.name]
+                spec = host.spec._service.methods[method.name]
             spec.decoder(target)(body)
         except (*UNREADABLE, KeyError, NotFound):
             return False
@@ -263,11 +263,11 @@ class ActorBlock(Extension):
     def _on_edited(self, stored: str) -> None:
         """Discard cached data about a state or a reminder that an operator has edited in the Store."""
         for host in self.hosts.values():
-            activation = host.active.get(stored.removeprefix(host.spec.keys.states))
+            activation = host.active.get(stored.removeprefix(host.spec._keys.states))
             if activation is not None and activation.actor.state_key == stored:
                 activation.reload()
             for number, partition in host.partitions.items():
-                if stored.startswith(host.spec.keys.reminders_in(number)):
+                if stored.startswith(host.spec._keys.reminders_in(number)):
                     partition.reminders.failing.discard(stored)
                     partition.owned.schedule.add(stored, 0.0)
 

@@ -74,7 +74,7 @@ class ActorRemote(Remote):
             spec.name,
             directory=services.directory,
             channels=channels,
-            errors=runtime.app.errors,
+            errors=runtime.app._errors,
             entropy=runtime.ports.entropy,
         )
         self._spec = spec
@@ -92,7 +92,7 @@ class ActorRemote(Remote):
         deadline: float,
     ) -> object:
         """Send a message, whose first argument is the key, and return its result."""
-        key = self._spec.checked_key(args[0] if args else kwargs[KEY])
+        key = self._spec._checked_key(args[0] if args else kwargs[KEY])
         sent = plan.method.encode_call(args, kwargs)
         metadata = self._metadata(plan, key, here)
         plan.budget.fresh += 1

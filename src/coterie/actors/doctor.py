@@ -87,7 +87,7 @@ async def actor_findings(runtime: Runtime, facts: Facts) -> list[Finding]:
     if any(status.get("failing_reminders") for status in statuses.values()):  # The scan reads all reminders.
         for spec in runtime.app.declared(ActorSpec).values():
             room = MAX_COUNTED - len(reminders)
-            reminders += await find_reminders(runtime, spec, spec.keys.reminders, room, failing=True)
+            reminders += await find_reminders(runtime, spec, spec._keys.reminders, room, failing=True)
     found = []
     finding = CHECKS.finding
     for each in sorted(reminders, key=lambda each: each.due):

@@ -134,21 +134,21 @@ class Effects:
         self.timers[self._method(method_name).name] = None
 
     def emit(self, topic: Topic[Any], event: object) -> None:
-        staged = topic.staged(event, 0.0, None, ())
+        staged = topic._staged(event, 0.0, None, ())
         placeholder = f"event {len(self._events)}"
         self._events[placeholder] = staged
         self.writes[placeholder] = bytes(staged.size)
 
     def delete_state(self) -> Any:
-        state = self._spec.states.type()
-        self.initial = self._spec.states.codec.encode(state)
+        state = self._spec._states.type()
+        self.initial = self._spec._states._codec.encode(state)
         return state
 
     def _key(self, method: ActorMethod, name: str) -> str:
-        return self._spec.keys.reminder(self._actor.key, f"{method.name}:{name}".removesuffix(":"))
+        return self._spec._keys.reminder(self._actor.key, f"{method.name}:{name}".removesuffix(":"))
 
     def _method(self, name: str) -> ActorMethod:
-        method = self._spec.method(name)
+        method = self._spec._method(name)
         if method.reentrant:
             raise InvalidArgument(
                 f"{method.spec.target} is @reentrant, so it cannot be a reminder or a timer"

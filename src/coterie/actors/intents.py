@@ -59,8 +59,8 @@ class TurnIntent:
             )
         self.sent = True
         actor.partition.unfinished.add(actor.key)
-        unanswered = Check(resources.spec.keys.replies + record.id, ABSENT)
-        no_old_journal = Check(resources.spec.keys.cleanup(actor.key, record.id), ABSENT)
+        unanswered = Check(resources.spec._keys.replies + record.id, ABSENT)
+        no_old_journal = Check(resources.spec._keys.cleanup(actor.key, record.id), ABSENT)
         checks = Check(actor.state_key, actor.version), unanswered, no_old_journal
         await commit_intent(actor, Commit((Put(actor.unfinished_key, value),), (), checks))
         self.recorded = True

@@ -56,13 +56,13 @@ async def end(runtime: Runtime, spec: ActorSpec, entry: Entry) -> None:
     if not is_intent(entry):
         await store.commit(commit)
         return
-    message = read_message(runtime.app.payload_hook.decode(record.body))
+    message = read_message(runtime.app._payload_hook.decode(record.body))
     if message.reminder:
         ending = await _skip_reminder(runtime, record, message)
     else:
         ending = await _reply_cancelled(runtime, spec, record, message)
     cleanup = Put(
-        spec.keys.cleanup(record.actor_key, record.id),
+        spec._keys.cleanup(record.actor_key, record.id),
         encode(Reminder.of_cleanup(record.actor_key, record.id)),
     )
     version = await store.commit(
@@ -96,10 +96,10 @@ async def _reply_cancelled(
 ) -> Commit:
     """Return the commit that records an error as the reply, for a caller that sends the message again."""
     error = Cancelled.code, "an operator ended the message; its effects so far remain", "", Outcome.UNKNOWN
-    reply = runtime.app.payload_hook.encode(encode(ActorReply(message.digest, b"", error)))
+    reply = runtime.app._payload_hook.encode(encode(ActorReply(message.digest, b"", error)))
     retention_s = max(runtime.config.of(ServiceSettings).replies_s, 2 * RETRY_WINDOW_S)
     lease = await Retention(runtime.ports.store, retention_s).lease()
-    puts = [Put(spec.keys.replies + record.id, reply, lease)]
+    puts = [Put(spec._keys.replies + record.id, reply, lease)]
     caller = message.caller
     if caller is not None:
         copy_lease = lease if caller.lease else 0  # It expires only if the caller's journal does.
@@ -108,4 +108,4 @@ async def _reply_cancelled(
 
 
 async def _journal_keys(store: Store, spec: ActorSpec, record: Reminder) -> list[str]:
-    return [entry.key for entry in await read_all(store, spec.keys.journal(record.id))]
+    return [entry.key for entry in await read_all(store, spec._keys.journal(record.id))]

@@ -67,7 +67,7 @@ class Placement:
         answers = await asyncio.gather(*(self._can_read(each, target, body) for each in nodes))
         able = [each.id for each, answer in zip(nodes, answers, strict=True) if answer]
         if able and self._owner_ids[partition] not in able:
-            key = group_keys(self._runtime.app.name).pin(self._spec.keys.unit, partition)
+            key = group_keys(self._runtime.app.name).pin(self._spec._keys.unit, partition)
             chosen = able[partition % len(able)].encode()  # All callers choose the same node.
             try:
                 await self._runtime.ports.store.commit(Commit((Put(key, chosen, await self._pins.lease()),)))

@@ -81,7 +81,7 @@ class Reminders:
 
     async def _scan(self, *, first: bool = False) -> None:
         self._schedule.begin_scan()
-        prefix = self._resources.spec.keys.reminders_in(self._partition.owner.partition)
+        prefix = self._resources.spec._keys.reminders_in(self._partition.owner.partition)
         async for page in pages(self._resources.store, prefix):
             for entry in page:
                 with self._resources.logging_failure(f"reading {entry.key}"):
@@ -146,13 +146,13 @@ class Reminders:
         """Activate the actor, which then looks for its unfinished message."""
         resources = self._resources
         activation = self._activation_of(reminder.actor_key)
-        wake = replace(resources.spec.method("on_activate"), call=Actor.on_activate)
+        wake = replace(resources.spec._method("on_activate"), call=Actor.on_activate)
         await activation.run_without_caller(Turn(activation.actor, wake, (), resources.new_id()))
 
     async def _defer(self, entry: Entry, reminder: Reminder) -> None:
         """Postpone a reminder, because its actor must first finish an interrupted message."""
         resources = self._resources
-        record = await resources.store.get(resources.spec.keys.reminder(reminder.actor_key, UNFINISHED))
+        record = await resources.store.get(resources.spec._keys.reminder(reminder.actor_key, UNFINISHED))
         if record is None:  # Its commit has failed, or a person has ended the message.
             await self._wake(reminder)
         is_parked = record is not None and read_reminder(record.value).parked
@@ -164,7 +164,9 @@ class Reminders:
         activation = self._activation_of(reminder.actor_key)
         actor = activation.actor
         is_inherited = entry.key in self._inherited
-        turn = Turn(actor, resources.spec.method("on_activate"), (), reminder.turn_id, is_first_attempt=False)
+        turn = Turn(
+            actor, resources.spec._method("on_activate"), (), reminder.turn_id, is_first_attempt=False
+        )
 
         async def work() -> None:
             body = actor.resources.payload_hook.decode(reminder.body)
@@ -210,7 +212,7 @@ class Reminders:
         """Advance a periodic reminder to its next period, and have the journal of this one deleted."""
         resources = self._resources
         following = reminder.following(resources.clock.time())
-        cleanup_key = resources.spec.keys.cleanup(reminder.actor_key, reminder.turn_id)
+        cleanup_key = resources.spec._keys.cleanup(reminder.actor_key, reminder.turn_id)
         cleanup = Reminder.of_cleanup(reminder.actor_key, reminder.turn_id)
         await self._replace(entry, Put(entry.key, encode(following)), Put(cleanup_key, encode(cleanup)))
 

@@ -50,10 +50,10 @@ class Resources:
         self.limits: StoreGuarantees = self.store.guarantees
         self.clock: ClusterClock = runtime.bindings[ClusterClock]
         self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
-        self.errors: ErrorRegistry = runtime.app.errors
+        self.errors: ErrorRegistry = runtime.app._errors
         self.new_id: Callable[[], str] = new_id
         self.decoder: Callable[[str], Callable[[bytes], tuple[object, ...]]] = functools.lru_cache(256)(
-            lambda target: spec.method_at(target).spec.decoder(target)
+            lambda target: spec._method_at(target).spec.decoder(target)
         )
         """Returns the decoder for the arguments of a stored call, given a target such as `Cart.add(sku)`."""
         self.long_retention: Retention = Retention(
@@ -68,7 +68,7 @@ class Resources:
     async def read_call(self, key: str, target: str, body: bytes) -> tuple[ActorMethod, tuple[object, ...]]:
         """Return the method and the arguments of a stored call. Raises `Moved` if it needs another node."""
         try:
-            return self.spec.method_at(target), self.decoder(target)(body)
+            return self.spec._method_at(target), self.decoder(target)(body)
         except (*UNREADABLE, NotFound) as error:
             if await self._placement.relocate(partition_of(key), target, body):
                 raise Moved(f"{target} needs a node of another version") from error
@@ -87,7 +87,7 @@ class Resources:
     @property
     def payload_hook(self) -> PayloadHook:
         """Encodes messages, replies and the arguments of reminders."""
-        return self.spec.states.payload_hook
+        return self.spec._states._payload_hook
 
     def report_failure(self, what: str, verdict: Again | Failed, *, is_skipped: bool = False) -> None:
         """Log and count a failed attempt of a reminder or of an unfinished message."""

@@ -156,7 +156,7 @@ class Saver:
         checks = [Check(actor.state_key, actor.version), *(each.check for each in effects if each.check)]
         for turn, reply in batch.turns:
             if reply is not None:
-                key = resources.spec.keys.replies + turn.id
+                key = resources.spec._keys.replies + turn.id
                 retention = resources.long_retention if turn.digest else resources.short_retention
                 puts.append(Put(key, reply, await retention.lease()))
                 checks.append(Check(key, ABSENT))

@@ -97,36 +97,37 @@ class ActorSpec:
     """Describes an actor type. Creating an `ActorSpec` declares the type's service and map in `app`."""
 
     def __init__(self, app: App, actor: ActorClass, options: ActorOptions) -> None:
+        """Only Coterie calls this constructor."""
         _check_options(options)
         cls = actor.cls
         self.cls: type[Any] = cls
         self.name: str = checked_name("an actor", options.get("name", cls.__name__))
-        self.keys: ActorKeys = ActorKeys(app.name, self.name)
+        self._keys: ActorKeys = ActorKeys(app.name, self.name)
         self.idle_s: float = options.get("idle_s", 60.0)
         self.mailbox: int = options.get("mailbox", 1000)
         self.max_active: int = options.get("max_active", 100_000)
         self.reminder_timeout_s: float = options.get("reminder_timeout_s", 60.0)
         self.retry: RetryPolicy = RetryPolicy(attempts=options.get("recovery_attempts", 10))
         self.repeatable: bool = options.get("repeatable", False)
-        self.hooks: frozenset[str] = actor.hooks
+        self._hooks: frozenset[str] = actor.hooks
         self._methods: dict[str, ActorMethod] = {}
-        stubs = {name: self._stub(self.method(name)) for name in actor.methods}
+        stubs = {name: self._stub(self._method(name)) for name in actor.methods}
         facade = type(self.name, (), {"__doc__": cls.__doc__, **stubs})
         service(app, policy=options.get("policy"), allow=options.get("allow"))(facade)
-        self.service: ServiceSpec = services_of(app).services[self.name]
-        self.states: StrongMap[Any] = app.map(
+        self._service: ServiceSpec = services_of(app).services[self.name]
+        self._states: StrongMap[Any] = app.map(
             self.name, actor.state_type, durability=options.get("durability", Durability.NONE)
         )
         # An actor in memory must reload its state after an operator edits the map.
-        self.states.after_edit = EDITED.ask_all
-        self._presence = app.presence
+        self._states._after_edit = EDITED.ask_all
+        self._presence = app._presence
         self._client = self._reference(client(app, facade))
         services_of(app).proxies[cls] = self.client
 
     def __repr__(self) -> str:
         return f"the actor {self.name}"
 
-    def method(self, name: str) -> ActorMethod:
+    def _method(self, name: str) -> ActorMethod:
         """Return a method, public or not; raise `NotFound` if this version of the class lacks it."""
         if name not in self._methods:
             function = method_of(self.cls, name) if hasattr(self.cls, name) else None
@@ -154,9 +155,9 @@ class ActorSpec:
             self._methods[name] = ActorMethod(name, spec, _positional(outer), reentrant, deduplicated, awaits)
         return self._methods[name]
 
-    def method_at(self, target: str) -> ActorMethod:
+    def _method_at(self, target: str) -> ActorMethod:
         """Return the method that a target such as `Cart.add(sku)` names."""
-        return self.method(target.partition("(")[0].partition(".")[2])
+        return self._method(target.partition("(")[0].partition(".")[2])
 
     def _stub(self, method: ActorMethod) -> object:
         """Return a stub for the service, with the key parameter followed by the method's parameters."""
@@ -190,14 +191,14 @@ class ActorSpec:
             )
         if policy is None:
             return self._client
-        return self._reference(client(app, self.service.cls, policy=policy))
+        return self._reference(client(app, self._service.cls, policy=policy))
 
     def _reference(self, plain: object) -> object:
         """Return an actor reference that passes its key to each method of the service client `plain`."""
-        methods = {name: with_key(plain, name) for name in self.service.methods}
-        return type(self.name, (_Reference,), {"__slots__": (), "presence": self._presence, **methods})(None)
+        methods = {name: with_key(plain, name) for name in self._service.methods}
+        return type(self.name, (_Reference,), {"__slots__": (), "_presence": self._presence, **methods})(None)
 
-    def checked_key(self, key: object) -> str:
+    def _checked_key(self, key: object) -> str:
         """Return `key`, or raise `InvalidArgument` if it cannot be the key of an actor."""
         if not isinstance(key, str) or not key.isprintable() or not 0 < len(key.encode()) <= _MAX_KEY_BYTES:
             raise InvalidArgument(

@@ -70,7 +70,7 @@ class StoredActor:
         self.resources: Resources = resources
         self.partition: OwnedPartition = partition
         self.key: str = key
-        self.state_key: str = resources.spec.keys.states + key
+        self.state_key: str = resources.spec._keys.states + key
         self.version: int = ABSENT
         self.saved: bytes = b""
         """The encoded state that this node has last read from the Store or committed."""
@@ -83,7 +83,7 @@ class StoredActor:
     @property
     def unfinished_key(self) -> str:
         """The Store key under which the actor's unfinished message is recorded."""
-        return self.resources.spec.keys.reminder(self.key, UNFINISHED)
+        return self.resources.spec._keys.reminder(self.key, UNFINISHED)
 
     def mark_saved(self, version: int, state: bytes) -> None:
         """Remember that the Store has `state` at `version`."""

@@ -101,7 +101,7 @@ class Turn(msgspec.Struct, eq=False):
         if self.actor.resources.spec.repeatable and not self.is_first_attempt:
             return True  # Without a journal, the effects of an earlier attempt are unknown.
         own = (self.actor.unfinished_key, self._cleanup_key)
-        steps = self.actor.resources.spec.keys.steps
+        steps = self.actor.resources.spec._keys.steps
         return self.has_effects or any(key not in own and not key.startswith(steps) for key in writes)
 
     def prepare_intent(self, here: Call) -> None:
@@ -139,7 +139,7 @@ class Turn(msgspec.Struct, eq=False):
 
     @property
     def _cleanup_key(self) -> str:
-        return self.actor.resources.spec.keys.cleanup(self.actor.key, self.id)
+        return self.actor.resources.spec._keys.cleanup(self.actor.key, self.id)
 
     def open_effects(self) -> Effects:
         """Return the buffer for this turn's reminders, timers and events. It is created on first use."""
@@ -165,7 +165,7 @@ class Turn(msgspec.Struct, eq=False):
         """
         if self.execution is None:
             resources = self.actor.resources
-            prefix = resources.spec.keys.journal(self.id)
+            prefix = resources.spec._keys.journal(self.id)
             owner = self.actor.partition.owner
             self.execution = Execution(
                 Journal(

@@ -41,8 +41,12 @@ class CoterieMiddleware(AgentMiddleware[Any, Any]):
         agent = create_agent("openai:gpt-5", tools=[refund], middleware=[CoterieMiddleware()])
 
     Put it last in `middleware`, and await `agent.ainvoke` inside `with inline_threads()`. Outside of a
-    workflow body, the agent runs as usual. The model's text is written to `output` as it arrives. `tools`
-    maps tool names to their options, and `retry` says how a failed model call is retried.
+    workflow body, the agent runs as usual.
+
+    Args:
+        output: Receives the model's text as it arrives.
+        tools: The options of tools, by name.
+        retry: How a failed model call is retried.
     """
 
     def __init__(

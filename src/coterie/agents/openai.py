@@ -72,9 +72,14 @@ def durable(
         result = await Runner.run(durable(agent), question)
 
     The agents that `agent` hands off to become durable too. Outside of a workflow body, the copy runs as
-    usual. The model's text is written to `output` as it arrives. `tools` maps tool names to their options,
-    and `retry` says how a failed model call is retried. `provider` resolves models that agents name with a
-    string, in place of `RunConfig.model_provider`.
+    usual.
+
+    Args:
+        agent: An agent of the OpenAI Agents SDK.
+        output: Receives the model's text as it arrives.
+        tools: The options of tools, by name.
+        retry: How a failed model call is retried.
+        provider: Resolves models that agents name with a string, in place of `RunConfig.model_provider`.
     """
     adapter = _Adapter(output, tools, ToolOptions(retry=retry), provider or MultiProvider())
     clone = adapter.agent(agent)
@@ -125,7 +130,7 @@ class _Adapter:
         return clone
 
     def _tool(self, tool: FunctionTool) -> FunctionTool:
-        inner = tool._agent_instance  # noqa: SLF001 - nothing public says so
+        inner = tool._agent_instance
         if inner is not None:
             # An agent that is used as a tool runs in the workflow body. If it ran as a single step, a replay
             # would lose its approvals and its usage counts.

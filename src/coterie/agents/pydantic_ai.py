@@ -49,10 +49,13 @@ class CoterieDurability(BaseDurabilityCapability[AgentDepsT]):
 
         agent = Agent("openai:gpt-5", name="support", tools=[refund], capabilities=[CoterieDurability()])
 
-    Outside of a workflow body, the agent runs as usual. The model's text is written to `output` as it
-    arrives. `tools` maps tool names to their options, and `retry` says how a failed model call is retried.
-    `models`, `event_stream_handler` and `name` have the same meaning as in every pydantic-ai durability
-    capability.
+    Outside of a workflow body, the agent runs as usual. `models`, `event_stream_handler` and `name` have the
+    same meaning as in every pydantic-ai durability capability.
+
+    Args:
+        output: Receives the model's text as it arrives.
+        tools: The options of tools, by name.
+        retry: How a failed model call is retried.
     """
 
     engine_spec: ClassVar[DurabilityEngineSpec] = DurabilityEngineSpec(

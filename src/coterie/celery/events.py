@@ -77,7 +77,7 @@ class EventBus:
                 room -= len(self._unsent[0])
                 events.append(self._unsent.popleft())
             is_full = bool(self._unsent)
-            value = self._runtime.app.payload_hook.encode(msgspec.msgpack.encode(events))
+            value = self._runtime.app._payload_hook.encode(msgspec.msgpack.encode(events))
             with suppress(CoterieError):
                 await self._write(self._batches + self._runtime.ports.entropy.identifier(), value)
             if not is_full:
@@ -89,7 +89,7 @@ class EventBus:
 
     async def subscribe(self) -> Subscription:
         """Begin to receive the events of all processes."""
-        subscription = Subscription(self._runtime.app.payload_hook.decode)
+        subscription = Subscription(self._runtime.app._payload_hook.decode)
         watch = partial(follow, self._store, self._batches, subscription.on_changes)
 
         async def announce() -> None:

@@ -144,7 +144,7 @@ def as_origin(task: Any, ticket: Ticket, headers: Mapping[str, Any]) -> Generato
     transaction = transaction_of(task)
     with ExitStack() as stack:
         if transaction is not None:
-            once = transaction.once(f"{task.name} {ticket.key}", ticket.path, _ResultCodec(task.backend))
+            once = transaction._once(f"{task.name} {ticket.key}", ticket.path, _ResultCodec(task.backend))
             origin.transaction = stack.enter_context(once)
         stack.callback(ORIGIN.reset, ORIGIN.set(origin))
         yield origin

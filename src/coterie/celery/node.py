@@ -235,7 +235,7 @@ class _Worker:
     async def _pass_command(self, command: AddressedCommand) -> bytes | None:
         if not command.is_for(self.options.hostname) or self.is_stopping.is_set():
             return None
-        payloads = self._runtime.app.payload_hook
+        payloads = self._runtime.app._payload_hook
         with suppress(TimeoutError, ConnectionError):
             async with asyncio.timeout(command.timeout_s):
                 await self._writer.drain()  # A worker with the solo pool reads nothing during a task.
@@ -262,7 +262,7 @@ def serve(broker: Broker, options: WorkerOptions, descriptors: Descriptors) -> N
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)
         keep_from_children(descriptor)
-    broker.app.presence.load()
+    broker.app._presence.load()
     run_async(_serve(broker, options, descriptors))
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from coterie import App, Retry, Task
+from coterie import App, Retry
 from coterie._core.codec import Codec, codec_for
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.context import current
@@ -16,6 +16,7 @@ from coterie._core.runs.columns import OPAQUE
 from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.starting import Start
 from coterie._core.runs.state import RunRecord
+from coterie._core.tasks.task import TaskDefinition
 
 from .consumer import Consumer
 from .messages import CeleryMessage, run_name
@@ -36,16 +37,17 @@ async def _consume(message: CeleryMessage) -> str:
     return await current().bindings[Consumer].consume(message)
 
 
-class CeleryTask(Task[[CeleryMessage], str]):
+class CeleryTask(TaskDefinition[[CeleryMessage], str]):
     """The Coterie task that stands for one Celery task. Its runs return a Celery state such as `SUCCESS`."""
 
     def __init__(self, app: App, name: str) -> None:
         super().__init__(
-            "celery", _consume, retry=_REQUEUE_RETRY, repeatable=True, payload_hook=app.payload_hook
+            "celery", _consume, retry=_REQUEUE_RETRY, repeatable=True, payload_hook=app._payload_hook
         )
         self.name: str = run_name(name)
         self.base: str = self.name
-        self.errors: ErrorRegistry = app.errors
+        self.errors: ErrorRegistry = app._errors
+        self.presence = app._presence
         self.pool = EXTERNAL
         self.is_built_in: bool = name.startswith("celery.")
         self._find_unknown = None

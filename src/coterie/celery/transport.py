@@ -145,7 +145,7 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
     def _publish_command(self, message: dict[str, Any]) -> None:
         """Send a command, and wait for the replies."""
         broker = self._broker
-        payloads = broker.app.payload_hook
+        payloads = broker.app._payload_hook
         # Any format is safe to decode, because this same process has encoded the message.
         body = self.Message(message, channel=self, accept={message["content-type"]}).decode()
         timeout_s = _MIN_TIMEOUT_S
@@ -260,7 +260,7 @@ class _Monitor:
         self._resources = ExitStack()
         with _with_kombus_errors():
             self._subscription = broker.call(_subscribe)
-        self._resources.enter_context(broker.app.presence.use())  # A fork must not close the connection.
+        self._resources.enter_context(broker.app._presence.use())  # A fork must not close the connection.
 
     def receive(self, timeout_s: float | None) -> bool:
         if not self._unread:

@@ -47,7 +47,7 @@ class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             raise PermissionDenied
         status = 200
         try:
-            app.presence.discover()
+            app._presence.discover()
             content = self.content(request)
         except NotFound as error:
             raise Http404(error.message) from error

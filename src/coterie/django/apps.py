@@ -73,7 +73,7 @@ class CoterieConfig(AppConfig):
         autodiscover_modules("tasks")
         self.declare_celery_worker()
         self._has_discovered = True
-        app.presence.is_outdated = bool(app.presence.running)
+        app._presence.is_outdated = bool(app._presence.running)
 
     def ready(self) -> None:
         if app.name != app_name():
@@ -82,8 +82,8 @@ class CoterieConfig(AppConfig):
                 hint="import it later, and not in the settings",
             )
         pre_migrate.connect(_before_migrate, sender=self)
-        app.presence.discover = self._discover
-        app.presence.before_connect = self._before_connect
+        app._presence.discover = self._discover
+        app._presence.before_connect = self._before_connect
         self.declare_celery_worker(may_wait=True)
         # Register the transport anyway. If Celery does use coterie://, the transport reports what is missing.
         if "celery" in sys.modules:
@@ -95,7 +95,7 @@ class CoterieConfig(AppConfig):
 
 
 def _has_only_celery_tasks() -> bool:
-    return {task.pool for task in app.declared(Workflow).values()} == {EXTERNAL}
+    return {task._definition.pool for task in app.declared(Workflow).values()} == {EXTERNAL}
 
 
 def _before_migrate(
@@ -105,12 +105,12 @@ def _before_migrate(
     if using != db.name:
         return
     try:
-        app.presence.check_engine()
+        app._presence.check_engine()
     except NotRunning:  # Tests and simulations bring their own engines.
         return
     from .upgrading import migrate_engine, migrate_outbox
 
-    app.presence.before_connect()
+    app._presence.before_connect()
     migrate_engine(plan, verbosity)
     migrate_outbox()
 

@@ -98,13 +98,13 @@ async def django_task(call: _Call) -> str:
     step = step_here("a task of Django")
     # Read the attempts directly, because `Query.reported` may replay a stale value.
     earlier = await step.run.writer.reported(step.key, _attempts.name)
-    attempts = [] if earlier is None else _attempts.codec.decode(earlier)
+    attempts = [] if earlier is None else _attempts._codec.decode(earlier)
     attempts[_KEPT_ATTEMPTS - 1 :] = [_Attempt(current().node, _now())]
     await _attempts.report(attempts)
     return await in_thread(_perform, call, attempts)
 
 
-django_task.pool = THREADS  # A node claims a run only when it has a free thread.
+django_task._definition.pool = THREADS  # A node claims a run only when it has a free thread.
 
 
 def _perform(call: _Call, attempts: list[_Attempt]) -> str:
@@ -166,11 +166,11 @@ class Backend(BaseTaskBackend):
             raise TaskResultDoesNotExist(result_id) from None
         # Check the outbox first. The relay starts the run before it deletes the row, so this order cannot
         # miss both.
-        rows = Outbox.objects.using(db.name).filter(source=db.source, lane=lane_of(run.path))
+        rows = Outbox.objects.using(db.name).filter(source=db._source, lane=lane_of(run.path))
         try:
             if (body := rows.values_list("body", flat=True).first()) is not None:
                 return _result(
-                    _decode_call(arguments_in(app.payload_hook, bytes(body))), TaskResultStatus.READY, []
+                    _decode_call(arguments_in(app._payload_hook, bytes(body))), TaskResultStatus.READY, []
                 )
             return _result(*app.sync(_look_up)(run))
         except NotFound as error:
@@ -190,7 +190,7 @@ async def _look_up(run: Handle[str]) -> tuple[Any, ...]:
 
     For a finished task, the tuple also has the end time, and the return value or the error.
     """
-    runs = django_task.runs()
+    runs = django_task._definition.runs()
     record = await runs.read(run.path)
     call = _decode_call(await runs.payloads(run.path).read(record.request.arguments))
     attempts = await run.query(_attempts) or []
@@ -200,13 +200,13 @@ async def _look_up(run: Handle[str]) -> tuple[Any, ...]:
     ended = datetime.fromtimestamp(record.outcome.ended, UTC) if record.has_ended else None
     record = await with_result_loaded(runs, record)
     try:
-        return call, TaskResultStatus.SUCCESSFUL, attempts, ended, django_task.result_of(record)
+        return call, TaskResultStatus.SUCCESSFUL, attempts, ended, django_task._definition.result_of(record)
     except (TaskFailed, CoterieError) as error:  # The run may also be parked or cancelled.
         return call, TaskResultStatus.FAILED, attempts, ended, _failure(error)
 
 
 def _decode_call(arguments: bytes) -> _Call:
-    call: _Call = django_task.arguments.decode(arguments).call
+    call: _Call = django_task._definition.arguments.decode(arguments).call
     return call
 
 

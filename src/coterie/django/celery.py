@@ -18,10 +18,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie._core.concurrency.native import is_under_gevent
 from coterie._core.sql.connector import raising_unavailable
-from coterie.celery import CeleryWorker
 from coterie.celery.broker import IS_BEAT
 from coterie.celery.messages import CeleryMessage
 from coterie.celery.options import is_coterie_url
+from coterie.celery.worker import WorkerBroker
 from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
 
 from .connections import close_with_thread, discard, in_test_case, in_transaction, is_testing
@@ -48,7 +48,7 @@ def _brief_connections() -> threading.Semaphore:
     return threading.Semaphore(4)
 
 
-class _DjangoWorker(CeleryWorker):
+class _DjangoWorker(WorkerBroker):
     is_transactional = True
 
     def check_engine(self) -> None:
@@ -94,7 +94,7 @@ class _DjangoWorker(CeleryWorker):
 
     def _insert(self, message: CeleryMessage, *, is_repeated: bool = False) -> None:
         if message.has_new_run_id and not is_repeated:
-            db.start_with_new_id(None, self.starter(message), message)
+            db._start_with_new_id(None, self.starter(message), message)
         else:
             db.start(self.starter(message), message)
 
@@ -149,7 +149,7 @@ def _names_our_broker(celery: Any) -> bool:
 
 def _is_configured(celery: Any) -> bool:
     # Celery has no public way to ask this without loading the settings.
-    return bool(celery._config_source or celery._preconf.get("broker_url") or celery.configured)  # noqa: SLF001
+    return bool(celery._config_source or celery._preconf.get("broker_url") or celery.configured)
 
 
 def declare_worker(celery: Any) -> None:

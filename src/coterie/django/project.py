@@ -52,6 +52,6 @@ db: DjangoTables = DjangoTables(app)
 
 app.lifespan(keep_async_connections)
 app.around_attempt(lambda _run: managed())
-app.presence.imports[TARGET] = str(Path(__file__).with_name("setup.py"))
-app.presence.launcher = "python manage.py"
-app.presence.check_engine = _refuse_in_tests
+app._presence.imports[TARGET] = str(Path(__file__).with_name("setup.py"))
+app._presence.launcher = "python manage.py"
+app._presence.check_engine = _refuse_in_tests

@@ -18,7 +18,7 @@ if not settings.configured and not os.environ.get(ENVIRONMENT_VARIABLE):
         hint=f"use manage.py coterie, and leave out {__name__}; or set {ENVIRONMENT_VARIABLE}",
     )
 django.setup()
-app.presence.discover()
+app._presence.discover()
 for _each in connections.all(initialized_only=True):
     # A connection that an app opened while it was loading must not be inherited by a forked process.
     if _each.connection is not None:

@@ -32,7 +32,7 @@ class DjangoTables(BaseTables):
 
     def __init__(self, app: App, using: str = "default") -> None:
         super().__init__(app, using, DjangoConnector(using))
-        app.presence.is_in_transaction = in_any_transaction
+        app._presence.is_in_transaction = in_any_transaction
 
     @overload
     def transaction(self, function: Callable[P, R], /) -> SqlStep[P, R]: ...

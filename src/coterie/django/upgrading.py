@@ -46,12 +46,12 @@ def migrate_outbox() -> None:
 
     This is not a Django migration, which would run only once: an old web process may add more rows.
     """
-    if Outbox._meta.db_table not in connections[db.name].introspection.table_names():  # noqa: SLF001 - public in Django
+    if Outbox._meta.db_table not in connections[db.name].introspection.table_names():
         return
     rows = Outbox.objects.using(db.name).exclude(body=None)
     with transaction.atomic(db.name):  # Behind PgBouncer, a cursor works only within a transaction.
         for id_, body in rows.values_list("id", "body").iterator(chunk_size=100):
-            converted = convert_outbox_row(body, app.payload_hook)
+            converted = convert_outbox_row(body, app._payload_hook)
             if converted is not None:
                 rows.filter(id=id_).update(body=converted)
 
@@ -61,7 +61,7 @@ async def _migrate_engine(pending: Mapping[str, Migration], verbosity: int) -> N
         if verbosity:
             print(f"  Coterie: {line}", flush=True)
 
-    named, _ = resolve({}, os.environ, extensions=app.extensions, strict=False)
+    named, _ = resolve({}, os.environ, extensions=app._extensions, strict=False)
     config = configured(app, named)
     file = default_file(app, config)
     leaves_file_behind = config.engine != named.engine and file.exists()
@@ -95,7 +95,7 @@ def _record_engine_in(migration: Migration, engine: EngineIdentity) -> None:
 
     def record(apps: Apps, _schema_editor: object) -> None:
         rows = apps.get_model("coterie", "Engine").objects.using(db.name)
-        rows.create(source=db.source, engine_id=engine.id, url=engine.url)
+        rows.create(source=db._source, engine_id=engine.id, url=engine.url)
 
     operations = cast("list[object]", migration.operations)  # Each instance has its own list.
     operations.append(RunPython(record))

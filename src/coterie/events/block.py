@@ -105,7 +105,7 @@ class TopicBlock(Extension):
         topics = list(self._publishers)
         views = runtime.app.state(Views).values()
         for view in views:
-            view.tables.bind(runtime)
+            view._tables.bind(runtime)
         if runtime.node:
             subscriptions = runtime.app.declared(Subscription).values()
             for subscription in subscriptions:
@@ -121,7 +121,7 @@ class TopicBlock(Extension):
             ]
             self._groups = Groups(runtime, self._keys, {unit.name: unit for unit in units})
             self._lag = LagMetrics(self._groups, self._background)
-            runtime.versions |= {f"the topic {each.name}": fingerprint(each.codec.info) for each in topics}
+            runtime.versions |= {f"the topic {each.name}": fingerprint(each._codec.info) for each in topics}
             runtime.units += tuple(unit.name for unit in units)
 
     def _create_publishers(self) -> None:
@@ -183,7 +183,7 @@ class TopicBlock(Extension):
         for view in runtime.app.state(Views).values():
             await check_version(runtime, view)
         for topic, publisher in self._publishers.items():
-            if publisher.routing.layout.partitions < topic.declared_partitions:
+            if publisher.routing.layout.partitions < topic._declared_partitions:
                 await publisher.create(grow=True)
         for each in runtime.app.declared(Subscription).values():
             if each not in self._brokers.members:

@@ -16,7 +16,7 @@ from coterie.errors import InvalidConfiguration
 from . import sync_types
 from .block import TopicBlock
 from .formats.base import Format
-from .topic import BaseTopic, Subscription, Topics
+from .topic import BaseTopic, Subscription, TopicDestination, Topics
 from .views import (
     BaseView,
     Hopping,
@@ -41,16 +41,24 @@ V = TypeVar("V")
 class Topic(BaseTopic[E], Synchronous):
     """A topic of events of type `tp`, which are retained for `retention_s` seconds.
 
-    Events with the same `key` are handled in the order in which they were published. Up to `partitions` nodes
-    share the work of a consumer group. A later version of the application may increase that number. With
-    `wait_for_groups`, an event is retained longer if a group has not handled it yet.
-
-    With `at`, the topic is external: it belongs to programs that do not use Coterie. Examples are
-    `kafka://host:9092/clicks` and `amqp://host:5672/clicks`. The topic's owner then controls its partitions
-    and retention, and events are JSON unless `format` says otherwise. `settings` are passed to librdkafka,
-    for example `{"compression.type": "zstd"}`. Those that would break a guarantee are refused.
-
-    `publish` says who may publish to the topic. `subscribe` says who may `read` it or follow it over HTTP.
+    Args:
+        app: The app that declares it.
+        name: The name of the topic, unique in the app.
+        tp: The type of the events, or a union of types.
+        key: Returns an event's key. Events with the same key are handled in the order in which they were
+            published.
+        partitions: How many nodes can share the work of a consumer group; by default 16. A later version of
+            the application may increase it.
+        retention_s: For how many seconds events are kept; by default a week.
+        at: The URL of an external topic, which belongs to programs that do not use Coterie:
+            `kafka://host:9092/clicks` or `amqp://host:5672/clicks`. Its owner controls its partitions and
+            retention.
+        format: How events are encoded. An external topic uses JSON by default.
+        settings: Passed to librdkafka, for example `{"compression.type": "zstd"}`. Those that would break a
+            guarantee are refused.
+        publish: Who may publish to the topic.
+        subscribe: Who may `read` the topic, or follow it over HTTP.
+        wait_for_groups: Whether an event is retained until every group has handled it.
     """
 
     def __init__(
@@ -81,11 +89,13 @@ class Topic(BaseTopic[E], Synchronous):
             at=at,
             format=format,
             settings=settings,
-            payload_hook=app.payload_hook,
+            payload_hook=app._payload_hook,
             wait_for_groups=wait_for_groups,
         )
         self._declare = partial(_subscribe, app)
-        app.presence.adopt(self)  # This must come first, because the dead-letter topic is a copy of this one.
+        app._presence.adopt(
+            self
+        )  # This must come first, because the dead-letter topic is a copy of this one.
         for other in app.state(Topics).values():
             if other.dead_letters.name == name or other.name == self.dead_letters.name:
                 raise InvalidConfiguration(
@@ -93,7 +103,8 @@ class Topic(BaseTopic[E], Synchronous):
                     hint="use the topic's attribute dead_letters, or choose another name",
                 )
         app.state(Topics)[name] = app.declare("topic", self, Topic)
-        self.register(app)
+        self._destination = TopicDestination(self)
+        self._destination.register(app)
         permissions_of(app).restrict("publish", name, publish)
         permissions_of(app).restrict("subscribe", name, subscribe)
 
@@ -106,17 +117,28 @@ class Topic(BaseTopic[E], Synchronous):
 class View(BaseView):
     """Aggregates the events of each key with `fold`, and stores the result in the map `into`.
 
-    Each event is counted exactly once. `key` defaults to the topic's key. A `window` uses the event time that
-    `at` returns, or by default the time of publishing. The callback `then(txn, key, value)` commits together
-    with each new value; with any window except `Sliding`, it runs once, when the window closes. An event that
-    arrives too late, or that makes one of these functions raise, becomes a dead letter.
+    Each event is counted exactly once. An event that arrives too late, or that makes one of the functions
+    raise, becomes a dead letter.
 
-    Increase `version` whenever the computation changes. The nodes then rebuild the view from the topic, and
-    replace the map's values once they have caught up. If retention has deleted events that the results depend
-    on, the nodes refuse to start unless `partial_rebuild` is set.
+    Args:
+        app: The app that declares it.
+        topic: The topic to read.
+        into: The map that holds the result for each key.
+        fold: Returns the new value, given the old one and an event.
+        initial: The value before the first event.
+        key: Returns an event's key. By default, the topic's key.
+        window: Limits the aggregation to periods of event time.
+        at: Returns an event's time. By default, the time of publishing.
+        then: Called as `then(txn, key, value)`, and commits together with each new value. With any window
+            except `Sliding`, it runs once, when the window closes.
+        version: Increase it whenever the computation changes. The nodes then rebuild the view from the topic,
+            and replace the map's values once they have caught up.
+        partial_rebuild: Whether to rebuild even if retention has deleted events that the results depend on.
+            Otherwise the nodes then refuse to start.
 
-    Raises `InvalidConfiguration` if there is no key or the map already has a view, and `InvalidArgument` if
-    `initial` is not of the map's type.
+    Raises:
+        InvalidConfiguration: There is no key, or the map already has a view.
+        InvalidArgument: `initial` is not of the map's type.
     """
 
     def __init__(
@@ -136,7 +158,7 @@ class View(BaseView):
     ) -> None:
         app.use(TopicBlock)
         sources = [ViewSource(topic, key, at)]
-        operator = fold_over(window)(sources, into, fold, into.encode_plain(initial), then, window)
+        operator = fold_over(window)(sources, into, fold, into._encode_plain(initial), then, window)
         self._declare(app, into.name, operator, into, version, partial_rebuild=partial_rebuild)
 
     def _declare(
@@ -150,22 +172,35 @@ class View(BaseView):
         partial_rebuild: bool,
     ) -> None:
         super().__init__(
-            name, operator, into, version, partial_rebuild=partial_rebuild, payload_hook=app.payload_hook
+            name, operator, into, version, partial_rebuild=partial_rebuild, payload_hook=app._payload_hook
         )
         app.state(Views)[name] = app.declare("view", self, View)
-        for subscription in self.subscriptions:
+        for subscription in self._subscriptions:
             app.declare("subscription", subscription)
 
 
 class Join(View):
     """Joins two topics by key, and calls `then(txn, left, right)` for each matching pair of events.
 
-    With a `Sliding` window, two events match if they have the same key and are less than the window apart.
-    With `Latest()`, `right` is treated as a table: each left event is paired with the latest right event of
-    its key, as of the left event's time. The right event `None` deletes a key.
+    The writes and publishes of both callbacks happen exactly once. Errors work as for `View`.
 
-    `unmatched(txn, left)` is called for each left event whose window closes without a match. The writes and
-    publishes of both callbacks happen exactly once. Keys, times, versions and errors work as for `View`.
+    Args:
+        app: The app that declares it.
+        name: The name of the join, unique in the app.
+        left: The first topic.
+        right: The second topic.
+        window: With `Sliding`, two events match if they have the same key and are less than the window apart.
+            With `Latest()`, `right` is treated as a table: each left event is paired with the latest right
+            event of its key, as of the left event's time. The right event `None` deletes a key.
+        then: Called for each pair.
+        unmatched: Called as `unmatched(txn, left)` for each left event whose window closes without a match.
+        left_key: Returns the key of a left event. By default, the topic's key.
+        right_key: The same for a right event.
+        left_at: Returns the time of a left event. By default, the time of publishing.
+        right_at: The same for a right event.
+        version: Increase it whenever the computation changes, as for `View`.
+        partial_rebuild: Whether to rebuild even if retention has deleted events that the results depend on.
+            Otherwise the nodes then refuse to start.
     """
 
     def __init__(

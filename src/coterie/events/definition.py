@@ -49,6 +49,7 @@ class TopicDefinition(Generic[E]):
         holds_dead_letters: bool = False,
     ) -> None:
         self.name: str = checked_name("a topic", name) + (_DEAD if holds_dead_letters else "")
+        """The name under which it is declared."""
         Range(1, _MAX_PARTITIONS).whole(f"partitions of the topic {name!r}", partitions)
         Range(1).number(f"retention_s of the topic {name!r}", retention_s)
         check_plain_functions(f"the topic {name!r}", key=key)
@@ -58,12 +59,13 @@ class TopicDefinition(Generic[E]):
             raise InvalidConfiguration(f"the external topic {name!r} does not support wait_for_groups")
         if settings and not at:
             raise InvalidConfiguration(f"settings= of the topic {name!r} requires at=, the URL of its broker")
-        self.payload_hook: PayloadHook = PLAIN_PAYLOADS if at else payload_hook
-        self.holds_foreign_events: bool = bool(at)
+        self._payload_hook: PayloadHook = PLAIN_PAYLOADS if at else payload_hook
+        self._holds_foreign_events: bool = bool(at)
         """Whether this is an external topic or its dead-letter topic. Both bypass the payload codec."""
         self.type: type[E] = tp
-        self.codec: Codec[E] = codec_for(tp)
-        self.declared_partitions: int = partitions
+        """The type of the events."""
+        self._codec: Codec[E] = codec_for(tp)
+        self._declared_partitions: int = partitions
         self.partitions: int = partitions
         """The current number of partitions. A newer app version, or an external owner, may add more."""
         self.wait_for_groups: bool = wait_for_groups
@@ -75,78 +77,78 @@ class TopicDefinition(Generic[E]):
         unbound = format
         if unbound is None:
             unbound = Json() if at else MessagePack()
-        self.format: Format = unbound.bind(self.codec, url.path.strip("/") or name)
-        self.skips_types: bool = (
-            bool(at) and isinstance(self.format, TypedFormat) and self.format.types.is_union
+        self.format: Format = unbound.bind(self._codec, url.path.strip("/") or name)
+        self._skips_types: bool = (
+            bool(at) and isinstance(self.format, TypedFormat) and self.format._types.is_union
         )
         """Whether readers skip the events whose type the format does not list."""
-        self.has_keys: bool = key is not None or bool(at)
+        self._has_keys: bool = key is not None or bool(at)
         self._native = type(self.format) is MessagePack and not at
         self.key: Callable[[E], str] | None = key
-        self.holds_dead_letters: bool = holds_dead_letters
+        self._holds_dead_letters: bool = holds_dead_letters
 
     def __repr__(self) -> str:
         return f"<topic {self.name}>"
 
     @property
-    def encoding(self) -> tuple[object, ...]:
+    def _encoding(self) -> tuple[object, ...]:
         """The settings that determine how records are decoded: event type, format and payload codec."""
-        return self.type, type(self.format), self.payload_hook.is_active
+        return self.type, type(self.format), self._payload_hook.is_active
 
     @property
-    def permission_name(self) -> str:
+    def _permission_name(self) -> str:
         """The topic name for permission checks. A dead-letter topic uses the name of its source topic."""
-        return self.name.removesuffix(_DEAD) if self.holds_dead_letters else self.name
+        return self.name.removesuffix(_DEAD) if self._holds_dead_letters else self.name
 
-    def plain(self, record: Record) -> Record:
+    def _plain(self, record: Record) -> Record:
         """Decode a record's value with the payload codec (e.g. decrypt it), or raise `Unavailable`."""
-        if self.holds_foreign_events:
+        if self._holds_foreign_events:
             return record
         try:
-            return Record(self.payload_hook.decode(record.value), record.key, record.headers)
+            return Record(self._payload_hook.decode(record.value), record.key, record.headers)
         except UndecodablePayload as error:  # The event may be valid, and only the decryption key missing.
             raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from None
 
-    def decode(self, record: Record) -> E:
+    def _decode(self, record: Record) -> E:
         """Return the event that a record holds; raise `InvalidArgument` if it is of another type."""
-        if self.payload_hook.is_active:
-            return self.decode_plain(self.plain(record))
+        if self._payload_hook.is_active:
+            return self._decode_plain(self._plain(record))
         try:
-            return self.decode_plain(record)
+            return self._decode_plain(record)
         except Exception:
-            self.plain(record)  # This raises if a version of the program with a codec has published it.
+            self._plain(record)  # This raises if a version of the program with a codec has published it.
             raise
 
-    def decode_plain(self, record: Record) -> E:
+    def _decode_plain(self, record: Record) -> E:
         """Decode the event in a record whose payload codec has already been undone by `plain`."""
         if self._native:
-            return self.codec.decode(record.value)
+            return self._codec.decode(record.value)
         if not record.value and TOMBSTONE in record.headers:
             try:
-                return self.codec.validate(None)
+                return self._codec.validate(None)
             except InvalidArgument:
                 hint = f"declare the topic with the type {type_name(self.type)} | None"
                 raise InvalidArgument("it is a tombstone, which has no value", hint=hint) from None
         if WITHOUT_REGISTRY in record.headers:
-            return self.codec.decode(record.value)
-        return self.format.decode(self.codec, record.value, dict(record.headers))
+            return self._codec.decode(record.value)
+        return self.format.decode(self._codec, record.value, dict(record.headers))
 
-    def unlisted_type(self, record: Record) -> str:
+    def _unlisted_type(self, record: Record) -> str:
         """Return the name of a record's type if readers skip it, or else "". May raise `SchemaPending`."""
-        if not self.skips_types or WITHOUT_REGISTRY in record.headers:
+        if not self._skips_types or WITHOUT_REGISTRY in record.headers:
             return ""
         typed = cast("TypedFormat", self.format)
         try:
             name = typed.type_of(record.value, dict(record.headers))
         except (InvalidArgument, InvalidConfiguration):  # Decoding fails too, and makes it a dead letter.
             return ""
-        return "" if name in typed.types.codecs else name
+        return "" if name in typed._types.codecs else name
 
     @needs_no_node
-    async def decoded(self, record: Record, *, is_plain: bool = False) -> E:
+    async def _decoded(self, record: Record, *, is_plain: bool = False) -> E:
         """Like `decode` or `decode_plain`, but wait for the schema if the format has to look it up."""
         try:
-            return await when_ready(self.decode_plain if is_plain else self.decode, record)
+            return await when_ready(self._decode_plain if is_plain else self._decode, record)
         except CoterieError:
             raise
         except Exception as error:  # From the program's own type or format. One event must not stop a reader.

@@ -28,13 +28,13 @@ async def feed(topic: BaseTopic[E], event: E | bytes, key: str | bytes | None, h
         )
     _check_no_broker(topic)
     if not isinstance(event, bytes):
-        record = topic.outgoing(event, key, headers)
+        record = topic._outgoing(event, key, headers)
     elif topic.format.uses_registry:
         raise InvalidArgument(f"decoding raw bytes of {topic!r} needs its registry", hint="feed a value")
     else:
         text = as_text(key) if isinstance(key, bytes) else key or ""
         record = Record(event, text, merged_headers({}, headers, is_external=True))
-    await topic.binding().publish(with_header(record, FED, "true"))
+    await topic._binding().publish(with_header(record, FED, "true"))
 
 
 async def unrelayed(runtime: Runtime) -> list[str]:
@@ -46,19 +46,19 @@ async def unrelayed(runtime: Runtime) -> list[str]:
 async def published(topic: BaseTopic[E]) -> list[E]:
     """Return the events of a topic, except those that were fed or replayed."""
     _check_no_broker(topic)
-    publisher = topic.binding()
+    publisher = topic._binding()
     found: list[Stored] = []
     for partition in range(topic.partitions):
         bounds = await publisher.log.bounds(publisher.name, partition)
         found += [each async for each in records_within(publisher, partition, bounds)]
     records = [each.record for each in sorted(found, key=attrgetter("time"))]
-    if not topic.holds_dead_letters:
+    if not topic._holds_dead_letters:
         records = [each for each in records if not header(each, FED) and not header(each, ONLY)]
-    return [await topic.decoded(each) for each in records]
+    return [await topic._decoded(each) for each in records]
 
 
 def _check_no_broker(topic: BaseTopic[E]) -> None:
-    if topic.at and topic.binding().uses_brokers:
+    if topic.at and topic._binding().uses_brokers:
         raise InvalidArgument(
             f"with brokers=True, {topic!r} is the real topic", hint="use the broker's client"
         )

@@ -67,6 +67,7 @@ __all__ = [
     "SubscribeDecorator",
     "Subscription",
     "SubscriptionOptions",
+    "TopicDestination",
     "Topics",
     "merged_headers",
 ]
@@ -93,7 +94,7 @@ class EventWrite(NamedTuple):
     """Returns the write that publishes the event, and a callback to run after the commit."""
 
 
-class BaseTopic(TopicDefinition[E], Destination):
+class BaseTopic(TopicDefinition[E]):
     """The implementation of `Topic`, without the constructor.
 
     The constructor is separate because it imports `TopicBlock`, which imports this module.
@@ -103,11 +104,7 @@ class BaseTopic(TopicDefinition[E], Destination):
     """The maximum size of one event. A ledger lowers it."""
     _declare: Callable[[Subscription[Any]], object]
     """Adds a subscription to the app."""
-
-    @property
-    def address(self) -> str:
-        """The name that identifies this topic in the outbox table of the application's SQL database."""
-        return f"topic {self.name}"
+    _destination: Destination
 
     @functools.cached_property
     def dead_letters(self) -> Self:
@@ -121,19 +118,20 @@ class BaseTopic(TopicDefinition[E], Destination):
             partitions=1,
             retention_s=self.retention_s,
             format=self.format,
-            payload_hook=self.payload_hook,
+            payload_hook=self._payload_hook,
             holds_dead_letters=True,
         )
-        letters.holds_foreign_events = self.holds_foreign_events
+        letters._holds_foreign_events = self._holds_foreign_events
         letters.max_bytes = _MAX_BYTES
+        letters._destination = TopicDestination(letters)
         return letters
 
-    def is_like(self, other: object) -> bool:
+    def _is_like(self, other: object) -> bool:
         """Return whether `other` is a topic that can hold the records of this one."""
-        return isinstance(other, BaseTopic) and other.encoding == self.encoding
+        return isinstance(other, BaseTopic) and other._encoding == self._encoding
 
     @property
-    def with_dead_letters(self) -> tuple[Self, Self]:
+    def _with_dead_letters(self) -> tuple[Self, Self]:
         """This topic and its dead-letter topic."""
         return self, self.dead_letters
 
@@ -143,20 +141,21 @@ class BaseTopic(TopicDefinition[E], Destination):
         """Return an event to pass to `txn.add` or `db.add`.
 
         The event is published exactly once if that transaction commits, and not at all otherwise. Events with
-        the same key keep the order in which they were added. The options are the same as for `publish`. With
-        `db.add`, `after_s` counts from the moment when a node takes the event out of the database.
+        the same key keep the order in which they were added.
+
+        Args:
+            value: A value of the topic's type.
+            after_s: Seconds until subscribers receive the event. With `db.add`, they count from the moment
+                when a node takes the event out of the database.
+            key: Overrides the key that the topic would compute.
+            headers: A mapping, or a sequence of pairs.
         """
         return _StagedEvent(self, value, after_s, key, headers)
 
-    def restore(self, payload: bytes) -> Staged:
-        """Return the event that `db.add` has stored as `payload`."""
-        row = _read_row(payload)
-        return self.event(self.codec.decode(row.value), after_s=row.after_s, key=row.key, headers=row.headers)
-
-    def staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> EventWrite:
+    def _staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> EventWrite:
         """Validate and authorize an event for a transaction or an actor, and return its pending write."""
-        record = self._authorized(self.outgoing(event, key, headers))
-        publisher = self.binding().sender
+        record = self._authorized(self._outgoing(event, key, headers))
+        publisher = self._binding().sender
         if publisher.external is not None:
             publisher.external.check_writable()
         with producing("create", self.name) as span:
@@ -179,21 +178,26 @@ class BaseTopic(TopicDefinition[E], Destination):
     ) -> None:
         """Publish `event`, and return once it is stored.
 
-        If an event with the same `id` was published within the last day, this does nothing. With `after_s`,
-        subscribers receive the event that many seconds later. If this raises an error whose outcome is
-        unknown and you publish again without an `id`, subscribers may receive the event twice. In a handler,
-        a workflow step or an idempotent call, the event is published once, however often that code runs.
-        Raises `Overloaded` if too many events are waiting for the engine.
+        If this raises an error whose outcome is unknown and you publish again without an `id`, subscribers
+        may receive the event twice. In a handler, a workflow step or an idempotent call, the event is
+        published once, however often that code runs.
 
-        `key` overrides the key that the topic would compute. `headers` is a mapping or a sequence of pairs.
-        In an external topic, the event `None` is a tombstone.
+        Args:
+            event: A value of the topic's type. In an external topic, `None` is a tombstone.
+            id: If an event with the same id was published within the last day, this call does nothing.
+            after_s: Seconds until subscribers receive the event.
+            key: Overrides the key that the topic would compute.
+            headers: A mapping, or a sequence of pairs.
+
+        Raises:
+            Overloaded: Too many events are waiting for the engine.
         """
         id_ = "" if id == "" else checked_id(id)
         try:
-            outgoing = self.outgoing(event, key, headers)
+            outgoing = self._outgoing(event, key, headers)
         except SchemaPending:
-            outgoing = await when_ready(self.outgoing, event, key, headers)
-        publisher = self.binding()
+            outgoing = await when_ready(self._outgoing, event, key, headers)
+        publisher = self._binding()
         if publisher.operations.is_restricted:
             self._authorized(outgoing)
         if self.at:
@@ -212,9 +216,9 @@ class BaseTopic(TopicDefinition[E], Destination):
         known: Iterable[E] = ()
         if recording():
             events, known = tee(events)
-        publisher = self.binding()
+        publisher = self._binding()
         await publisher.sender.locate()
-        records = map(self.outgoing, events)
+        records = map(self._outgoing, events)
         if publisher.operations.is_restricted:
             records = map(self._authorized, records)
         with producing("send", self.name) as span:
@@ -223,32 +227,32 @@ class BaseTopic(TopicDefinition[E], Destination):
             await publisher.sender.publish_many(records, ((event, None, ()) for event in known))
 
     def _authorized(self, record: Record) -> Record:
-        self.binding().operations.authorize("publish", self.permission_name, record.key)
+        self._binding().operations.authorize("publish", self._permission_name, record.key)
         return record
 
-    def outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
+    def _outgoing(self, event: E, key: str | bytes | None = None, headers: GivenHeaders = ()) -> Record:
         """Encode an event as a Log record; raise `InvalidArgument` if it is not of the topic's type."""
         try:
             own: Mapping[str, str] = {}
             if self._native:
-                value = self.codec.encode_valid(event)
+                value = self._codec.encode_valid(event)
             else:
-                checked = self.codec.validate(event)
+                checked = self._codec.validate(event)
                 if checked is None and self.at:
                     value = b""
                     own = dict([TOMBSTONE])
                 elif self._avoids_registry():
-                    value = self.codec.encode(checked)
+                    value = self._codec.encode(checked)
                     own = dict([WITHOUT_REGISTRY])
                 else:
-                    value, own = self.format.encode(self.codec, checked)
+                    value, own = self.format.encode(self._codec, checked)
         # This is also a `ValueError`, but it does not mean that the event is invalid.
         except InvalidConfiguration:
             raise
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {self.name!r}: {error}") from error
-        value = self.payload_hook.encode(value)
-        key = self.key_for(event, key, len(value))
+        value = self._payload_hook.encode(value)
+        key = self._key_for(event, key, len(value))
         if headers:
             return Record(value, key, merged_headers(own, headers, is_external=bool(self.at)))
         return Record(value, key, (*own.items(),))
@@ -259,7 +263,7 @@ class BaseTopic(TopicDefinition[E], Destination):
         publisher = None if here is None else here.bindings.get((Publisher, self))
         return publisher is not None and not publisher.uses_brokers
 
-    def key_for(self, event: E, key: str | bytes | None, size: int) -> str:
+    def _key_for(self, event: E, key: str | bytes | None, size: int) -> str:
         """Return the key under which an event of `size` bytes is stored.
 
         Raises `InvalidArgument` if the key is invalid or the event is too large.
@@ -286,9 +290,12 @@ class BaseTopic(TopicDefinition[E], Destination):
 
         Events with the same key arrive in order. Events that cannot be decoded, or that retention has
         deleted, are skipped with a warning in the log.
+
+        Args:
+            start: `"earliest"`, `"latest"`, a time, an offset, or offsets by partition.
         """
-        self.binding().operations.authorize("subscribe", self.permission_name)
-        async with aclosing(self.binding().tail.events(checked_start(start, self))) as events:
+        self._binding().operations.authorize("subscribe", self._permission_name)
+        async with aclosing(self._binding().tail.events(checked_start(start, self))) as events:
             async for event in events:
                 yield event
 
@@ -302,10 +309,6 @@ class BaseTopic(TopicDefinition[E], Destination):
     ) -> SubscribeDecorator[E]:
         """Return a decorator that makes a function, `async` or plain, the handler of consumer group `group`.
 
-        Every group receives every event. The nodes share the partitions, and run up to `concurrency` handlers
-        per partition. Events with the same key are handled in order. `ordered=False` drops that guarantee.
-        A plain handler uses at most half of a node's threads.
-
         A handler may run again for the same event, but its writes to maps and its publishes happen once. If
         the handler takes a transaction as its second argument, these effects are also atomic.
 
@@ -313,10 +316,14 @@ class BaseTopic(TopicDefinition[E], Destination):
         key wait. `Unavailable`, `Overloaded` and `DeadlineExceeded` count as outages, and are retried without
         limit.
 
-        On an external Kafka topic, `group` is Kafka's consumer group, and continues at its offsets.
-
-        The other options are `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s` and `handover_s`:
-        see `SubscriptionOptions`.
+        Args:
+            group: The consumer group. Every group receives every event, and the nodes share its partitions.
+                On an external Kafka topic, this is Kafka's consumer group, and continues at its offsets.
+            ordered: Whether events with the same key are handled in order.
+            concurrency: How many handlers run at a time for each partition. A plain handler uses at most half
+                of a node's threads.
+            **options: `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s` and `handover_s`: see
+                `SubscriptionOptions`.
         """
         return self._subscribing("value", group=group, ordered=ordered, concurrency=concurrency, **options)
 
@@ -341,10 +348,17 @@ class BaseTopic(TopicDefinition[E], Destination):
     ) -> SubscribeDecorator[Sequence[E]]:
         """Like `subscribe`, for a handler that receives a batch of up to `most` events from one partition.
 
-        A batch waits up to `within_s` seconds to fill. If the handler fails, it is called again with each
-        event alone, so that only the bad event becomes a dead letter. But once the handler has had an effect
-        outside a transaction, the batch is no longer split: it is retried, dead-lettered and replayed as a
-        whole.
+        If the handler fails, it is called again with each event alone, so that only the bad event becomes a
+        dead letter. But once the handler has had an effect outside a transaction, the batch is no longer
+        split: it is retried, dead-lettered and replayed as a whole.
+
+        Args:
+            group: The consumer group. Every group receives every event, and the nodes share its partitions.
+                On an external Kafka topic, this is Kafka's consumer group, and continues at its offsets.
+            most: The largest batch, up to 1,000.
+            within_s: The most seconds that a batch waits to fill.
+            **options: `start`, `retry`, `repeatable`, `dead_letter`, `timeout_s` and `handover_s`: see
+                `SubscriptionOptions`.
         """
         return self._subscribing("batch", group=group, most=most, within_s=within_s, **options)
 
@@ -373,7 +387,7 @@ class BaseTopic(TopicDefinition[E], Destination):
 
         return cast("SubscribeDecorator[E]", subscribe)
 
-    def binding(self) -> Publisher:
+    def _binding(self) -> Publisher:
         """Return this topic's `Publisher` on the current node."""
         return bound(Publisher, self)
 
@@ -397,6 +411,26 @@ class _Row(msgspec.Struct, frozen=True, array_like=True):
 _read_row = record_decoder(_Row, "an event in the outbox of a database")
 
 
+class TopicDestination(Destination):
+    """A topic as the destination of rows in the outbox table of the application's SQL database."""
+
+    def __init__(self, topic: BaseTopic[Any]) -> None:
+        self.name = topic.name
+        self._topic = topic
+
+    def __repr__(self) -> str:
+        return repr(self._topic)
+
+    @property
+    def address(self) -> str:
+        return f"topic {self.name}"
+
+    def restore(self, payload: bytes) -> Staged:
+        row = _read_row(payload)
+        value = self._topic._codec.decode(row.value)
+        return self._topic.event(value, after_s=row.after_s, key=row.key, headers=row.headers)
+
+
 class _StagedEvent(msgspec.Struct, frozen=True):
     """An event that is waiting to be added to a transaction, as returned by `Topic.event`."""
 
@@ -407,7 +441,7 @@ class _StagedEvent(msgspec.Struct, frozen=True):
     headers: GivenHeaders
 
     def stage(self, draft: Draft) -> None:
-        write = self.topic.staged(self.value, self.after_s, self.key, self.headers).write
+        write = self.topic._staged(self.value, self.after_s, self.key, self.headers).write
 
         async def add(draft: Draft) -> None:
             draft.outgoing.append(await write())
@@ -418,16 +452,16 @@ class _StagedEvent(msgspec.Struct, frozen=True):
     def serialize(self, authorize: Authorize) -> Serialized:
         topic = self.topic
         try:
-            value = topic.codec.encode_valid(self.value)
+            value = topic._codec.encode_valid(self.value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"an event of the topic {topic.name!r}: {error}") from error
-        key = topic.key_for(self.value, self.key, len(topic.payload_hook.encode(value)))
+        key = topic._key_for(self.value, self.key, len(topic._payload_hook.encode(value)))
         headers = _header_strings(self.headers)
         # Validate the headers now: an outbox row that a node rejects would block all later rows of its key.
         merged_headers({}, headers, is_external=bool(topic.at))
-        authorize("publish", topic.permission_name, key)
+        authorize("publish", topic._permission_name, key)
         row = _Row(value, event_delay(self.after_s), None if self.key is None else key, headers)
-        return Serialized(topic, encode(row), key)
+        return Serialized(topic._destination, encode(row), key)
 
 
 def _header_strings(given: GivenHeaders) -> list[tuple[str, str]]:
@@ -518,11 +552,12 @@ class Subscription(Synchronous, Generic[E]):
         within_s: float = 0.0,
         decodes: bool = True,
     ) -> None:
+        """Only Coterie calls this constructor."""
         if is_plain(handler) and _takes_transaction(handler):
             raise InvalidConfiguration(f"a handler that takes a transaction must be `async def`: {handler!r}")
         handler = as_async(handler)
         checked_function(f"the handler of {topic!r}", handler, "event")
-        self.needs_thread: bool = runs_on_a_thread(handler) or getattr(handler, "is_plain", False)
+        self._needs_thread: bool = runs_on_a_thread(handler) or getattr(handler, "_is_plain", False)
         """Whether the handler is a plain `def`, with or without `@db.transaction`."""
         self.topic: BaseTopic[E] = topic
         self.group: str = _checked_group(group, topic)
@@ -531,15 +566,15 @@ class Subscription(Synchronous, Generic[E]):
         of = f"of the subscription {self.name}"
         Range(1, _MAX_EVENTS, unit="events at once").whole(f"concurrency {of}", concurrency)
         self.start: Start = checked_start(start, topic)
-        self.gives: HandlerArgument = gives
-        self.decodes: bool = decodes
+        self._gives: HandlerArgument = gives
+        self._decodes: bool = decodes
         """Whether the `EventRange` that the handler receives includes decoded values."""
-        self.batches: bool = gives in {"batch", "event batch", "range"}
+        self._batches: bool = gives in {"batch", "event batch", "range"}
         self.ordered: bool = ordered
-        self.order: Order = "key" if ordered else "none"
+        self._order: Order = "key" if ordered else "none"
         if gives == "range":
-            self.order = "partition"
-        self.concurrency: int = 1 if self.batches else concurrency
+            self._order = "partition"
+        self.concurrency: int = 1 if self._batches else concurrency
         self.repeatable: bool = repeatable
         self.dead_letter: BaseTopic[E] | None = _dead_letter_topic(topic, dead_letter)
         self.retry: RetryPolicy = _retry_policy(retry, gives_up=self.dead_letter is not None)
@@ -548,7 +583,7 @@ class Subscription(Synchronous, Generic[E]):
         self.most: int = Range(1, _MAX_EVENTS, unit="events").whole(f"most {of}", most)
         self.within_s: float = Range(0, 60).number(f"within_s {of}", within_s)
         self.handler: Callable[..., Awaitable[None]] = handler
-        self.transaction: Transactional[[Any], None] | None = None
+        self._transaction: Transactional[[Any], None] | None = None
         """The handler wrapped as a transaction, or None if it does not take one."""
         if _takes_transaction(handler):
 
@@ -556,7 +591,7 @@ class Subscription(Synchronous, Generic[E]):
                 await handler(event, txn)
 
             handle.__qualname__ = getattr(handler, "__qualname__", self.name)
-            self.transaction = Transactional(handle)
+            self._transaction = Transactional(handle)
 
     if TYPE_CHECKING:
 
@@ -569,14 +604,14 @@ class Subscription(Synchronous, Generic[E]):
     @needs_no_node
     async def __call__(self, event: E | Sequence[E]) -> None:
         """Call the handler directly, in a transaction if it takes one. This is meant for tests."""
-        if self.transaction is None:
+        if self._transaction is None:
             await self.handler(event)
         else:
-            await self.transaction(event)
+            await self._transaction(event)
 
     async def lag(self) -> int:
         """Return the approximate number of events that the group has not handled yet."""
-        return await self.topic.binding().lag(self.name, self.start)
+        return await self.topic._binding().lag(self.name, self.start)
 
 
 def _checked_group(group: str, topic: BaseTopic[Any]) -> str:
@@ -593,7 +628,7 @@ def _checked_group(group: str, topic: BaseTopic[Any]) -> str:
 def _retry_policy(retry: object, *, gives_up: bool) -> RetryPolicy:
     if not isinstance(retry, Retry | None):
         raise InvalidConfiguration(f"retry must be a Retry, got {retry!r}", hint="write Retry(attempts=5)")
-    policy = RetryPolicy() if retry is None else retry.applied_to(RetryPolicy())
+    policy = RetryPolicy() if retry is None else retry._applied_to(RetryPolicy())
     return policy if gives_up else replace(policy, attempts=math.inf)
 
 
@@ -617,10 +652,10 @@ def _takes_transaction(handler: Callable[..., object]) -> bool:
 
 def _dead_letter_topic(topic: BaseTopic[E], given: BaseTopic[E] | bool) -> BaseTopic[E] | None:
     if isinstance(given, bool):
-        if given and not topic.holds_dead_letters:
+        if given and not topic._holds_dead_letters:
             return topic.dead_letters
         return None
-    if given is topic or not topic.is_like(given):
+    if given is topic or not topic._is_like(given):
         raise InvalidConfiguration(
             f"the dead letters of {topic!r} cannot go to {given!r}",
             hint="dead_letter= takes True, False, or another topic of the app with the same type and format;"

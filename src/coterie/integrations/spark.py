@@ -110,7 +110,7 @@ class _Reader(DataSourceReader):
 
     def schema(self) -> types.StructType:
         key = types.StringType()
-        value = _column(self._declared().codec.info).type
+        value = _column(self._declared()._codec.info).type
         return types.StructType(
             [types.StructField("key", key), types.StructField("value", value), *self.details]
         )
@@ -126,7 +126,7 @@ class _Reader(DataSourceReader):
         if partition.value is None:
             return
         declared = self._declared()
-        convert = _column(declared.codec.info).convert
+        convert = _column(declared._codec.info).convert
         with self._connected() as call:
             for rows in call(self._pages, declared, partition.value):
                 yield from ((key, convert(value), *details) for key, value, *details in rows)
@@ -152,7 +152,7 @@ class _Reader(DataSourceReader):
     def _connected(self) -> Generator[Callable[..., Any], None, None]:
         app = load_app(self.options["app"])
         with app.sync.connect(self._engine()):
-            yield lambda *call: blocking(app.presence, *call)
+            yield lambda *call: blocking(app._presence, *call)
 
     @abstractmethod
     async def _split(self, declared: Any) -> list[Any]:
@@ -190,7 +190,7 @@ class _MapReader(_Reader):
         while True:
             entries, after = await binding.page(prefix, after, _PAGE)
             wanted = (each for each in entries if not last or each.key <= last)
-            yield [(each.key.removeprefix(prefix), declared.decode(each)) for each in wanted]
+            yield [(each.key.removeprefix(prefix), declared._decode(each)) for each in wanted]
             if not after or "" < last <= after:
                 return
 
@@ -207,7 +207,7 @@ class _TopicReader(_Reader):
     )
 
     async def _split(self, declared: Topic[Any]) -> list[tuple[int, int, int]]:
-        tail = declared.binding().tail
+        tail = declared._binding().tail
         firsts = await tail.positions("earliest")
         ends = await tail.positions("latest")
         bounds = []
@@ -218,7 +218,7 @@ class _TopicReader(_Reader):
         return bounds
 
     async def _pages(self, declared: Topic[Any], where: tuple[int, int, int]) -> AsyncIterator[Rows]:
-        tail = declared.binding().tail
+        tail = declared._binding().tail
         partition, first, end = where
         rows = Rows()
         positions = await tail.positions("latest")

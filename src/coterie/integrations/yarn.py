@@ -103,7 +103,7 @@ class Yarn:
         auth: httpx.Auth | None = None,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        if not app.errors.declares(JobFailed.__name__):  # An app may use several clusters.
+        if not app._errors.declares(JobFailed.__name__):  # An app may use several clusters.
             app.error(JobFailed)
         self.progress: Query[Application] = app.declared(Query).get("yarn") or app.query("yarn", Application)
         """The query for the latest state of a run's job: `await run.query(yarn.progress)`."""
@@ -138,7 +138,7 @@ class Yarn:
 
     async def _run_job(self, command: Sequence[str], query: str) -> Application:
         progress = Query(query, Application)
-        known = await progress.reported()
+        known = await progress._reported()
         with closing(_Submitter(self._entropy.identifier().lower())) as submitter:
             if known is None and not await self._find():
                 tags = f"{step_key()},{submitter.tag}"

@@ -61,11 +61,11 @@ class LedgerBlock(Extension):
     async def open(self) -> None:
         runtime = self.runtime
         for ledger in runtime.app.state(Ledgers).values():
-            runtime.bindings[LedgerStorage, ledger.name] = ledger.storage
+            runtime.bindings[LedgerStorage, ledger.name] = ledger._storage
             if not runtime.node:
                 continue
-            signer = ledger.signer()
-            policy = ledger.policy()
+            signer = ledger._signer()
+            policy = ledger._read_policy()
             if policy.log != signer.verifier:
                 raise InvalidConfiguration(
                     f"the key in the policy of {ledger!r} does not match the ledger's key",
@@ -75,12 +75,12 @@ class LedgerBlock(Extension):
                 raise InvalidConfiguration(f"too few witnesses of {ledger!r} have a URL to make a quorum")
             ports = runtime.ports
             runtime.bindings[Sealer, ledger] = Sealer(
-                ledger.storage, signer, policy, ports.clock, ports.entropy
+                ledger._storage, signer, policy, ports.clock, ports.entropy
             )
 
     async def prepare(self) -> None:
         for ledger in self.runtime.app.state(Ledgers).values():
-            await self.runtime.with_engine(ledger.sequencer.check_partitions)
+            await self.runtime.with_engine(ledger._sequencer.check_partitions)
 
     def routes(self, gateway: Gateway) -> Mapping[str, Route]:
         names = self.runtime.config.of(LedgerSettings).ledgers

@@ -37,17 +37,21 @@ class Ledger(BaseLedger[E], Synchronous):
     To append an event, publish it to the topic. The topic must have one partition, and its events are limited
     to 240,000 bytes.
 
-    `origin` identifies the ledger in its checkpoints, such as `shop.example/sales`. The key that signs the
-    checkpoints (see `coterie ledger key`) is in the file `key_file` or the environment variable `key_env`,
-    and is read on first use. `policy` is the file that names the witnesses who cosign the checkpoints;
-    without a policy, `verify` needs the key. `id` is a function that returns an event's id; by default, the
-    id is the one passed to `publish`. Every `verify_s` seconds, a node reads and verifies the whole ledger.
-
-    `allow` says who may fetch checkpoints and tiles, if the setting `[ledger] ledgers` serves them. Anyone
-    who may subscribe to the topic may read the events. Erasing additionally requires the permission given as
-    `erase`, which defaults to the permission to publish.
-
     A ledger needs `coterie[security]`, and an engine whose writes survive a power loss.
+
+    Args:
+        app: The app that declares it.
+        topic: The topic whose events are stored. Anyone who may subscribe to it may read them.
+        origin: Identifies the ledger in its checkpoints, such as `shop.example/sales`.
+        key_file: The file with the key that signs the checkpoints (see `coterie ledger key`). It is read on
+            first use.
+        key_env: The environment variable with that key, instead of a file.
+        policy: The file that names the witnesses who cosign the checkpoints. Without one, `verify` needs the
+            key.
+        id: Returns an event's id. By default, the id that was passed to `publish`.
+        verify_s: Seconds between two verifications of the whole ledger by a node.
+        allow: Who may fetch checkpoints and tiles, if the setting `[ledger] ledgers` serves them.
+        erase: Who may erase events. By default, whoever may publish.
     """
 
     def __init__(
@@ -74,11 +78,11 @@ class Ledger(BaseLedger[E], Synchronous):
         super().__init__(topic, origin, key, policy, id)
         app.state(Ledgers)[self.name] = app.declare("ledger", self, Ledger)
         topic.max_bytes = MAX_EVENT_BYTES
-        for mapping in (self.storage.parts, self.storage.pages, self.storage.ids):
+        for mapping in (self._storage.parts, self._storage.pages, self._storage.ids):
             declare_map(app, mapping)
-        app.declare("subscription", self.sequencer.subscription)
+        app.declare("subscription", self._sequencer.subscription)
         permissions = permissions_of(app)
-        pages = self.storage.pages.name
+        pages = self._storage.pages.name
         permissions.restrict("read", pages, permissions.rules.get(("subscribe", topic.name)))
         permissions.restrict("write", pages, erase or permissions.rules.get(("publish", topic.name)))
         permissions.restrict("view", f"ledger {topic.name}", allow)
@@ -103,9 +107,9 @@ def _check(topic: Topic[E], id_of: object) -> None:
         raise InvalidConfiguration(
             f"id= of the ledger of {topic!r} must be a function that is not async, got {id_of!r}"
         )
-    if topic.declared_partitions != 1:
+    if topic._declared_partitions != 1:
         raise InvalidConfiguration(
-            f"the topic of a ledger must have one partition, but {topic!r} has {topic.declared_partitions} "
+            f"the topic of a ledger must have one partition, but {topic!r} has {topic._declared_partitions} "
             "partitions",
             hint="declare it with partitions=1",
         )

@@ -69,4 +69,4 @@ async def _tile(ledger: BaseLedger[Any], path: str) -> bytes | None:
         return None
     level = None if found[1] == "entries" else int(found[1])
     number = int(re.sub("[x/]", "", found[2]))
-    return await ledger.tile(level, number, int(found[3] or WIDTH))
+    return await ledger._tile(level, number, int(found[3] or WIDTH))

@@ -74,9 +74,11 @@ class BaseLedger(Generic[E]):
         id_of: Callable[[E], str] | None,
     ) -> None:
         self.name: str = topic.name
+        """The name of the ledger's topic."""
         self.origin: str = checked_origin(origin)
-        self.storage: LedgerStorage = LedgerStorage(topic.name, topic.payload_hook)
-        self.sequencer: Sequencer = Sequencer(topic, self.storage, id_of)
+        """The name of the ledger in its checkpoints."""
+        self._storage: LedgerStorage = LedgerStorage(topic.name, topic._payload_hook)
+        self._sequencer: Sequencer = Sequencer(topic, self._storage, id_of)
         self._topic = topic
         self._key = key
         self._policy = policy
@@ -87,36 +89,41 @@ class BaseLedger(Generic[E]):
     async def prove(self, id: str | int, *, wait_s: float = 30.0) -> Receipt:  # noqa: A002
         """Return the receipt for the first event with an id, or for the event at a position.
 
-        Waits up to `wait_s` seconds for a checkpoint that covers the event. Raises `NotFound` if the event
-        does not exist or was erased, `Unavailable` if it is not sealed in time, and `CorruptData` if the
-        ledger has raised an alarm.
+        Args:
+            id: The event's id, or its position as an integer.
+            wait_s: The most seconds to wait for a checkpoint that covers the event.
+
+        Raises:
+            NotFound: The event does not exist, or was erased.
+            Unavailable: The event was not sealed in time.
+            CorruptData: The ledger has raised an alarm.
         """
         if type(id) not in {str, int} or id == "" or (isinstance(id, int) and not 0 <= id < 10**16):
             raise InvalidArgument(f"prove requires the id of an event or its position, got {id!r:.60}")
         id = self._checked_id(id)  # noqa: A001
         position, checkpoint = await self._wait_sealed(id, Range(0, DAY_S).number("wait_s", wait_s))
-        record = await self.storage.record_at(position)
+        record = await self._storage.record_at(position)
         if record is None or record.id is None:
             raise NotFound(f"entry {position} of {self!r} was erased, or records an erasure")
-        hashes = await self.storage.tree.hashes(inclusion(position, checkpoint.size))
+        hashes = await self._storage.tree.hashes(inclusion(position, checkpoint.size))
         proof = Proof(record.extra, position, hashes, checkpoint.text)
         is_sealed = proof.leads_to(checkpoint, entry_of(record.extra, record.data))
         if not is_sealed or id not in {position, record.id}:
-            raise self.storage.tree.tampered(f"{_named(record)} is not what was sealed")
+            raise self._storage.tree.tampered(f"{_named(record)} is not what was sealed")
         return Receipt(record.data, str(proof))
 
     async def checkpoint(self) -> Checkpoint | None:
         """Return the latest checkpoint that the witnesses have cosigned, or None if there is none yet."""
-        published = (await self.storage.seal(self.origin)).published
+        published = (await self._storage.seal(self.origin)).published
         return Checkpoint.parse(published) if published else None
 
     async def status(self) -> LedgerStatus:
         """Return the ledger's size, how much of it is sealed, and whether it has raised an alarm."""
-        seal = await self.storage.seal(self.origin)
+        seal = await self._storage.seal(self.origin)
         return LedgerStatus(
             name=self.name,
             origin=self.origin,
-            size=(await self.storage.head()).size,
+            size=(await self._storage.head()).size,
             sealed=Checkpoint.parse(seal.published).size if seal.published else 0,
             waits_since=None if seal.published.startswith(seal.signed) else seal.signed_at,
             alarm=seal.alarm,
@@ -130,11 +137,11 @@ class BaseLedger(Generic[E]):
         type.
         """
         Range(0, 10**16).whole("start", start)
-        async for position, record in self.storage.records(start, (await self.storage.head()).size):
+        async for position, record in self._storage.records(start, (await self._storage.head()).size):
             if record is None:
                 yield LedgerEntry(position, "", None)
             elif record.id is not None:
-                value = await self._topic.decoded(LogRecord(record.data), is_plain=True)
+                value = await self._topic._decoded(LogRecord(record.data), is_plain=True)
                 yield LedgerEntry(position, record.id, value)
 
     async def erase(self, id: str | int, *, reason: str) -> None:  # noqa: A002
@@ -155,8 +162,8 @@ class BaseLedger(Generic[E]):
         id = self._checked_id(id)  # noqa: A001
         positions = []
         if isinstance(id, str):
-            positions = [each.value async for each in self.storage.ids.scan(id_key(id))]
-        elif type(id) is int and 0 <= id < (await self.storage.head()).size:
+            positions = [each.value async for each in self._storage.ids.scan(id_key(id))]
+        elif type(id) is int and 0 <= id < (await self._storage.head()).size:
             positions = [id]
         if not positions:
             raise NotFound(
@@ -172,13 +179,13 @@ class BaseLedger(Generic[E]):
         private key can compute and sign a new tree. Only witnesses can reveal that, or checkpoints that were
         stored elsewhere and are passed as `kept`.
         """
-        storage = self.storage
-        policy = self.policy()
+        storage = self._storage
+        policy = self._read_policy()
         seal = await storage.seal(self.origin)
         checkpoints = [Checkpoint.parse(each) if isinstance(each, str) else each for each in kept]
         checkpoints += [Checkpoint.parse(each) for each in (seal.published, seal.signed) if each]
         for each in checkpoints:
-            if each.origin != self.origin or not each.signers([policy.log]):
+            if each.origin != self.origin or not each._signers([policy.log]):
                 raise CorruptData(f"a checkpoint of {each.origin!r:.80} is not signed by {policy.log}")
         size = (await storage.head()).size
         gone: set[int] = set()
@@ -196,7 +203,7 @@ class BaseLedger(Generic[E]):
             )
         return size
 
-    async def tile(self, level: int | None, number: int, width: int) -> bytes | None:
+    async def _tile(self, level: int | None, number: int, width: int) -> bytes | None:
         """Return the first `width` hashes of a tile, or its entries if `level` is None.
 
         Returns None if no checkpoint covers them yet.
@@ -207,11 +214,11 @@ class BaseLedger(Generic[E]):
             return None
         if level is None:
             return b"".join(
-                len(each).to_bytes(2) + each for each in await self.storage.entries(number, width)
+                len(each).to_bytes(2) + each for each in await self._storage.entries(number, width)
             )
-        return await self.storage.tree.tile(tile, (number * WIDTH + width) * WIDTH**level)
+        return await self._storage.tree.tile(tile, (number * WIDTH + width) * WIDTH**level)
 
-    def signer(self) -> Signer:
+    def _signer(self) -> Signer:
         """Return the ledger's private key. Raises `InvalidConfiguration` if the key is missing or invalid."""
         line = self._key()[0]
         try:
@@ -224,10 +231,10 @@ class BaseLedger(Generic[E]):
             )
         return signer
 
-    def policy(self) -> Policy:
+    def _read_policy(self) -> Policy:
         """Read the ledger's policy. Without a policy file, the policy has only the ledger's own key."""
         if not self._policy:
-            return Policy(f"log {self.signer().verifier}\nquorum none")
+            return Policy(f"log {self._signer().verifier}\nquorum none")
         try:
             return Policy(Path(self._policy).read_text("utf-8"))
         except (OSError, UnicodeError) as error:
@@ -243,7 +250,7 @@ class BaseLedger(Generic[E]):
 
     async def _wait_sealed(self, id_: str | int, wait_s: float) -> tuple[int, Checkpoint]:
         loop = asyncio.get_running_loop()
-        storage = self.storage
+        storage = self._storage
         polls = 0
         until = loop.time() + wait_s
         while True:
@@ -275,7 +282,7 @@ class BaseLedger(Generic[E]):
 
         `gone` collects the positions of missing records for which no erasure has been found.
         """
-        storage = self.storage
+        storage = self._storage
         entries: list[bytes] = []
         checked: list[LedgerRecord] = []
         async for position, record in storage.records(start, end):
@@ -300,7 +307,7 @@ class BaseLedger(Generic[E]):
         with suppress(msgspec.DecodeError, UnicodeError):
             if record.extra[SALT_BYTES:] == ERASURE:
                 return read_erasure(record.data).position
-        raise self.storage.tree.tampered(f"entry {record.position} is neither an event nor an erasure")
+        raise self._storage.tree.tampered(f"entry {record.position} is neither an event nor an erasure")
 
 
 class Ledgers(dict[str, BaseLedger[Any]]):

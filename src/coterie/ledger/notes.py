@@ -84,7 +84,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         """The part of the checkpoint that the signatures cover."""
         return self.text[: self.text.rindex("\n\n") + 1]
 
-    def signers(self, keys: Collection[Verifier]) -> dict[Verifier, str]:
+    def _signers(self, keys: Collection[Verifier]) -> dict[Verifier, str]:
         """Return the signature line of each key in `keys` that has signed the checkpoint.
 
         Raises `CorruptData` if a signature is malformed, or if a signature by one of `keys` is invalid.

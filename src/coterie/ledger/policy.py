@@ -69,7 +69,7 @@ class Policy:
     def verify(self, text: str) -> Checkpoint:
         """Parse a checkpoint. Raises `CorruptData` unless the ledger and a quorum have signed it."""
         checkpoint = Checkpoint.parse(text)
-        signers = checkpoint.signers([self.log, *(each.key for each in self.witnesses.values())])
+        signers = checkpoint._signers([self.log, *(each.key for each in self.witnesses.values())])
         if checkpoint.origin != self.log.name or self.log not in signers:
             raise CorruptData(
                 f"the checkpoint does not belong to {self.log.name}, or is signed with another key"

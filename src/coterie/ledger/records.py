@@ -134,7 +134,7 @@ class LedgerStorage:
         last = found[0].key.removeprefix(binding.prefix)
         if not re.fullmatch("[0-9]{16}", last):
             raise self.tree.tampered(f"found the foreign key {last!r:.60} among its records")
-        return int(last), self.pages.decode(found[0])
+        return int(last), self.pages._decode(found[0])
 
     async def record_at(self, position: int) -> LedgerRecord | None:
         _, records = await self.page_at(position) or (0, [])

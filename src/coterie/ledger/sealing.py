@@ -112,7 +112,7 @@ class Sealer:
         """Return the latest signed checkpoint. Raises `CorruptData` unless the stored tree extends it."""
         tree = self._storage.tree
         stored = Checkpoint.parse(seal.signed) if seal.signed else self._signer.sign(0, await tree.root(0))
-        if not stored.signers([self._signer.verifier]):
+        if not stored._signers([self._signer.verifier]):
             raise CorruptData("its last checkpoint is signed with another key; a new key needs a new origin")
         known = sorted({stored, self._signed or stored}, key=lambda each: (each.size, each.text))
         for each in known:

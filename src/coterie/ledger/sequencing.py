@@ -54,7 +54,7 @@ class Sequencer:
 
     async def check_partitions(self) -> None:
         """Raise `InvalidConfiguration` if the topic has more than one partition in the engine."""
-        if (await self._topic.binding().routing.current()).partitions > 1:
+        if (await self._topic._binding().routing.current()).partitions > 1:
             raise self._too_many_partitions()
 
     def _too_many_partitions(self) -> InvalidConfiguration:
@@ -73,7 +73,7 @@ class Sequencer:
         head = await storage.head(txn)
         # Somebody may rewind the group. A restored Log gives the same offsets to later events.
         new = [each for each in batch.events if each.offset > head.offset or each.time > head.time]
-        events = [(await self._id(each), self._topic.plain(each.record).value) for each in new]
+        events = [(await self._id(each), self._topic._plain(each.record).value) for each in new]
         keys = {id_: id_key(id_) for id_, _ in events if id_}
         firsts = await storage.ids.get_many(keys.values())
         salts = current().bindings[Entropy].secret(SALT_BYTES * len(events))
@@ -107,7 +107,7 @@ class Sequencer:
         if self._id_of is None:
             return given_id(event.record)
         try:
-            value = await self._topic.decoded(event.record)
+            value = await self._topic._decoded(event.record)
         except OUTAGES:  # It waits for a key or a schema that this node lacks.
             raise
         except CoterieError as error:

@@ -54,7 +54,7 @@ class WitnessClient:
                 f"the witness {name} responded with {status}", hint=hint, outcome=Outcome.UNKNOWN
             )
         try:
-            line = Checkpoint.parse(f"{checkpoint.body}\n{body}").signers([key])[key]
+            line = Checkpoint.parse(f"{checkpoint.body}\n{body}")._signers([key])[key]
         except (CorruptData, KeyError):
             raise Unavailable(f"the witness {name} did not sign with its key in the policy") from None
         self._known_size = checkpoint.size

@@ -95,7 +95,7 @@ class PeersBlock(Extension):
     def _failure(self, error: BaseException) -> Failure:
         if not isinstance(error, CoterieError | Failure):
             _log.error("a request from another node failed: %r", error, exc_info=error)
-        return self.runtime.app.errors.to_failure(error)
+        return self.runtime.app._errors.to_failure(error)
 
     async def run(self) -> None:
         self._background.run("checking this node's address", self._reachability.check)

@@ -116,11 +116,11 @@ def _health(
 ) -> MapHealth:
     if mapping is None:
         return MapHealth(**msgspec.structs.asdict(summary))
-    having = {node: each for node, each in reports.items() if each and mapping.log in each.logs}
-    newest = max((each.logs[mapping.log].records for each in having.values()), default=0)
+    having = {node: each for node, each in reports.items() if each and mapping._log in each.logs}
+    newest = max((each.logs[mapping._log].records for each in having.values()), default=0)
     copies = []
     for node, report in having.items():
-        log = report.logs[mapping.log]
+        log = report.logs[mapping._log]
         keys = report.census.keys.get(mapping.name, 0) if report.census else None
         copies.append(MapCopy(node, keys, newest - log.records, log.undelivered, log.waiting_s))
     counts = [each.census for each in having.values() if each.census]

@@ -33,15 +33,20 @@ class _KeyOperations(MergedMap[M]):
     """The operations on single keys, which eventual and large maps share."""
 
     async def get(self, key: str, *, fresh: bool = False) -> M:
-        """Return a snapshot of the value of `key`."""
+        """Return a snapshot of the value of `key`.
+
+        Args:
+            key: The key to read. An absent key reads as an empty value.
+            fresh: Whether to catch up with the engine first.
+        """
         access, stored = self._locate(key, "read", fresh=fresh)
 
         async def encoded() -> bytes:
             return (await self._read(access, stored, fresh=fresh)).encode()
 
         if recording() is None:
-            return self.kind.view(await self._read(access, stored, fresh=fresh))
-        return self.kind.view(CrdtEntries.decode(await recorded(f"get {self.name}", encoded, bytes, stored)))
+            return self._kind.view(await self._read(access, stored, fresh=fresh))
+        return self._kind.view(CrdtEntries.decode(await recorded(f"get {self.name}", encoded, bytes, stored)))
 
     async def get_item(self, key: str) -> Item[M]:
         """Like `get`, but return an `Item`, as all kinds of maps do. Its `version` is always 0."""
@@ -52,28 +57,43 @@ class _KeyOperations(MergedMap[M]):
     ) -> M:
         """Call `fn` with a draft of the value, store its edits as one change, and return the new value.
 
-        `fn` must have no side effects. If it raises, nothing changes. If the engine does not accept a
-        `durable` change, this raises `Unavailable` with the outcome `unknown`, and the change is still
-        replicated. A change of more than 512 KiB raises `TooLarge`.
+        Args:
+            key: The key to change.
+            fn: Edits the draft, and has no other side effects. If it raises, nothing changes.
+            durable: Whether to wait until the engine has stored the change.
+            once: In code that may run again, such as a handler or a step, a change normally costs a commit in
+                the Store so that it is applied only once. False skips that commit, for a change that is safe
+                to repeat.
 
-        In code that may run again, such as a handler or a step, a change normally costs a commit in the Store
-        so that it is applied only once. Pass `once=False` to skip that commit for a change that is safe to
-        repeat.
+        Raises:
+            Unavailable: The engine did not accept a `durable` change. The outcome is `unknown`, and the
+                change is still replicated.
+            TooLarge: The change has more than 512 KiB.
         """
         access, stored = self._locate_update(key, durable=durable, once=once)
-        return self.kind.view(await self._write(access, stored, fn, durable=durable, once=once))
+        return self._kind.view(await self._write(access, stored, fn, durable=durable, once=once))
 
     async def put(self, key: str, value: object, *, durable: bool = False) -> None:
         """Set `key` to `value`: elements for a set, a number for a counter, or a dict for a record.
 
         This replaces the state that the node has seen. Concurrent changes are still merged in. Errors are the
         same as for `update`.
+
+        Args:
+            key: The key to write.
+            value: The new value.
+            durable: Whether to wait until the engine has stored the change.
         """
         access, stored = self._locate(key, "write", durable=durable)
-        await self._write(access, stored, lambda draft: self.kind.assign(draft, value), durable=durable)
+        await self._write(access, stored, lambda draft: self._kind.assign(draft, value), durable=durable)
 
     async def delete(self, key: str, *, durable: bool = False) -> None:
-        """Remove the state of `key` that the node has seen. Concurrent changes survive."""
+        """Remove the state of `key` that the node has seen. Concurrent changes survive.
+
+        Args:
+            key: The key to remove.
+            durable: Whether to wait until the engine has stored the change.
+        """
         access, stored = self._locate(key, "write", durable=durable)
         await self._write(access, stored, None, durable=durable)
 
@@ -95,6 +115,12 @@ class EventualMap(_KeyOperations[M]):
 
     Without these options, a read may be stale, and a write is lost if its node's disk is lost before the
     write reaches the engine.
+
+    Args:
+        app: The app that declares it.
+        name: The name of the map, unique in the app.
+        tp: A mergeable type, such as `PNCounter` or `AddWinsSet[str]`.
+        ttl_s: Seconds after its last update at which a key expires. None means never.
     """
 
     def __init__(self, app: App, name: str, tp: type[M], *, ttl_s: float | None = None) -> None:
@@ -111,7 +137,13 @@ class EventualMap(_KeyOperations[M]):
     async def scan(
         self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
     ) -> AsyncGenerator[Item[M], None]:
-        """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0."""
+        """Yield the keys that start with `prefix` and have a value, in order. `version` is always 0.
+
+        Args:
+            prefix: Only keys that start with this.
+            limit: The most entries to yield. None means all.
+            fresh: Whether to catch up with the engine first.
+        """
         access, base = self._locate_prefix(prefix, fresh=fresh)
 
         async def present(last: str) -> AsyncGenerator[tuple[str, str, bytes], None]:
@@ -122,14 +154,19 @@ class EventualMap(_KeyOperations[M]):
         found = recorded_scan(f"scan {self.name}", present, bytes, base + prefix, limit=limit)
         async with aclosing(found):
             async for stored, encoded in found:
-                yield Item(stored[len(base) :], self.kind.view(CrdtEntries.decode(encoded)), 0)
+                yield Item(stored[len(base) :], self._kind.view(CrdtEntries.decode(encoded)), 0)
 
     async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[M], None]:
         """Yield the existing values of the keys that start with `prefix`, and then each change to those keys.
 
-        `initial=False` skips the existing values. A slow watcher may miss intermediate states, but never a
-        key's newest state. `version` is always 0. Raises `Unavailable` if no node responds for several
-        seconds.
+        A slow watcher may miss intermediate states, but never a key's newest state. `version` is always 0.
+
+        Args:
+            prefix: Only keys that start with this.
+            initial: Whether to yield the existing entries first.
+
+        Raises:
+            Unavailable: No node responded for several seconds.
         """
         access, base = self._locate_prefix(prefix)
         async with aclosing(self._watch(access, base, prefix, initial=initial)) as changes:
@@ -147,6 +184,13 @@ class CausalMap(MergedMap[M]):
     If the replica is behind the token, the operation waits up to `wait_s` seconds, and then raises
     `NotHereYet` without any effect. A read with `stale=True` returns the older data instead. All other
     options work as for `EventualMap`.
+
+    Args:
+        app: The app that declares it.
+        name: The name of the map, unique in the app.
+        tp: A mergeable type, such as `PNCounter` or `AddWinsSet[str]`.
+        ttl_s: Seconds after its last update at which a key expires. None means never.
+        wait_s: The most seconds that an operation waits for its replica to catch up with a token.
     """
 
     def __init__(
@@ -157,6 +201,7 @@ class CausalMap(MergedMap[M]):
         super().__init__(name, tp, consistency="causal", ttl_s=ttl_s)
         Range(0, DAY_S, unit="seconds").number(f"wait_s of the map {name!r}", wait_s)
         self.wait_s: float = wait_s
+        """The most seconds that an operation waits for a token."""
         declare_map(app, self, MergedMap)
 
     if TYPE_CHECKING:
@@ -167,7 +212,14 @@ class CausalMap(MergedMap[M]):
     async def get(
         self, key: str, *, after: str | Iterable[str] = "", stale: bool = False, fresh: bool = False
     ) -> Seen[M]:
-        """Return a snapshot of the value of `key`, and a token."""
+        """Return a snapshot of the value of `key`, and a token.
+
+        Args:
+            key: The key to read.
+            after: Tokens of earlier operations, whose effects this one must see.
+            stale: If the replica is behind the tokens, return older data instead of raising `NotHereYet`.
+            fresh: Whether to catch up with the engine first.
+        """
         access, stored = self._locate(key, "read", fresh=fresh, stale=stale)
         needs = Dependencies(after, wait_s=self.wait_s, stale=stale)
         read = partial(self._read, access.after(needs), stored, fresh=fresh)
@@ -197,7 +249,7 @@ class CausalMap(MergedMap[M]):
         self, key: str, value: object, *, after: str | Iterable[str] = "", durable: bool = False
     ) -> str:
         """Like `EventualMap.put`, but return a token."""
-        return await self._replace(key, lambda draft: self.kind.assign(draft, value), after, durable=durable)
+        return await self._replace(key, lambda draft: self._kind.assign(draft, value), after, durable=durable)
 
     async def delete(self, key: str, *, after: str | Iterable[str] = "", durable: bool = False) -> str:
         """Like `EventualMap.delete`, but return a token."""
@@ -228,7 +280,7 @@ class CausalMap(MergedMap[M]):
             async for stored, (encoded, token) in found:
                 needs.include(token)  # The rest of a replayed scan must not be older than its beginning.
                 yield SeenItem(
-                    stored[len(base) :], self.kind.view(CrdtEntries.decode(encoded)), 0, token=token
+                    stored[len(base) :], self._kind.view(CrdtEntries.decode(encoded)), 0, token=token
                 )
 
     async def watch(
@@ -267,9 +319,9 @@ class CausalMap(MergedMap[M]):
             return (await read()).encode(), needs.token
 
         if recording() is None:
-            return Seen(self.kind.view(await read()), needs.token)
+            return Seen(self._kind.view(await read()), needs.token)
         entries, token = await recorded(step, encoded, tuple[bytes, str], *arguments)
-        return Seen(self.kind.view(CrdtEntries.decode(entries)), token)
+        return Seen(self._kind.view(CrdtEntries.decode(entries)), token)
 
 
 class LargeMap(_KeyOperations[M]):
@@ -282,7 +334,7 @@ class LargeMap(_KeyOperations[M]):
     def __init__(self, app: App, name: str, tp: type[M]) -> None:
         app.use(LargeMapBlock)
         super().__init__(name, tp, consistency=LARGE)
-        if app.payload_hook.is_active:
+        if app._payload_hook.is_active:
             raise self._unsupported(
                 "be used in an app with a payload codec: the engine has to compare the elements of its values"
             )

@@ -93,12 +93,12 @@ class ServiceBlock(Extension):
             runtime.ports.store,
             f"{runtime.app.name}/reply/",
             membership=membership.membership,
-            errors=runtime.app.errors,
+            errors=runtime.app._errors,
             clock=runtime.ports.clock,
             entropy=runtime.ports.entropy,
             retention_s=self._settings.replies_s,
             claim_s=runtime.lease_s,
-            payload_hook=runtime.app.payload_hook,
+            payload_hook=runtime.app._payload_hook,
         )
         self._events = PolicyEvents(self.catalog.listeners, runtime.ports.clock.monotonic)
         self._bindings: list[ServiceBinding] = []
@@ -185,7 +185,7 @@ class ServiceBlock(Extension):
         options: dict[str, Any] = {
             "directory": self.directory,
             "channels": runtime.channels,
-            "errors": runtime.app.errors,
+            "errors": runtime.app._errors,
             "entropy": runtime.ports.entropy,
             "delegate": delegate,
             "is_balanced": client.balancer is not None,
@@ -193,7 +193,7 @@ class ServiceBlock(Extension):
         route = self._routes.get(spec.name)
         if client.provider is not None:
             transport = partial(self.transports.to, client.provider)
-            route = ProviderRoute(client.provider.app, spec, transport, runtime.app.errors)
+            route = ProviderRoute(client.provider.app, spec, transport, runtime.app._errors)
             options["provider"] = client.provider.app
         if route is not None:
             options |= {"directory": route, "channels": route, "is_foreign": True}
@@ -217,7 +217,7 @@ class ServiceBlock(Extension):
             services,
             instances,
             bindings=runtime.bindings,
-            errors=runtime.app.errors,
+            errors=runtime.app._errors,
             clock=runtime.ports.clock,
             replies=self.replies,
             operations=runtime.operations,
@@ -301,10 +301,10 @@ class ServiceBlock(Extension):
     def queues(self) -> Iterable[Usage]:
         if self.dispatcher is not None:
             for name, limiter in self.dispatcher.limiters.items():
-                yield from limiter.usage("server", name)
+                yield from limiter._usage("server", name)
         for client, plans in self._plans:
             for limiter in plans.parts(Limiter):
-                yield from limiter.usage("client", client.service.name)
+                yield from limiter._usage("client", client.service.name)
 
     def collect(self) -> Iterable[Family]:
         if self.dispatcher is not None:

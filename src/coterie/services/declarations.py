@@ -59,13 +59,15 @@ def service(
     Every node creates one instance of the class, without arguments. If the class is an async context manager,
     the node enters it before serving calls, and exits it after draining.
 
-    `policy` applies to the calls that the service's clients make. `limit` is the number of calls that one
-    node handles concurrently. Excess calls wait briefly in a bounded queue, which `queue` configures, and the
-    rest are rejected with `Overloaded`. Streams do not count towards the limit. Neither do calls that a node
-    makes to itself, because those are part of calls that the node has already admitted.
-
-    `allow` says who may call the methods that have no `@allow`; by default, only the app itself. That is
-    also how a service is opened to another app.
+    Args:
+        app: The app that declares it.
+        name: The name of the service. By default, the name of the class.
+        policy: The timeout, retries and circuit breaker of the service's clients.
+        limit: How many calls one node handles concurrently. Streams do not count. Neither do calls that a
+            node makes to itself, because those are part of calls that it has already admitted.
+        queue: How excess calls wait. Those that do not fit or wait too long are rejected with `Overloaded`.
+        allow: Who may call the methods that have no `@allow`; by default, only the app itself. That is also
+            how a service is opened to another app.
     """
     _check_app(app, "service")
 
@@ -138,7 +140,7 @@ def client(
             f"key={key!r} requires a balancer",
             hint="for instance balancer=ConsistentHash()",
         )
-    return cast("S", make_client(spec, tuned, declaring.presence))
+    return cast("S", make_client(spec, tuned, declaring._presence))
 
 
 def _provider_of(app: str, at: str | None, token: Token | None, *, has_balancer: bool) -> Provider | None:
@@ -161,8 +163,12 @@ def export_workflow(app: App, *, allow: Who | None = None) -> Callable[[W], W]:
         @app.workflow
         async def ship(order: str) -> Parcel: ...
 
-    This declares a service, here `ship_runs`, and `allow` says who may call it. A run acts for the app that
-    has started it, and other callers cannot see it. Export only the newest version of a workflow.
+    This declares a service, here `ship_runs`. A run acts for the app that has started it, and other callers
+    cannot see it. Export only the newest version of a workflow.
+
+    Args:
+        app: The app that declares it.
+        allow: Who may call that service.
     """
     _check_app(app, "export_workflow")
 
@@ -172,12 +178,14 @@ def export_workflow(app: App, *, allow: Who | None = None) -> Callable[[W], W]:
                 f"{workflow!r} is not a task or a workflow of the app {app.name!r}",
                 hint="put @export_workflow above @app.task or @app.workflow",
             )
-        if workflow.keep_s is not None:
+        if workflow._definition.keep_s is not None:
             raise InvalidConfiguration(
                 f"the exported task {workflow.name!r} must not set keep_s",
                 hint="remove keep_s: other apps poll for the result, so the run must be kept",
             )
-        service(app, allow=allow)(service_class(workflow.base, workflow.arguments.type, workflow))
+        service(app, allow=allow)(
+            service_class(workflow._definition.base, workflow._definition.arguments.type, workflow)
+        )
         return workflow
 
     return declare
@@ -222,8 +230,11 @@ def set_defaults(
 ) -> None:
     """Set defaults for the services and clients of `app` that do not set these options themselves.
 
-    `policy` is the default policy of all clients. `limit` is the number of calls to each service that one
-    node handles concurrently, and `queue` configures how excess calls wait.
+    Args:
+        app: The app whose defaults are set.
+        policy: The default policy of all clients.
+        limit: How many calls to each service one node handles concurrently.
+        queue: How excess calls wait. Those that do not fit or wait too long are rejected with `Overloaded`.
     """
     app.use(ServiceBlock)
     catalog = services_of(app)
@@ -252,7 +263,7 @@ class Instances(ServiceInstances):
     """Service discovery: the nodes that host a service, given its class or name. See `now` and `watch`."""
 
     def __init__(self, app: App, service: type[object] | str) -> None:
-        if ServiceBlock not in app.extensions:
+        if ServiceBlock not in app._extensions:
             app.use(ServiceBlock)
         if not isinstance(service, str):
             known = services_of(app).find(service)
@@ -263,8 +274,13 @@ class Instances(ServiceInstances):
 class RateLimit(SharedRate):
     """A cluster-wide rate limit that allows `rate` units per `per` seconds for each key.
 
-    Up to `burst` units may be taken in a single burst. `when_unsure` decides what happens while the engine is
-    unreachable: `open` allows every request, and `closed` rejects every request.
+    Args:
+        app: The app that declares it.
+        name: The name of the limit, unique in the app.
+        rate: The units that are allowed in each period.
+        per: The period in seconds.
+        burst: The most units that may be taken at once.
+        when_unsure: While the engine is unreachable, `open` allows every request, and `closed` rejects it.
     """
 
     def __init__(

@@ -109,6 +109,7 @@ class ServiceInstances:
 
     def __init__(self, service: str) -> None:
         self.service: str = service
+        """The name of the service."""
 
     def __repr__(self) -> str:
         return f"Instances({self.service!r})"

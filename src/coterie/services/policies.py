@@ -28,9 +28,12 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
     calls with the same key take effect once and receive the first call's reply, which is retained in the
     Store.
 
-    A method that only reads, or that sets a value, is idempotent `by_nature`: it is simply called again, and
-    no reply is stored. A `repeatable` method stores its reply but has no journal: if it is interrupted, it
-    runs again from the top and repeats all of its side effects.
+    Args:
+        function: The method.
+        by_nature: For a method that only reads, or that sets a value. It is simply called again, and no reply
+            is stored.
+        repeatable: Store the reply, but keep no journal. If the method is interrupted, it runs again from the
+            top and repeats all of its side effects.
     """
 
     def mark(function: F) -> F:
@@ -87,8 +90,11 @@ def policy_of(spec: ServiceSpec, method: MethodSpec, *, client: Policy | None, a
 def limit(at_once: int, *, queue: QueueConfig | None = None) -> Callable[[F], F]:
     """Limit how many calls to a service method one node handles concurrently.
 
-    Excess calls wait briefly in a bounded queue, which `queue` configures. Calls that do not fit or wait too
-    long are rejected with `Overloaded`. The service's own limit, if it has one, also applies.
+    The service's own limit, if it has one, also applies.
+
+    Args:
+        at_once: The most calls in flight.
+        queue: How excess calls wait. Those that do not fit or wait too long are rejected with `Overloaded`.
     """
     admission = admission_of("a method", at_once, queue)
 

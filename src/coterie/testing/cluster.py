@@ -70,16 +70,15 @@ class _LinkedLog:
 
 async def _arguments_of_runs(task: Workflow[..., Any]) -> list[dict[str, object]]:
     # Read all run records, because a search by status could miss a run whose status changes meanwhile.
-    runs = task.runs()
+    runs = task._definition.runs()
     found = []
-    entries = await read_all(runs.store, f"{runs.keys.records}{task.base}/")
+    entries = await read_all(runs.store, f"{runs.keys.records}{task._definition.base}/")
     records = [decode_run(each.value) for each in entries if each.key.endswith("/")]
     for run in sorted(records, key=attrgetter("request.created")):
         if run.request.chunk is None:
             encoded = await runs.payloads(run.path).read(run.request.arguments)
-            found.append(
-                asdict(runs.runtime.bindings[Definitions].get(run.workflow, task).arguments.decode(encoded))
-            )
+            definition = runs.runtime.bindings[Definitions].get(run.workflow, task._definition)
+            found.append(asdict(definition.arguments.decode(encoded)))
     return found
 
 
@@ -107,14 +106,17 @@ class Cluster:
     URLs are. An app with access rules sees its callers as `app:NAME`. To fake an app, pass a small one with
     the same name. `of` and `on` reach the other apps, and `network.cut("web", "billing")` separates two.
 
-    `engine` is the URL of the shared engine, or `"sqlite"` for a database in a temporary folder. The default
-    is the memory engine, or SQLite if the app requires durable writes.
-
-    `edge_maps` names the maps that `add_edge` may use. The nodes then serve HTTP on loopback. With
-    `processes=0`, tasks with `process=True` run on threads, where mocks and debuggers can reach them.
-
-    External topics stay in the cluster's engine: see `feed` and `published`. Only with `brokers=True` do the
-    nodes connect to the real Kafka, RabbitMQ and schema registries.
+    Args:
+        app: The app to run.
+        *others: Further apps.
+        nodes: How many nodes each app has at first.
+        lease_s: Seconds after which the work of a killed node is taken over.
+        engine: The URL of the shared engine, or `"sqlite"` for a database in a temporary folder. The default
+            is the memory engine, or SQLite if the app requires durable writes.
+        edge_maps: The maps that `add_edge` may use. The nodes then serve HTTP on loopback.
+        processes: With 0, tasks with `process=True` run on threads, where mocks and debuggers can reach them.
+        brokers: Whether the nodes connect to the real Kafka, RabbitMQ and schema registries. Otherwise
+            external topics stay in the cluster's engine: see `feed` and `published`.
     """
 
     def __init__(
@@ -131,7 +133,9 @@ class Cluster:
     ) -> None:
         check_distinct((app, *others))
         self.app = app
+        """The app that the cluster runs."""
         self.nodes: list[Node] = []
+        """The nodes of that app."""
         self.network: MemoryNetwork = MemoryNetwork()
         """The links between the nodes, which a test can cut and heal by node name.
 
@@ -161,7 +165,7 @@ class Cluster:
         """The clusters of all apps in the test, by the name of the app."""
         for other in self._others:
             other.network = self.network
-            other._by_app = self._by_app  # noqa: SLF001 - another object of this class
+            other._by_app = self._by_app
 
     async def __aenter__(self) -> Self:
         refuse_lost_context()
@@ -170,12 +174,12 @@ class Cluster:
         return self
 
     async def _open(self) -> None:
-        self.app.presence.tested.append(self._call)
-        self._resources.callback(self.app.presence.tested.remove, self._call)
+        self.app._presence.tested.append(self._call)
+        self._resources.callback(self.app._presence.tested.remove, self._call)
         try:
             for other in self._others:
-                await other._open()  # noqa: SLF001
-                self._resources.push_async_callback(other._close)  # noqa: SLF001
+                await other._open()
+                self._resources.push_async_callback(other._close)
             await self._open_engine()
             for _ in range(self._count):
                 await self.add()
@@ -195,7 +199,7 @@ class Cluster:
 
         The nodes run in the background, and the methods of `cluster` block.
         """
-        return on_own_loop(self, self.app.presence)
+        return on_own_loop(self, self.app._presence)
 
     def of(self, app: App) -> Cluster:
         """Return the cluster of one of the test's apps, with which to kill, add or inspect its nodes."""
@@ -209,9 +213,14 @@ class Cluster:
     async def run_until_idle(self, timeout_s: float = 30.0) -> None:
         """Wait until no app has a run that is in progress or due, or an unprocessed event or outbox row.
 
-        Runs that have finished, are parked, or are waiting for a signal or a later time do not count. After
-        `timeout_s`, raises `DeadlineExceeded` with a list of the remaining work. Note that a failing task is
-        retried for about a minute, unless its `retry` says otherwise.
+        Runs that have finished, are parked, or are waiting for a signal or a later time do not count. Note
+        that a failing task is retried for about a minute, unless its `retry` says otherwise.
+
+        Args:
+            timeout_s: The most seconds to wait.
+
+        Raises:
+            DeadlineExceeded: Work remained after `timeout_s`. The message lists it.
         """
         until = self._clock.monotonic() + timeout_s
         quiet = 0
@@ -220,7 +229,7 @@ class Cluster:
             for cluster in self._by_app.values():
                 if cluster.nodes:
                     with self.on(cluster.nodes[0]):
-                        left += await cluster._unfinished(Block)  # noqa: SLF001 - another object of this class
+                        left += await cluster._unfinished(Block)
             if left and self._clock.monotonic() > until:
                 raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
             quiet = 0 if left else quiet + 1
@@ -289,7 +298,7 @@ class Cluster:
 
     @property
     def _works_offline(self) -> bool:
-        return any(extension.works_offline for extension in self.app.extensions)
+        return any(extension.works_offline for extension in self.app._extensions)
 
     async def _open_engine(self) -> None:
         url = self._url
@@ -355,9 +364,9 @@ class Cluster:
     def on(node: Node | App) -> Generator[None, None, None]:
         """Make handles act on `node` inside the `with` block. An app stands for its first running node."""
         if isinstance(node, Node):
-            call = node.call
-        elif node.presence.tested:
-            call = node.presence.tested[-1]
+            call = node._call
+        elif node._presence.tested:
+            call = node._presence.tested[-1]
         else:
             raise NotRunning(f"no cluster runs the app {node.name!r}", hint="pass it to Cluster")
         token = CURRENT.set(call)
@@ -390,7 +399,7 @@ class Cluster:
             entropy=self._entropy,
             store=self._store_of(name, store),
             log=log,
-            wire=self.network.wire(name, self.app.name),
+            wire=self.network._wire(name, self.app.name),
             engines=(self._engine,),
             is_for_tests=True,
             uses_brokers=self._brokers,
@@ -439,7 +448,7 @@ class Cluster:
         """Point the app's handles at the first node. A dead node must not respond, even in this process."""
         if self.nodes:
             first = self.nodes[0]
-            bindings = first.call.bindings.copy()
+            bindings = first._call.bindings.copy()
             bindings[Node, self.app] = first  # This keeps `app.asgi()` from starting a node of its own.
             self._call.node = first.name
             self._call.bindings = bindings

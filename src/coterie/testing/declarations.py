@@ -151,12 +151,14 @@ class Simulation:
     def workload(self, function: W | None = None, *, clients: int = 1, pause_s: float = 1.0) -> Any:
         """Declare a client of the app for `coterie sim`. This has no effect outside the simulator.
 
-        In each universe (one seeded simulation), the function, `async` or not, runs on `clients` hosts of its
-        own. Each host calls it repeatedly, with pauses of about `pause_s` seconds, for as long as faults are
-        injected. The function may take the client's number as an argument.
-
         A Coterie error, an error caused by a fault, or an error that the app declares only ends the current
         call. Any other exception, such as a failed `assert`, fails the universe.
+
+        Args:
+            function: Called repeatedly in each universe (one seeded simulation), for as long as faults are
+                injected. It may be `async`, and may take the client's number as an argument.
+            clients: On how many hosts of its own the function runs.
+            pause_s: About how many seconds a client pauses between calls.
         """
 
         def declare(function: W) -> W:

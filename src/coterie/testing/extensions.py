@@ -22,7 +22,7 @@ __all__ = ["check_distinct", "gateways_for", "modules_for", "settings_for"]
 
 def modules_for(package: str, *apps: App) -> list[ModuleType]:
     """Import and return the modules in `package` for the extensions that any of `apps` uses."""
-    paths = (extension.__module__.split(".") for app in apps for extension in app.extensions)
+    paths = (extension.__module__.split(".") for app in apps for extension in app._extensions)
     names = sorted({f"{package}.{path[1]}" for path in paths if path[0] == "coterie"})
     return [import_module(name) for name in names if find_spec(name)]
 
@@ -63,5 +63,5 @@ def settings_for(app: App, **values: object) -> tuple[Settings, ...]:
 
 
 def _owners(app: App) -> dict[str, type[Settings]]:
-    kinds = (extension.settings for extension in app.extensions if extension.settings)
+    kinds = (extension.settings for extension in app._extensions if extension.settings)
     return {field.name: kind for kind in kinds for field in fields(kind)}

@@ -31,9 +31,14 @@ def cluster_fixture(app: App, /, *others: App, nodes: int = 1, anyio: bool = Fal
             shop.sync.buy(order)
             cluster.run_until_idle()
 
-    `others` and `options` are passed to `Cluster`. For a plain `def` test, the nodes run in the background,
-    and the cluster's methods block. An `async` test needs pytest-asyncio or, with `anyio=True`, anyio's
-    plugin.
+    For a plain `def` test, the nodes run in the background, and the cluster's methods block.
+
+    Args:
+        app: The app to run.
+        *others: Further apps.
+        nodes: How many nodes each app has.
+        anyio: Whether `async` tests use anyio's plugin instead of pytest-asyncio.
+        **options: Passed to `Cluster`.
     """
 
     def in_the_background(request: Any) -> Generator[Any, None, None]:

@@ -20,7 +20,7 @@ from coterie._core.runs.client import Runs
 from coterie._core.runs.history import read_history
 from coterie._core.runs.journal import OnRetry, StepDetail, read_detail
 from coterie._core.runs.state import RunOutcome, RunProgress, RunRecord, RunRequest, Status, encode
-from coterie._core.tasks.workflow import Workflow
+from coterie._core.tasks.workflow import declared_workflows
 from coterie.errors import InvalidArgument, Outcome
 
 __all__ = ["RecordedRun", "RecordedRuns", "read_runs", "record_run", "replay_run", "replay_workflows"]
@@ -210,7 +210,7 @@ async def replay_run(app: App, run: RecordedRun) -> str:
         progress=RunProgress(began=run.began),
         outcome=RunOutcome(cause=_cause(run.error)),
     )
-    return replay(app.declared(Workflow), app.errors, record, records).problem
+    return replay(declared_workflows(app), app._errors, record, records).problem
 
 
 async def replay_workflows(app: App, *files: str | PathLike[str]) -> None:

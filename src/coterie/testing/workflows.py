@@ -55,13 +55,22 @@ async def run_workflow(
 ) -> R:
     """Run a workflow on an empty engine, and return its result or raise its error.
 
-    Unless `crash_at` is empty, the run is then repeated with a crash before and after each of its writes, and
-    a new node finishes it each time. Raises `AssertionError` if such a run has a different result, or leaves
-    different values in the app's maps. Pass `compare_maps=False` if the maps may differ, for example because
-    an undo does not restore them exactly.
+    The run is then repeated with a crash before and after each of its writes, and a new node finishes it each
+    time. Sleeps take no time.
 
-    `prepare` is called before each run, and `check` after it. Each run receives the `signals` when it starts:
-    `signals=[(approved, True)]`. Sleeps take no time.
+    Args:
+        app: The app that declares the workflow.
+        workflow: The workflow to run.
+        *args: Its arguments.
+        crash_at: `"every step"`, or `""` for no crashes.
+        prepare: Called before each run.
+        check: Called after each run.
+        compare_maps: Pass False if the maps may differ, for example because an undo does not restore them
+            exactly.
+        signals: What each run receives when it starts: `[(approved, True)]`.
+
+    Raises:
+        AssertionError: A run with a crash had a different result, or left different values in the app's maps.
     """
     if not isinstance(workflow, Workflow):
         raise TypeError(f"{workflow!r} is not a workflow: declare it with @app.workflow")
@@ -205,9 +214,11 @@ class _Trial(Cluster):
     async def _run(self) -> object:
         """Start the run unless it already exists, and return its result."""
         workflow = self._workflow
-        start = workflow.to_start(self._args, {}, RunOptions(id=_ID, queue=workflow.queue), None, _ID)
+        start = workflow._definition.to_start(
+            self._args, {}, RunOptions(id=_ID, queue=workflow._definition.queue), None, _ID
+        )
         # Each trial has an empty engine, so the id is new and `step_key()` is the same in all trials.
-        await start_run(workflow.runs(), msgspec.structs.replace(start, is_unique=True))
+        await start_run(workflow._definition.runs(), msgspec.structs.replace(start, is_unique=True))
         return await workflow.handle(_ID).result()
 
     async def _replace_node(self) -> None:
@@ -226,7 +237,7 @@ class _Trial(Cluster):
             await asyncio.sleep(0.002)
             if not self.nodes:
                 continue
-            runs = self.nodes[0].call.bindings[Runs]
+            runs = self.nodes[0]._call.bindings[Runs]
             try:
                 await runs.read(path)  # The run cannot receive a signal until it exists.
                 on_timer = await find_runs(runs, Filter(statuses=ON_TIMER))
@@ -238,7 +249,7 @@ class _Trial(Cluster):
                     await send_signal(
                         self._uncounted_runs(runs),
                         path,
-                        signal.message(signal.request(value) if isinstance(signal, Update) else value),
+                        signal._message(signal._request(value) if isinstance(signal, Update) else value),
                     )
                 continue
             # A run that waits for a child has no timer, but the child may have one.
@@ -267,7 +278,7 @@ class _Trial(Cluster):
         assert self._engine.store is not None  # noqa: S101 - it has started
         prefix = f"{self.app.name}/map/"
         entries = await read_all(self._engine.store, prefix)
-        hook = self.app.payload_hook
+        hook = self.app._payload_hook
         return {
             each.key[len(prefix) :]: msgspec.msgpack.decode(hook.decode(without_deadline(each.value)))
             for each in entries

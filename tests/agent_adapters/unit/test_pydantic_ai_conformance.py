@@ -50,7 +50,7 @@ class Engine:
         return await self._finish(await chat.start(prompt))
 
     async def _fork(self, run: EngineRun, after: int | None) -> EngineRun:
-        _, records = await read_history(chat.runs(), chat.handle(run.id).path)
+        _, records = await read_history(chat._definition.runs(), chat.handle(run.id).path)
         numbers = step_numbers(records)
         done = [
             at for at in numbers if "__" in records[at].name and not read_detail(records[at].detail).cause
@@ -64,7 +64,7 @@ class Engine:
             found = EngineRun(run.id, await run.result())
         except CoterieError as error:
             found = EngineRun(run.id, error)
-        for record in (await read_history(chat.runs(), run.path))[1].values():
+        for record in (await read_history(chat._definition.runs(), run.path))[1].values():
             if "__" in record.name:
                 units = found.failed if read_detail(record.detail).cause else found.units
                 units.append(record.name.removeprefix(agents[-1].name or ""))

@@ -48,7 +48,7 @@ def imported_shop(folder: Path) -> Iterator[Any]:
         try:
             yield shop
         finally:
-            shop.app.presence.disconnect()
+            shop.app._presence.disconnect()
             del sys.modules["celery_shop"]
 
 

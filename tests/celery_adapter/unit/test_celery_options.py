@@ -13,15 +13,15 @@ from kombu.common import Broadcast
 from coterie import App
 from coterie._core.ports.context import current
 from coterie._core.runs.client import Runs
-from coterie.celery import CeleryWorker
+from coterie.celery.worker import WorkerBroker
 from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.testing import Cluster
 
 
-def declared(**options: Any) -> CeleryWorker:
+def declared(**options: Any) -> WorkerBroker:
     celery = Celery("options", broker="coterie://", set_as_current=False)
     celery.conf.update(options)
-    return CeleryWorker(App("options"), celery)
+    return WorkerBroker(App("options"), celery)
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from coterie._ops.admin.logs import errors
 from coterie._ops.admin.run_changes import retry_runs
 from coterie._ops.admin.runs import list_runs, run_errors, run_overview, run_values
 from coterie._ops.doctor.doctor import doctor
-from coterie.celery import CeleryWorker
+from coterie.celery.worker import WorkerBroker
 from coterie.errors import RemoteError
 from coterie.testing import Cluster
 
@@ -32,7 +32,7 @@ def log_in(_task: object, user: str, password: str, *rest: int, realm: str = "")
 async def after_a_failure(**options: object) -> AsyncIterator[Runtime]:
     celery = Celery("runs", broker="coterie://", set_as_current=False)
     task = celery.task(log_in, name="log_in", bind=True, shared=False)
-    worker = CeleryWorker(App("runs"), celery)
+    worker = WorkerBroker(App("runs"), celery)
     async with Cluster(worker.app, nodes=1) as cluster:
         await asyncio.to_thread(task.apply_async, ("ada", "hunter2", 7), {"realm": "staff"}, **options)
         run, *_ = await worker.task("log_in").find()
@@ -81,7 +81,7 @@ def charge(task: Any, provider: str) -> None:
 async def test_a_retry_shows_its_error_and_continues_the_same_run() -> None:
     celery = Celery("runs", broker="coterie://", set_as_current=False)
     task = celery.task(charge, name="charge", bind=True, shared=False)
-    worker = CeleryWorker(App("runs"), celery)
+    worker = WorkerBroker(App("runs"), celery)
     async with Cluster(worker.app, nodes=1) as cluster, asyncio.timeout(30):
         runtime = cluster.nodes[0].runtime
         await asyncio.to_thread(task.delay, "first")
@@ -117,7 +117,7 @@ class Outage:
                 raise ConnectionError
 
         self.call = celery.task(call, name="call", shared=False)
-        self.worker = CeleryWorker(App("runs"), celery)
+        self.worker = WorkerBroker(App("runs"), celery)
 
     async def fail(self, send: Any, **options: object) -> Any:
         await asyncio.to_thread(send, **options)

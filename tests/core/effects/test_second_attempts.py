@@ -249,9 +249,9 @@ async def test_a_lock_left_by_an_earlier_attempt_is_not_mistaken_for_a_busy_lock
         with suppress(DeadlineExceeded):
             lease = await lock.acquire()
             if not next(attempts):  # As after a crash, its entry stays for a while.
-                lease.end()
-                lease.node_lease.detach(lease.key)
-                asyncio.get_running_loop().call_later(8, lease.node_lease.delete, lease.key)
+                lease._end()
+                lease._node_lease.detach(lease._key)
+                asyncio.get_running_loop().call_later(8, lease._node_lease.delete, lease._key)
                 raise ConnectionError
             await done.put("work", 1)
             await lock.release(lease)

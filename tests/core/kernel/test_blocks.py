@@ -86,7 +86,7 @@ async def test_a_custom_block_is_declared_bound_run_drained_measured_and_shown()
             entropy=entropy,
             store=engine.store,
             log=None,
-            wire=network.wire(name),
+            wire=network._wire(name),
             engines=(engine,),
         )
 
@@ -101,7 +101,7 @@ async def test_a_custom_block_is_declared_bound_run_drained_measured_and_shown()
         assert isinstance(status, NodeStatus)
     await say("one more")
     assert await node.drain() == 0
-    (measured,) = [family for family in node.metrics.collect() if family.name == "tally_words"]
+    (measured,) = [family for family in node._metrics.collect() if family.name == "tally_words"]
     assert measured.samples[0].value == 7
     await node.close()
     await engine.close()

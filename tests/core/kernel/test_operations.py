@@ -96,8 +96,8 @@ async def test_every_kind_of_operation_is_seen_with_its_outcome() -> None:
     }
     assert all(f"\n    {kind} " in documented.__doc__ for kind, _, _ in found)
     step = next(each for each in seen.ended_ if each.kind == "step")
-    assert step.call is not None
-    assert step.call.node == "shop-1"
+    assert step._call is not None
+    assert step._call.node == "shop-1"
     assert step.duration_s >= 0
     assert len(seen.began_) == len(seen.ended_)
 

@@ -99,7 +99,7 @@ class Place:
         if name not in self._nodes:
             clock, flaky = self.clocks[name], self.flaky[name] = SkewedClock(), Flaky(self.store)
             store: Any = flaky
-            wire = self._network.wire(name)
+            wire = self._network._wire(name)
             ports = Ports(clock=clock, entropy=SystemEntropy(), store=store, log=None, wire=wire, engines=())
             config = NodeConfig(name=name, listen="memory:0", http="off", lease_s=lease_s)
             node = self._nodes[name] = Node(app, config, ports=ports)

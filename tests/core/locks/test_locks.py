@@ -329,7 +329,7 @@ async def test_an_external_cancellation_propagates_even_if_the_lease_is_lost_too
 ) -> None:
     async def body() -> None:
         async with lock as lease:
-            lease.lose("it was lost")
+            lease._lose("it was lost")
             task.cancel()
 
     task = start(await place.node(), body)

@@ -66,7 +66,7 @@ def test_errors_are_declared_once_and_with_an_error_status() -> None:
     class Gone(Exception):
         pass
 
-    assert app.errors.find(Gone("x")) == ("Gone", 409)
+    assert app._errors.find(Gone("x")) == ("Gone", 409)
     with pytest.raises(InvalidConfiguration, match="already declared"):
         app.error(Gone)
     with pytest.raises(InvalidConfiguration, match="between 400 and 599"):

@@ -31,7 +31,7 @@ async def welcome(name: str) -> str:
 def _engine(engine_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setenv("COTERIE_ENGINE", engine_url)
     yield
-    app.presence.disconnect()
+    app._presence.disconnect()
 
 
 on_sqlite = pytest.mark.parametrize("engine_url", ["sqlite"], indirect=True)
@@ -86,7 +86,7 @@ def test_a_lock_excludes_other_requests_and_cancels_its_block_when_it_is_lost() 
         assert inside[::2] == inside[1::2]
         with pytest.raises(LeaseLost):  # noqa: PT012
             async with app.lock("till") as lease:
-                await stock.update("tea", lambda _: lease.lose("for the test") or 1, default=0)
+                await stock.update("tea", lambda _: lease._lose("for the test") or 1, default=0)
                 await asyncio.Event().wait()
         assert await lease.wait_lost() == "for the test"
 
@@ -176,7 +176,7 @@ def test_an_async_database_is_used_only_on_the_callers_loop(engine_url: str) -> 
             await engine.dispose()
 
     asyncio.run(endpoint())
-    shop.presence.disconnect()
+    shop._presence.disconnect()
 
 
 FORKING = """

@@ -138,10 +138,10 @@ async def test_an_extension_cannot_be_declared_while_the_app_runs(running: Any) 
             InvalidConfiguration, match=r"'late' is already running.*too late to declare post"
         ):
             Postbox(app, "main")
-        assert (app.extensions, dict(app.declared(Postbox))) == ((), {})
+        assert (app._extensions, dict(app.declared(Postbox))) == ((), {})
     Postbox(app, "main")
     Postbox(app, "other")
-    assert app.extensions == (PostBlock,)
+    assert app._extensions == (PostBlock,)
 
 
 async def test_a_node_refuses_the_settings_of_an_extension_that_its_app_does_not_use() -> None:

@@ -161,7 +161,7 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize("workflow", MISTAKES, ids=lambda workflow: workflow.base)
+@pytest.mark.parametrize("workflow", MISTAKES, ids=lambda workflow: workflow.name)
 @on_cluster(app)
 async def test_a_programming_error_parks_the_run_immediately(
     workflow: Workflow[[], Any], monkeypatch: pytest.MonkeyPatch

@@ -99,7 +99,7 @@ async def send(history: History, command: str) -> None:
 
 
 async def is_at_rest(history: History) -> bool:
-    run = await listen.runs().read(f"listen/{history.id}")
+    run = await listen._definition.runs().read(f"listen/{history.id}")
     if run.status is Status.SCHEDULED:
         return history.after_s > 1
     return (run.is_settled or bool(run.wait.signals)) and not run.ownership.owner
@@ -124,7 +124,7 @@ async def outcome_on(engine: str, histories: list[History]) -> dict[str, object]
         outcome: dict[str, object] = {item.key: item.value async for item in effects.scan()}
         for history, each in zip(histories, observed, strict=True):
             outcome[history.id] = each
-        storage = listen.runs().storage
+        storage = listen._definition.runs().storage
         for status in Status:
             outcome[status] = (await storage.count(Filter(statuses=(status,))))["listen", status]
         for queue in app.declared(Queue):

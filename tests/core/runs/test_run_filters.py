@@ -162,7 +162,7 @@ def generate_filters(random: Random, combinations: int) -> list[dict[str, Any]]:
 
 
 async def store(model: list[Run]) -> None:
-    runs = send.runs()
+    runs = send._definition.runs()
     commits = [runs.storage.change(None, ABSENT, run.record()) for run in model]
     await asyncio.gather(*map(runs.store.commit, commits))
 

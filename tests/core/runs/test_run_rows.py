@@ -152,7 +152,7 @@ async def test_runs_in_each_state_finish_after_a_copy_to_postgres_and_back(
             await node.crash()
         async with app.connect(engine):
             runs.append(await start("scheduled", key, after_s=0.1))
-            store = work.runs().store
+            store = work._definition.runs().store
             for entry in await entries(store, app):
                 if entry.lease and node.id in entry.key:  # A copy is refused while the node is a member.
                     await store.revoke(entry.lease)

@@ -41,7 +41,7 @@ async def send() -> None:
 async def runs(engine_url: str) -> AsyncIterator[Runs]:
     """The runs as a caller sees them. There is no node that would change them."""
     async with app.connect(engine_url):
-        yield send.runs()
+        yield send._definition.runs()
 
 
 def new(

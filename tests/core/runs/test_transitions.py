@@ -148,7 +148,7 @@ async def test_a_forbidden_transition_stores_nothing() -> None:
 
     async with Cluster(app, nodes=1):
         handle = await mail.options(after_s=60).start()
-        runs = mail.runs()
+        runs = mail._definition.runs()
         before = await runs.find(handle.path)
         with pytest.raises(InvalidTransition, match="is scheduled, but park needs it to be running"):
             await RunWriter(runs, *before).apply(transition("park"))

@@ -53,7 +53,7 @@ async def test_each_tick_has_one_run_while_nodes_die_and_none_after_the_removal(
     async with Post(2) as c:
         job = await c.letters.add("a/b", "ada", every_s=10, policy=EVERY_TICK)
         for _ in range(8):
-            await asyncio.sleep(10 - c.nodes[0].clock.time() % 10 + 0.004 * len(c.started))
+            await asyncio.sleep(10 - c.nodes[0]._clock.time() % 10 + 0.004 * len(c.started))
             await c.replace()
         await asyncio.sleep(5)
         await c.letters.remove("a/b")

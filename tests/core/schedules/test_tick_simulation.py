@@ -28,7 +28,7 @@ async def crash_around_ticks(seed: int) -> int:
         await increment(effects, str(round(tick.due)))
 
     async with FaultyCluster(app, nodes=3) as cluster, cluster.caller(store=cluster.store):
-        clock = cluster.nodes[0].clock
+        clock = cluster.nodes[0]._clock
         for _ in range(15):
             await asyncio.sleep(
                 PERIOD_S - clock.time() % PERIOD_S + chance.choice((-1, 0, 0.003, 0.15, 0.5, 2))

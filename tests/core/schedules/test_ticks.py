@@ -49,7 +49,7 @@ class Ticking(FaultyCluster):
 
     async def after_a_tick(self, seconds: float) -> None:
         """Sleep until `seconds` after the next tick is due."""
-        await asyncio.sleep(PERIOD_S - self.nodes[0].clock.time() % PERIOD_S + seconds)
+        await asyncio.sleep(PERIOD_S - self.nodes[0]._clock.time() % PERIOD_S + seconds)
 
     async def check_each_tick_had_its_effects_once(self, at_least: int) -> None:
         due = sorted({tick.due for tick in self.ticks})
@@ -118,7 +118,7 @@ async def test_a_run_is_run_again_when_its_node_dies_and_the_dead_one_cannot_wri
 @virtual
 async def test_a_tick_of_a_dead_node_is_shown_as_orphaned_and_need_not_be_rerun() -> None:
     async with Ticking(policy=SchedulePolicy(crashed="leave"), takes_s=5) as c:
-        async with c.caller(wire=c.network.wire("caller")) as operator:
+        async with c.caller(wire=c.network._wire("caller")) as operator:
             await c.after_a_tick(1)
             [running] = (await c.shown()).running
             assert (running.node, running.node_gone) == ("ticking-1", False)
@@ -170,7 +170,7 @@ async def test_a_schedule_that_has_never_run_shows_its_next_tick() -> None:
         await c.after_a_tick(-1)
         shown = await c.shown()
         assert (shown.scheduled, shown.history, shown.running, shown.ticks) == (True, [], [], {})
-        assert shown.next == pytest.approx(c.nodes[0].clock.time() + 1, abs=0.01)
+        assert shown.next == pytest.approx(c.nodes[0]._clock.time() + 1, abs=0.01)
 
 
 async def raises() -> None:

@@ -272,7 +272,7 @@ async def test_a_unique_id_is_free_as_soon_as_its_run_is_cancelled(after_s: floa
 async def test_runs_whose_arguments_no_node_understands_do_not_hold_up_their_queue() -> None:
     calls = list[int]()
     (old, job, _), new = program("mail", calls, queued=True), App("jobs")
-    line = new.queue(job.queue.name if job.queue else "")
+    line = new.queue(job._definition.queue.name if job._definition.queue else "")
 
     @new.task(queue=line)
     async def mail(number: int, sender: str) -> None: ...
@@ -296,6 +296,6 @@ async def test_a_run_of_an_unknown_task_can_be_cancelled() -> None:
         run = await job.options(after_s=30).start(1)
         await deploy(cluster, new)
         await asyncio.sleep(40)
-        runs = other.runs()
+        runs = other._definition.runs()
         await cancel(runs, run.path)
         assert (await asyncio.wait_for(wait_until_settled(runs, run.path), 20)).status == "cancelled"

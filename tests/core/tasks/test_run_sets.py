@@ -213,7 +213,9 @@ async def test_a_deleted_run_leaves_no_keys_and_its_id_runs_again(engine_url: st
             with pytest.raises(RemoteError):
                 await bill.options(id="doomed")(1)
             await eventually(delete_all)
-            assert [each.key for each in await entries(echo.runs().store, app) if "doomed" in each.key] == []
+            assert [
+                each.key for each in await entries(echo._definition.runs().store, app) if "doomed" in each.key
+            ] == []
             with pytest.raises(NotFound):
                 await echo.handle("doomed").status()
     assert list(calls.values()) == [2, 2]

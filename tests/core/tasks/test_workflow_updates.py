@@ -50,7 +50,7 @@ async def customer() -> str:
 
 
 async def copy_rows(table: str) -> None:
-    for row in range(await progress.reported() or 0, 4):
+    for row in range(await progress._reported() or 0, 4):
         seen.append(f"{table}{row}")
         await asyncio.sleep(1)
         await progress.report(row + 1)

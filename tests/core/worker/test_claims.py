@@ -145,7 +145,7 @@ async def test_a_parent_lends_its_slot_to_one_child_at_a_time(engine_url: str, l
 
     async with running(jobs.app, engine_url):
         await jobs.finish([await parent.options(key="a").start(name) for name in "xy"])
-        assert await parent.runs().storage.slots("work") == {}
+        assert await parent._definition.runs().storage.slots("work") == {}
     assert sorted(jobs.began) == ["x0", "x1", "y0", "y1"]
     assert jobs.peaks["all"] == 1
 

@@ -82,7 +82,7 @@ async def crash_at(number: int, *, is_applied: bool) -> list[Exchange]:
     async with running(shop.app, engine, lease_s=1):
         await results(*runs)
         assert await shop.effects() == {"stock": 1, "parcel": 1, "invoice": 1, "letter": 1}, number
-        assert await shop.order.runs().storage.slots("single") == {}
+        assert await shop.order._definition.runs().storage.slots("single") == {}
     return proxy.commits
 
 
@@ -119,7 +119,7 @@ async def test_a_task_that_must_not_repeat_runs_once_if_the_response_to_its_clai
             await asyncio.sleep(2)  # The node stops resending the statement.
         proxy.resume()
         await results(*runs)
-        records = [await shop.charge.runs().read(run.path) for run in runs]
+        records = [await shop.charge._definition.runs().read(run.path) for run in runs]
     assert sorted(shop.charges) == ["a", "b", "c"]
     if not is_recovered:
         assert max(run.ownership.claims for run in records) == 2, "the node has released the run"

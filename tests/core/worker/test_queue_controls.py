@@ -260,7 +260,7 @@ async def test_ticks_during_a_pause_of_everything_follow_their_policy(missed: An
 
     async with Cluster(shop.app, nodes=1) as cluster:
         await stored.add("one", "stored", every_s=10, policy=policy)
-        await asyncio.sleep(14 - cluster.nodes[0].clock.time() % 10)
+        await asyncio.sleep(14 - cluster.nodes[0]._clock.time() % 10)
         await pause_queue(cluster.nodes[0].runtime, all_=True)
         shop.began.clear()
         await asyncio.sleep(20)

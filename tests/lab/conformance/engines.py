@@ -38,14 +38,14 @@ class MemoryWires:
 
     def __init__(self, network: MemoryNetwork) -> None:
         self.network = network
-        self.nodes: list[Wire] = [network.wire("node-0")]
+        self.nodes: list[Wire] = [network._wire("node-0")]
 
     @property
     def wire(self) -> Wire:
         return self.nodes[0]
 
     async def connect(self) -> Wire:
-        self.nodes.append(self.network.wire(f"node-{len(self.nodes)}"))
+        self.nodes.append(self.network._wire(f"node-{len(self.nodes)}"))
         return self.nodes[-1]
 
     async def garble(self, address: str, data: bytes) -> None:

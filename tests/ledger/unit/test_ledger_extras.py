@@ -23,7 +23,7 @@ async def test_a_ledger_asks_for_the_extra_security(tmp_path: Path, monkeypatch:
     ledger = Ledger(app, Topic(app, "sales", int, partitions=1), origin="shop.example/sales", key_file=key)
     monkeypatch.setitem(sys.modules, "cryptography", None)
     with pytest.raises(InvalidConfiguration, match=r"pip install 'coterie\[security\]'"):
-        ledger.signer()
+        ledger._signer()
 
 
 async def test_an_account_asks_for_the_extra_ethereum(monkeypatch: pytest.MonkeyPatch) -> None:

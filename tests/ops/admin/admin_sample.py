@@ -42,7 +42,7 @@ class Desk:
             await asyncio.sleep(0)
 
 
-ENDPOINTS = endpoints(tuple(module for each in app.extensions for module in each.commands))
+ENDPOINTS = endpoints(tuple(module for each in app._extensions for module in each.commands))
 """The queries and actions of its console."""
 
 

@@ -137,7 +137,7 @@ async def test_a_flood_of_denials_is_counted_and_hides_no_action(caplog: pytest.
     async with serving(api_keys=True) as (node, api):
         for number in range(110):
             who = Principal("user", str(number))
-            app.authorizer.denial(node.runtime.audit, who, "view", "console", "that needs a role")
+            app.authorizer._denial(node.runtime.audit, who, "view", "console", "that needs a role")
         assert (await api.post("about")).status_code == 401
         await sign_in(node, api, "coterie-operator")
         for _ in range(2):

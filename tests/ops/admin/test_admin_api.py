@@ -152,7 +152,7 @@ async def test_many_tabs_share_one_query_and_their_number_is_bounded(monkeypatch
 
         def facts(_: None) -> NodeFacts:
             asked.append(None)
-            return node.facts()
+            return node._facts()
 
         FACTS.answer(node.runtime, facts)
         await asyncio.gather(*(api("nodes") for _ in range(20)))

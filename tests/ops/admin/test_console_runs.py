@@ -65,7 +65,7 @@ async def test_an_action_is_counted_and_logged_with_its_filter(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level("INFO", "coterie.audit")
-    monkeypatch.setattr(app.presence, "launcher", "python manage.py")
+    monkeypatch.setattr(app._presence, "launcher", "python manage.py")
     async with console() as (_, api):
         preview = await api("delete_runs/preview", **CUSTOMER)
         await api("delete_runs", **CUSTOMER)
@@ -152,6 +152,6 @@ async def test_a_diagnosis_is_kept_only_while_all_nodes_answer(monkeypatch: pyte
         FACTS.answer(node.runtime, fail)
         assert not (await api("nodes"))[0]["answers"]
         assert (await api("doctor"))["nodes"] == 0
-        FACTS.answer(node.runtime, lambda _: node.facts())
+        FACTS.answer(node.runtime, lambda _: node._facts())
         assert (await api("doctor"))["nodes"] == 1
         assert (await api("nodes"))[0]["answers"]

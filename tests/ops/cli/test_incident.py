@@ -148,7 +148,7 @@ def test_the_audit_line_masks_secrets_in_a_filter(caplog: pytest.LogCaptureFixtu
 
 
 def test_a_launcher_replaces_the_target_and_leaves_arguments_alone() -> None:
-    presence = App("site").presence
+    presence = App("site")._presence
     presence.launcher = "manage.py"
     assert presence.suggest("see `coterie doctor`") == "see `manage.py coterie doctor`"
     path = "'a/: coterie run TARGET'"

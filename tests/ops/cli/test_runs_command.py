@@ -315,7 +315,7 @@ async def test_the_note_of_a_run_says_why_it_is_waiting() -> None:
     async def buy() -> None: ...
 
     async with Cluster(app, nodes=1) as cluster:
-        runs: Runs = cluster.nodes[0].call.bindings[Runs]
+        runs: Runs = cluster.nodes[0]._call.bindings[Runs]
         now = runs.clock.time()
 
         async def note(

@@ -159,7 +159,7 @@ async def test_a_node_that_answers_calls_but_no_gossip_is_suspected() -> None:
 @pytest.mark.in_ci
 async def test_the_doctor_reports_that_no_node_answers() -> None:
     async with Clinic(app_with_peers()) as clinic:
-        ports = msgspec.structs.replace(clinic.nodes[0].runtime.ports, wire=clinic.network.wire("laptop"))
+        ports = msgspec.structs.replace(clinic.nodes[0].runtime.ports, wire=clinic.network._wire("laptop"))
         async with connect(clinic.app, config=NodeConfig(), ports=ports) as connection:
             clinic.network.cut("laptop", "a-1")
             [status] = await connection.status(timeout_s=60)
@@ -310,7 +310,7 @@ async def test_errors_that_are_sent_or_stored_hold_no_secret(monkeypatch: pytest
         for check in ("dead_letters", "parked_workflows", "schedule_failed"):
             await clinic.finds(check)
         facts = await gather(clinic.nodes[0].runtime)
-    failure = app.errors.to_failure(ValueError(secret))
+    failure = app._errors.to_failure(ValueError(secret))
     assert secret not in repr(facts) + failure.message + failure.traceback
 
 

@@ -55,7 +55,7 @@ async def statuses(web: httpx.AsyncClient) -> list[int]:
 
 
 async def test_a_node_without_extensions_serves_health_and_metrics_and_nothing_else() -> None:
-    assert not app.extensions
+    assert not app._extensions
     async with served() as (node, web):
         assert (await web.get("/healthz")).json() == {"status": "alive", "app": "jobs", "node": node.name}
         assert (await web.get("/readyz")).json() == {"ready": True, "node": node.name, "reasons": []}

@@ -218,7 +218,7 @@ operations = st.lists(
 @given(operations, st.integers(0, 1000))
 def test_synced_data_survives_a_crash(steps: list[tuple[str, str, int]], seed: int) -> None:
     """After any history, a file whose last change was a sync is, at its name, as it was synced."""
-    disk = Disk(Tape(seed).stream("disk"))
+    disk = Disk(Tape(seed)._stream("disk"))
     safe: dict[str, bytes] = {}
     for kind, name, number in steps:
         file = disk.files.get(name)
@@ -247,7 +247,7 @@ def test_synced_data_survives_a_crash(steps: list[tuple[str, str, int]], seed: i
 
 
 def test_a_calm_crash_keeps_everything() -> None:
-    disk = Disk(Tape(0, Edits().calm(["*"])).stream("disk"))
+    disk = Disk(Tape(0, Edits().calm(["*"]))._stream("disk"))
     disk.write(disk.create("p"), 0, b"never synced")
     disk.rename("p", "q")
     disk.lose_power()

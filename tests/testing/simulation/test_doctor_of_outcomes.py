@@ -181,7 +181,7 @@ async def test_a_backlog_in_the_default_queue_shows_in_the_findings_and_the_metr
 
     def gauge(name: str) -> float | None:
         [family] = [
-            each for each in cluster.nodes[0].metrics.collect() if each.name == f"coterie_workflows_{name}"
+            each for each in cluster.nodes[0]._metrics.collect() if each.name == f"coterie_workflows_{name}"
         ]
         return {each.labels: each.value for each in family.samples}.get(("default",))
 

@@ -26,7 +26,7 @@ async def start(world: World, *names: str) -> None:
 
 def begin(world: World, kind: str, *names: str) -> Callable[[], object]:
     """Let a fault happen to the first of `names`; return what ends it."""
-    injected = CLASSES[kind](world, Tape(0, Edits().calm(["*"])).stream("calm"), names)
+    injected = CLASSES[kind](world, Tape(0, Edits().calm(["*"]))._stream("calm"), names)
     assert injected is not None
     assert injected.undo is not None
     return injected.undo
@@ -100,7 +100,7 @@ def test_a_dns_fault_points_a_name_to_a_dead_address_for_a_while() -> None:
         await start(world, "a")
         address = world.host("a").stack.address
         seed = next(seed for seed in range(100) if "gets no answer" not in silence(world, seed))
-        injected = CLASSES["dns"](world, Tape(seed).stream("dns"), ("a",))
+        injected = CLASSES["dns"](world, Tape(seed)._stream("dns"), ("a",))
         assert injected is not None
         assert injected.what == "the name of a leads nowhere"
         assert await resolved("a") not in {each.stack.address for each in world.hosts.values()}
@@ -115,7 +115,7 @@ def test_a_dns_fault_points_a_name_to_a_dead_address_for_a_while() -> None:
 
 def silence(world: World, seed: int) -> str:
     """Let a fault of the class `dns` happen and end; return what it was."""
-    injected = CLASSES["dns"](world, Tape(seed).stream("dns"), ("a",))
+    injected = CLASSES["dns"](world, Tape(seed)._stream("dns"), ("a",))
     assert injected is not None
     assert injected.undo is not None
     injected.undo()

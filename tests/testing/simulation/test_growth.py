@@ -164,7 +164,7 @@ async def test_a_relay_finds_its_events_without_a_notification(
 
     async with FaultyCluster(app, nodes=MANY, lease_s=10) as cluster:
         await asyncio.sleep(3)
-        caller = cluster.network.wire("caller")
+        caller = cluster.network._wire("caller")
         names = [node.name for node in cluster.nodes]
         for one in ("caller", *(names if is_alone else ())):
             for name in names:

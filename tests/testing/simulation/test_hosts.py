@@ -141,10 +141,10 @@ async def serve(link: Link, **settings: Any) -> tuple[Node, httpx.AsyncClient]:
 
 
 async def stop(node: Node) -> float:
-    began = node.clock.monotonic()
+    began = node._clock.monotonic()
     await node.drain()
     await node.close()
-    return node.clock.monotonic() - began
+    return node._clock.monotonic() - began
 
 
 @pytest.mark.parametrize(("polls", "setting", "delay_s"), [(1, None, 0), (2, None, 8), (2, 0, 0), (0, 3, 3)])

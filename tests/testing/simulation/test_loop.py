@@ -221,7 +221,7 @@ def test_a_killed_scope_runs_no_finally_and_a_paused_scope_resumes() -> None:
 
 def interleaving(seed: int) -> tuple[list[str], str]:
     loop = VirtualLoop()
-    loop.schedule = Tape(seed).stream("schedule")
+    loop.schedule = Tape(seed)._stream("schedule")
     seen: list[str] = []
 
     async def work() -> None:

@@ -453,7 +453,7 @@ def test_a_connect_that_is_cancelled_leaves_no_connection_at_either_end(after_s:
 
 
 def test_a_datagram_sent_into_a_cut_is_lost_even_if_the_cut_heals_before_arrival() -> None:
-    link = NetworkLink("a", "b", Conditions(latency_s=(1.0, 1.0)), Tape(1).stream("link"))
+    link = NetworkLink("a", "b", Conditions(latency_s=(1.0, 1.0)), Tape(1)._stream("link"))
     assert link.datagram(5.0, 100) == (6.0,)
     link.cut = True
     assert link.datagram(5.0, 100) == ()

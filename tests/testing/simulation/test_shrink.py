@@ -61,9 +61,9 @@ def test_an_aimed_fault_moves_up_when_the_runs_before_it_are_removed() -> None:
         """Each run visits one site. It breaks if a long fault hits the run 20."""
         tape, visits, fired = Tape(request.seed, request.edits), 0, list[Fired]()
         for number in range(30):
-            if tape.stream(f"run/clerk/{number}").fraction() is not None:
+            if tape._stream(f"run/clerk/{number}").fraction() is not None:
                 visits += 1
-                stream = tape.stream(f"aim/commit/{visits}")
+                stream = tape._stream(f"aim/commit/{visits}")
                 if stream.chance(0.01) and stream.uniform(0, 8) > 7.9 and number == 20:
                     fired.append(Fired(f"aim/commit/{visits}", "aimed", 0.0, 8.0, "late"))
         verdict = Verdict.VIOLATED if fired else Verdict.OK

@@ -313,7 +313,7 @@ def test_a_weak_engine_loses_its_newest_writes_with_the_leader() -> None:
 
 def test_a_client_that_retries_applies_a_write_twice() -> None:
     async def body(world: World, engine: StandIn, client: StandInClient) -> int:
-        engine._losing = (world.tape.stream("losing"), 0.9)
+        engine._losing = (world.tape._stream("losing"), 0.9)
         revisions = []
         for number in range(20):
             with suppress(Unavailable):

@@ -11,7 +11,7 @@ from coterie.testing.simulation.tape import Edit, Edits, Tape
 
 
 def draws(tape: Tape, label: str, count: int = 5) -> list[float | None]:
-    stream = tape.stream(label)
+    stream = tape._stream(label)
     return [stream.fraction() for _ in range(count)]
 
 
@@ -47,7 +47,7 @@ def test_the_edit_with_the_longest_prefix_wins() -> None:
 
 
 def test_calm_choices_disturb_least() -> None:
-    stream = Tape(7, Edits().calm(["*"])).stream("any")
+    stream = Tape(7, Edits().calm(["*"]))._stream("any")
     assert stream.uniform(1.0, 2.0) == 1.0
     assert stream.uniform(1.0, 2.0, calm=1.5) == 1.5
     assert stream.spread(1.0, 100.0) == 1.0
@@ -58,7 +58,7 @@ def test_calm_choices_disturb_least() -> None:
 
 @given(st.lists(st.none() | st.floats(0, 1, exclude_max=True), max_size=20))
 def test_any_tape_is_legal_in_every_domain(values: list[float | None]) -> None:
-    stream = Tape(7, Edits({"x": Edit(None, dict(enumerate(values)))})).stream("x")
+    stream = Tape(7, Edits({"x": Edit(None, dict(enumerate(values)))}))._stream("x")
     for _ in range(4):
         assert 1.0 <= stream.uniform(1.0, 2.0) <= 2.0
         assert 0.001 <= stream.spread(0.001, 10.0) <= 10.001

@@ -130,7 +130,7 @@ async def test_one_of_two_clocks_that_jumps_moves_no_timer(wrong_s: float) -> No
 async def test_a_caller_whose_clock_is_wrong_sets_timers_by_that_of_the_node(wrong_s: float) -> None:
     async with Timers(1, 0) as cluster:
         for kind in KINDS:  # Each timer is the first one of its process.
-            async with cluster.caller(clock=WrongClock(wrong_s), wire=cluster.network.wire(kind)):
+            async with cluster.caller(clock=WrongClock(wrong_s), wire=cluster.network._wire(kind)):
                 await cluster.setters[kind](kind)
         await asyncio.sleep(DELAY_S - 1)
         assert not cluster.fired

@@ -62,19 +62,21 @@ async def remember(key: Key, function: Callable[[], object] | None = None, /) ->
             token = await remember(f"token/{invoice.id}", uuid4)
             await bank.charge(invoice, idempotency_key=token)
 
-    The key must identify the item, not its position. It is a string, an integer, a `UUID` or a tuple of
-    those, and is scoped to the running task, step or handler. Using a key twice in one attempt raises
-    `InvalidArgument`, unless the first call raised an error. A retry may use different keys, in any order.
-
-    The value is stored before it is returned. Its type is taken from the function's return annotation.
-    Without an annotation, it must be a plain value, a date, a `Decimal` or a `UUID`, or else
-    `InvalidArgument` is raised.
-
     If the function raises, the next attempt calls it again. The exception is code that catches the error and
     then has an effect: in that case the next attempt gets a copy of the error.
 
     The function itself may run more than once, and its use of handles is not recorded, just like a call to
     another system. It may therefore catch an outage and return a fallback.
+
+    Args:
+        key: Identifies the item, not its position: a string, an integer, a `UUID` or a tuple of those. It is
+            scoped to the running task, step or handler. A retry may use different keys, in any order.
+        function: Computes the value, which is stored before it is returned. Its type is taken from the return
+            annotation. Without one, it must be a plain value, a date, a `Decimal` or a `UUID`.
+
+    Raises:
+        InvalidArgument: The value cannot be stored, or this attempt has already remembered a value for the
+            key.
     """
     digest = digest_of_key(key, "remember(key, function)")
     if not callable(function):

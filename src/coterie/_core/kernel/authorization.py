@@ -94,7 +94,7 @@ class Authorizer:
         """
         return "only its owner has that permission" if action == "manage" else ""
 
-    def enforce(
+    def _enforce(
         self,
         action: str,
         target: str,
@@ -111,9 +111,9 @@ class Authorizer:
             return
         reason = self.check(call.principal, action, target, key, arguments)
         if reason:
-            raise self.denial(call.bindings.get(AuditLogger), call.principal, action, target, reason)
+            raise self._denial(call.bindings.get(AuditLogger), call.principal, action, target, reason)
 
-    def denial(
+    def _denial(
         self, audit: AuditLogger | None, who: Principal, action: str, target: str, reason: str
     ) -> PermissionDenied:
         """Log a denial, and return the error to raise."""

@@ -43,12 +43,13 @@ class Declarations:
 
     def __init__(self, name: str, *, payload_codec: PayloadCodec | None = None) -> None:
         self.name: str = checked_name("an app", name)
+        """The name of the app. Its data is stored under this name."""
         self._authorizer = default_authorizer()
-        self.errors: ErrorRegistry = ErrorRegistry()
+        self._errors: ErrorRegistry = ErrorRegistry()
         """The exceptions declared with `error`."""
-        self.payload_hook: PayloadHook = PayloadHook(payload_codec)
+        self._payload_hook: PayloadHook = PayloadHook(payload_codec)
         """Encodes the payloads that the app stores."""
-        self.presence: Presence = Presence(self._connect_implicitly)
+        self._presence: Presence = Presence(self._connect_implicitly)
         """Lets threads find the nodes and connections of this app that run in this process."""
         self._declared: dict[type, dict[str, Any]] = {}
         self._state: dict[type, object] = {}
@@ -60,8 +61,8 @@ class Declarations:
 
     @authorizer.setter
     def authorizer(self, authorizer: Authorizer) -> None:
-        self.presence.disconnect()  # If `.sync` has connected automatically, it reconnects at its next use.
-        if self.presence.running:
+        self._presence.disconnect()  # If `.sync` has connected automatically, it reconnects at its next use.
+        if self._presence.running:
             raise InvalidConfiguration(
                 f"the app {self.name!r} is already running, so it would not enforce a new authorizer",
                 hint="set it when the program is imported, before a node or a connection starts",
@@ -80,8 +81,13 @@ class Declarations:
     def declare(self, what: str, declared: D, kind: type | None = None) -> D:
         """Add `declared` to the app and return it. `what` is the noun for it in messages, such as "map".
 
-        Raises `InvalidConfiguration` if the app already has a declaration of the same kind and name. `kind`
-        defaults to the class of `declared`.
+        Args:
+            what: The noun for it in messages, such as "map".
+            declared: An object with a `name`.
+            kind: The key under which `declared()` finds it. By default, its class.
+
+        Raises:
+            InvalidConfiguration: The app already has a declaration of the same kind and name.
         """
         same_kind = self._declared.setdefault(kind or type(declared), {})
         if declared.name in same_kind:
@@ -91,7 +97,7 @@ class Declarations:
             )
         same_kind[declared.name] = declared
         self.state(Inventory).append((what, declared))
-        return self.presence.adopt(declared)
+        return self._presence.adopt(declared)
 
     @overload
     def error(self, cls: E) -> E: ...
@@ -102,12 +108,15 @@ class Declarations:
     ) -> E | Callable[[E], E]:
         """Declare an exception, so that callers on other nodes receive it as the same type.
 
-        `status` is its HTTP status. Its `args`, or its fields if it is a dataclass, must have serializable
-        types.
+        Args:
+            cls: The exception class. Its `args`, or its fields if it is a dataclass, must have serializable
+                types.
+            status: Its HTTP status.
+            name: The name under which it is stored and sent. By default, the name of the class.
         """
 
         def declare(cls: E) -> E:
-            self.errors.register(cls, status=status, name=name)
+            self._errors.register(cls, status=status, name=name)
             return cls
 
         return declare if cls is None else declare(cls)

@@ -76,7 +76,7 @@ class Inbox:
         node_id: str,
         handlers: Mapping[str, Callable[[bytes], Awaitable[bytes]]],
     ) -> None:
-        self._payload_hook = app.payload_hook
+        self._payload_hook = app._payload_hook
         self._store = store
         self._entropy = entropy
         self._node_id = node_id

@@ -41,10 +41,10 @@ class Operation:
     """An observed operation. As a context manager, it notifies the observers when it begins and ends."""
 
     __slots__ = (
+        "_call",
         "_observers",
         "_time",
         "began_s",
-        "call",
         "duration_s",
         "error",
         "kind",
@@ -63,26 +63,30 @@ class Operation:
         time: Callable[[], float],
     ) -> None:
         self.kind: str = kind
+        """The kind of work, such as `execute`."""
         self.name: str = name
         """The name of the step, map or lock that the operation concerns."""
         self.subject: Any = subject
         """Details of the operation. The type depends on `kind`."""
-        self.call: Call | None = CURRENT.get(None)
+        self._call: Call | None = CURRENT.get(None)
         """The call that started the operation, which provides the principal, the node and the deadline."""
         self.began_s: float = time()
         """The start time, on the node's monotonic clock."""
         self.duration_s: float = 0.0
+        """How many seconds it took, once it has ended."""
         self.outcome: Literal["ok", "not_applied", "unknown"] | None = None
         """How the operation ended. None while it is in progress."""
         self.error: BaseException | None = None
+        """What it raised, if anything."""
         self.result: Any = None
+        """Its result, which depends on the kind."""
         self._observers = observers
         self._time = time
 
     @property
     def deadline(self) -> float | None:
         """The operation's deadline on the event loop's clock, or None if it has no deadline."""
-        return None if self.call is None else self.call.deadline
+        return None if self._call is None else self._call.deadline
 
     def progress(self, detail: object) -> None:
         """Notify the observers of a partial result, such as one page of a scan."""
@@ -187,7 +191,7 @@ class Operations:
         authorizer: Authorizer | None = None,
     ) -> None:
         authorizer = authorizer or default_authorizer()
-        self.authorize: Authorize = authorizer.enforce
+        self.authorize: Authorize = authorizer._enforce
         self.is_restricted: bool = authorizer.is_restrictive
         """Whether `authorize` can deny anything. If not, hot paths skip it."""
         self._by_kind = _ByKind(observers)

@@ -124,7 +124,7 @@ class Runtime:
         """The node's id, which changes at each start, unlike its name."""
         self.name: str = name or f"{socket.gethostname()[:59]}-{self.id[-4:].lower()}"
         self.lease_s: float = config.lease_s
-        """How long a silent node keeps its runs, locks and partitions."""
+        """How long an unresponsive node keeps its runs, locks and partitions."""
         self.machine: str = this_machine()
         """Published as `Member.machine`."""
         self.addresses: dict[str, str] = {}
@@ -138,7 +138,7 @@ class Runtime:
         """The thread pool that runs the application's plain (non-async) functions."""
         self.thread_slots: ThreadSlots = ThreadSlots(self.threads)
         self.bindings: Bindings = Bindings(
-            {Entropy: ports.entropy, Presence: app.presence, ProgramThreads: self.threads}
+            {Entropy: ports.entropy, Presence: app._presence, ProgramThreads: self.threads}
         )
         """The objects that handles look up on this node, by type."""
         self.call: Call = Call(self.name, self.bindings)
@@ -184,8 +184,8 @@ class Runtime:
         for block in self.blocks:
             self._stack.push_async_callback(block.close)
             await block.open()
-        self.app.presence.running.append(self.call)
-        self._stack.callback(self.app.presence.running.remove, self.call)
+        self.app._presence.running.append(self.call)
+        self._stack.callback(self.app._presence.running.remove, self.call)
 
     @property
     def _serving(self) -> Sequence[Block]:

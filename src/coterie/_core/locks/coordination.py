@@ -47,7 +47,7 @@ class Coordination:
 
     def __init__(self, runtime: Runtime) -> None:
         ports = runtime.ports
-        self.payload_hook: PayloadHook = runtime.app.payload_hook
+        self.payload_hook: PayloadHook = runtime.app._payload_hook
         self.store: Store = ports.store
         self.app: str = runtime.app.name
         self.clock: Clock = ports.clock
@@ -73,7 +73,7 @@ class Coordination:
         Raises `InvalidArgument` if this task already holds the lock, because the task would wait for itself.
         """
         owner = self._owner()
-        owner.leases = [(other, lease) for other, lease in owner.leases if not lease.over]
+        owner.leases = [(other, lease) for other, lease in owner.leases if not lease._over]
         same = sum(other.path == spec.path and not lease.lost for other, lease in owner.leases)
         if same >= spec.places:
             raise InvalidArgument(
@@ -115,7 +115,7 @@ class Coordination:
                     await self.queues.release(spec, each)
                 raise
         if for_thread:
-            lease.occupants.holder = self._threads
+            lease._occupants.holder = self._threads
         owner.leases.append((spec, lease))
         return lease
 

@@ -29,28 +29,52 @@ class CoordinationDeclarations(Declarations):
     """The part of `App` for work that nodes must not do at the same time."""
 
     def lock(self, name: str, *, wait_s: WaitTime = "auto") -> Lock:
-        """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
+        """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`.
+
+        Args:
+            name: Identifies the lock in the cluster.
+            wait_s: The most seconds to wait. None means no limit. `"auto"` is a minute, or two leases if that
+                is longer.
+        """
         return self._named("lock", Lock(name, wait_s=wait_s))
 
     def read_write_lock(self, name: str, *, wait_s: WaitTime = "auto") -> ReadWriteLock:
-        """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
+        """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`.
+
+        Args:
+            name: Identifies the lock in the cluster.
+            wait_s: The most seconds to wait. None means no limit. `"auto"` is a minute, or two leases if that
+                is longer.
+        """
         lock = ReadWriteLock(name, wait_s=wait_s)
-        lock.read.presence = lock.write.presence = self.presence
+        lock.read._presence = lock.write._presence = self._presence
         return self._named("read-write lock", lock)
 
     def semaphore(self, name: str, places: int, *, wait_s: WaitTime = "auto") -> Semaphore:
-        """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`."""
+        """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`.
+
+        Args:
+            name: Identifies the semaphore in the cluster.
+            places: How many tasks may hold it at a time.
+            wait_s: The most seconds to wait. None means no limit. `"auto"` is a minute, or two leases if that
+                is longer.
+        """
         return self._named("semaphore", Semaphore(name, places, wait_s=wait_s))
 
     def election(self, name: str, *, wait_s: float | None = None) -> Election:
-        """Return the election `name`: `async with election as lease:` waits until this task leads."""
+        """Return the election `name`: `async with election as lease:` waits until this task leads.
+
+        Args:
+            name: Identifies the election in the cluster.
+            wait_s: The most seconds that a candidate waits. None means no limit.
+        """
         return self._named("election", Election(name, wait_s=wait_s))
 
     def _named(self, kind: str, lock: L) -> L:
         named = self.state(NamedLocks)
         if len(named) < _MAX_LOCKS:
             named[f"{kind} {lock.name!r}"] = lock
-        return self.presence.adopt(lock)
+        return self._presence.adopt(lock)
 
     def leader(self, name: str) -> Callable[[D], D]:
         """Declare an `async def f(lease)` that runs only on the node that leads the election `name`.

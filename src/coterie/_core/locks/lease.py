@@ -31,34 +31,36 @@ class Lease:
         fence: str | None,
         behind: int = 0,
     ) -> None:
+        """Only Coterie calls this constructor."""
         self.name: str = name
+        """The name of the lock."""
         self.token: int = token
         """The fencing token. Of two leases on the same lock, the later lease has the greater token."""
-        self.version: int = token
+        self._version: int = token
         """The version of the queue entry. Equals `token`, except while a finished section is replayed."""
-        self.behind: int = behind
+        self._behind: int = behind
         """How many requests were waiting for the lock when it was acquired."""
         self.reason: str = ""
         """Why the lease was lost."""
-        self.over: bool = False
+        self._over: bool = False
         """Whether the lease has been released."""
-        self.mark: bytes = b""
+        self._mark: bytes = b""
         """The mark that an execution wrote to the queue's tail. While it is set, a release keeps the tail."""
-        self.bookmark: str = ""
+        self._bookmark: str = ""
         """The key that holds a reader's mark. Readers use such a key instead of the tail."""
-        self.section: tuple[Execution, Section] | None = None
-        self.node_lease: NodeLease | None = node_lease
+        self._section: tuple[Execution, Section] | None = None
+        self._node_lease: NodeLease | None = node_lease
         """The node's lease. This lease ends when the node's lease does, at the latest."""
-        self.key: str = key
+        self._key: str = key
         """The key of the Store entry that represents this lease."""
-        self.occupants: Occupants = Occupants()
+        self._occupants: Occupants = Occupants()
         self._fence = fence
         self._ended = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._on_lost: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
-        if self.over:
+        if self._over:
             state = "over"
         elif self.lost:
             state = f"lost: {self.reason}"
@@ -69,30 +71,30 @@ class Lease:
     @property
     def lost(self) -> bool:
         """Whether the lock may have another holder by now, because the lease was lost or released."""
-        return self._ended.is_set() or not (self.node_lease is None or self.node_lease.valid)
+        return self._ended.is_set() or not (self._node_lease is None or self._node_lease.valid)
 
     @property
-    def checks(self) -> tuple[Check, ...]:
+    def _checks(self) -> tuple[Check, ...]:
         """The check that only the holder's commits pass: the holder's queue entry must still exist."""
-        return (Check(self.key, self.version),)
+        return (Check(self._key, self._version),)
 
     @property
     def fences(self) -> tuple[Fence, ...]:
         """The name and the token, which another process can pass as `fence=`."""
-        return (Fence(self._fence, self.version),) if self._fence is not None else ()
+        return (Fence(self._fence, self._version),) if self._fence is not None else ()
 
     async def wait_lost(self) -> str:
         """Wait until the lease is lost or released, and return `reason`."""
         await on_loop(self._loop, self._ended.wait)  # The lock may have been taken from another loop.
         return self.reason
 
-    def when_lost(self, callback: Callable[[], None]) -> None:
+    def _when_lost(self, callback: Callable[[], None]) -> None:
         """Call `callback` when the lease is lost. It is not called when the lease is released."""
         self._on_lost.append(callback)
 
     # The remaining methods are for the code that created this lease.
 
-    def lose(self, reason: str) -> None:
+    def _lose(self, reason: str) -> None:
         """Mark the lease as lost: the lock may have another holder now."""
         if not self._ended.is_set():
             self.reason = reason
@@ -100,8 +102,8 @@ class Lease:
             for callback in self._on_lost:
                 callback()
 
-    def end(self) -> None:
+    def _end(self) -> None:
         """Mark the lease as released."""
-        self.over = True
+        self._over = True
         self._on_lost.clear()
         self._ended.set()

@@ -29,6 +29,7 @@ class Lockable(Synchronous):
     _cleanup_methods = ("release",)
 
     def __init__(self, spec: QueueSpec, wait_s: WaitTime) -> None:
+        """Only Coterie calls this constructor."""
         is_seconds = isinstance(wait_s, int | float) and wait_s >= 0
         if not is_seconds and wait_s not in {"auto", None}:
             raise InvalidArgument(f"wait_s must be at least 0, 'auto', or None for no limit, got {wait_s!r}")
@@ -57,6 +58,7 @@ class Lockable(Synchronous):
 
     @property
     def name(self) -> str:
+        """The name of the lock."""
         return self._spec.name
 
     def __repr__(self) -> str:
@@ -85,7 +87,7 @@ class Lockable(Synchronous):
         """Release a lease that `acquire` returned. Does nothing if the lease has already ended."""
         thread = calling_thread(self)
         is_failing = thread.is_failing if thread else sys.exception() is not None
-        lease.occupants.holder = None
+        lease._occupants.holder = None
         try:
             await end_section(lease, well=not is_failing)
         finally:
@@ -127,6 +129,7 @@ class ReadWriteLock(Synchronous):
 
     def __init__(self, name: str, *, wait_s: WaitTime = "auto") -> None:
         self.name: str = checked_name("a read-write lock", name)
+        """The name of the lock."""
         self.read: Lockable = Lockable(QueueSpec("rwlock", name, Mode.SHARED, mixed=True), wait_s)
         """The lock for readers, which other readers can share: `async with lock.read as lease:`."""
         self.write: Lockable = Lockable(QueueSpec("rwlock", name, Mode.EXCLUSIVE, mixed=True), wait_s)
@@ -152,5 +155,6 @@ class Semaphore(Lockable):
         if type(places) is not int or not 1 <= places <= _MAX_PLACES:
             raise InvalidArgument(f"a semaphore must have 1 to {_MAX_PLACES} places, got {places!r}")
         self.places: int = places
+        """How many tasks may hold it at a time."""
         spec = QueueSpec("semaphore", checked_name("a semaphore", name), Mode.EXCLUSIVE, places, mixed=True)
         super().__init__(spec, wait_s)

@@ -43,7 +43,7 @@ async def begin_section(
             lease = await acquire(mark, True)
             if execution.will_replay(f"release {lock}"):
                 lease.token = token  # The finished section may have written its original token somewhere.
-        lease.section = execution, execution.enter(lock, intact=lease.mark == mark)
+        lease._section = execution, execution.enter(lock, intact=lease._mark == mark)
         if step.record is None:
             await step.record_read(msgspec.msgpack.encode((lease.token, mark)))
     return lease
@@ -83,10 +83,10 @@ async def end_section(lease: Lease, *, well: bool) -> None:
     `well` means that the section ended without an error. If so, and if the section had an effect, the release
     is recorded as an effect too.
     """
-    if lease.section is None:
+    if lease._section is None:
         return
-    execution, section = lease.section
-    lease.section = None
+    execution, section = lease._section
+    lease._section = None
     execution.leave(section)
     if well and not execution.is_over:
         async with RecordedStep(execution, OperationId(f"release {section.lock}")) as step:
@@ -98,4 +98,4 @@ async def end_section(lease: Lease, *, well: bool) -> None:
     # page, or if another task may still store one.
     may_be_recorded = bool(execution.pages.keys) or len(execution.branches.running) > 1
     if section.is_intact and (well or not may_be_recorded):
-        lease.mark = b""
+        lease._mark = b""

@@ -155,7 +155,7 @@ class MapBinding(Generic[V]):
         former = None if stored in draft.deletes else draft.reads.get(stored)
         chores: list[DeferredWork] = []
         if (
-            self.values.has_unknown_fields(stored)
+            self.values._has_unknown_fields(stored)
             and stored not in draft.reads
             and stored not in draft.deletes
         ):
@@ -167,13 +167,13 @@ class MapBinding(Generic[V]):
         elif ttl_s is not None:
             check_ttl(ttl_s)
             chores.append(partial(self._expiry().add_timer, stored, ttl_s))
-        draft.put(stored, self.values.encode(value, former))
+        draft.put(stored, self.values._encode(value, former))
         draft.ttls[stored] = ttl_s
         if chores:
             draft.defer(stored, *chores)
 
     async def _keep_unknown_fields(self, stored: str, value: V, draft: Draft) -> None:
-        draft.puts[stored] = self.values.encode(value, await self.read(draft, stored))
+        draft.puts[stored] = self.values._encode(value, await self.read(draft, stored))
 
     async def _keep_deadline(self, stored: str, draft: Draft) -> None:
         draft.puts[stored] = with_deadline(draft.puts[stored], deadline_of(await self.read(draft, stored)))
@@ -188,7 +188,7 @@ class MapBinding(Generic[V]):
         async def change(draft: Draft) -> None:
             if expectation is not None:
                 await expectation.add_to(draft)
-            if expect and self.values.codec.has_objects:
+            if expect and self.values._codec.has_objects:
                 await self.read(draft, stored)  # To preserve fields that this version does not know.
             self.draft_put(draft, stored, value, ttl_s)
 
@@ -245,7 +245,7 @@ class MapBinding(Generic[V]):
         if atomic and items:
             return await _in_one_commit(commit(list(items)))
         for value in items.values():
-            self.values.codec.validate(value)
+            self.values._codec.validate(value)
         try:
             return await in_batches(sorted(items), self.store.guarantees.max_commit_keys, commit)
         except CoterieError as error:

@@ -33,7 +33,7 @@ class StateDeclarations(Declarations):
                 on an engine that guarantees less.
         """
         mapping = StrongMap(
-            checked_name("a map", name), tp, durability=durability, payload_hook=self.payload_hook
+            checked_name("a map", name), tp, durability=durability, payload_hook=self._payload_hook
         )
         return declare_map(self, mapping)
 
@@ -52,8 +52,12 @@ class StateDeclarations(Declarations):
         and its arguments. A nested function or a method instead runs again on its recorded reads, and must
         make the same writes. If it cannot, because it writes a timestamp or a random id, pass a `key` that
         names the item that the function has captured.
+
+        Args:
+            function: An `async def` that takes a `Transaction` first.
+            key: Identifies the transaction in code that is retried.
         """
         if function is None:
             return partial(self.transactional, key=key)
         checked_function("a transaction", function, "txn")
-        return self.presence.adopt(Transactional(function, key))
+        return self._presence.adopt(Transactional(function, key))

@@ -22,7 +22,7 @@ class HeldLease(Protocol):
     """The interface of a lease, such as one from `app.lock`."""
 
     @property
-    def checks(self) -> tuple[Check, ...]:
+    def _checks(self) -> tuple[Check, ...]:
         """Checks that succeed for exactly as long as the lease is held."""
         ...
 
@@ -40,13 +40,13 @@ def conditions(fence: Fencing) -> tuple[tuple[Check, ...], tuple[Fence, ...]]:
     """Return the checks and fences that a commit under `fence` must have."""
     if isinstance(fence, Fence):
         return (), (fence,)
-    return fence.checks, fence.fences
+    return fence._checks, fence.fences
 
 
 class _CombinedLeases(msgspec.Struct, frozen=True):
     """The combined conditions of several leases."""
 
-    checks: tuple[Check, ...]
+    _checks: tuple[Check, ...]
     fences: tuple[Fence, ...]
 
 

@@ -21,7 +21,7 @@ class Map(Protocol):
     @property
     def type(self) -> Any: ...
     @property
-    def description(self) -> str:
+    def _description(self) -> str:
         """The map's consistency, as shown by `coterie maps list`."""
         ...
 

@@ -48,7 +48,7 @@ class StrongMap(MapValues[V], Synchronous):
     state of each key, and skips the states in between.
     """
 
-    description: str = "strong"
+    _description: str = "strong"
     """The map's consistency, as shown by `coterie maps list`."""
 
     def __init__(
@@ -59,9 +59,12 @@ class StrongMap(MapValues[V], Synchronous):
         durability: Durability = Durability.NONE,
         payload_hook: PayloadHook = PLAIN_PAYLOADS,
     ) -> None:
+        """Only Coterie calls this constructor."""
         super().__init__(name, tp, payload_hook)
         self.consistency = Consistency.LINEARIZABLE
+        """The map's consistency level."""
         self.durability = durability
+        """What the engine's writes must survive."""
 
     if TYPE_CHECKING:
 
@@ -80,26 +83,31 @@ class StrongMap(MapValues[V], Synchronous):
     async def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` when it is absent."""
         entry = await binding_of(self).get(key)
-        return default if entry is None else self.decode(entry)
+        return default if entry is None else self._decode(entry)
 
     async def get_many(self, keys: Iterable[str], *, atomic: bool = False) -> dict[str, V]:
         """Return the values of the `keys` that exist, in the given order. Each read is linearizable.
 
-        With `atomic`, all values come from one snapshot, and more than 128 keys raise `TooLarge`.
+        Args:
+            keys: The keys to read.
+            atomic: Whether all values come from one snapshot.
+
+        Raises:
+            TooLarge: `atomic` is set, and there are more than 128 keys.
         """
         if isinstance(keys, str | bytes) or not hasattr(keys, "__iter__"):
             raise InvalidArgument(
                 f"get_many takes a list of keys, not {keys!r:.60}", hint="use get for one key"
             )
         entries = await binding_of(self).get_many(keys, atomic=atomic)
-        return {key: self.decode(entry) for key, entry in entries.items()}
+        return {key: self._decode(entry) for key, entry in entries.items()}
 
     async def get_item(self, key: str) -> Item[V] | None:
         """Return the value of `key` with its version and expiry time, or None when it is absent."""
         entry = await binding_of(self).get(key)
         if entry is None:
             return None
-        return Item(key, self.decode(entry), entry.version, expires_at(entry))
+        return Item(key, self._decode(entry), entry.version, expires_at(entry))
 
     async def put(
         self,
@@ -139,15 +147,25 @@ class StrongMap(MapValues[V], Synchronous):
     ) -> None:
         """Write all `items` or none. Raises `TooLarge` if they do not fit in one commit. See also `put`.
 
-        A commit holds 128 keys, including expiry timers. `atomic=False` writes any number of items in several
-        commits. If one of those commits fails after others have succeeded, the error's outcome is `unknown`.
+        Args:
+            items: The values, by key. A commit holds 128 keys, including expiry timers.
+            atomic: If False, any number of items is written in several commits. If one of those fails after
+                others have succeeded, the error's outcome is `unknown`.
+            fence: A lease. The write is refused once it has ended.
+            ttl_s: Seconds after which the entries are deleted, as in `put`.
         """
         if not hasattr(items, "keys"):
             raise InvalidArgument(f"put_many takes a dict of values by key, not a {type(items).__name__}")
         await binding_of(self).put_many(dict(items), atomic=atomic, fence=fence, ttl_s=ttl_s)
 
     async def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
-        """Remove the entry of `key`, if there is one. `expect` and `fence` work as in `put`."""
+        """Remove the entry of `key`, if there is one. `expect` and `fence` work as in `put`.
+
+        Args:
+            key: The key to remove.
+            expect: Remove the entry only if it has this version.
+            fence: A lease. The write is refused once it has ended.
+        """
         await binding_of(self).delete(key, expect=expect, fence=fence)
 
     @overload
@@ -194,7 +212,7 @@ class StrongMap(MapValues[V], Synchronous):
         """
 
         def change(entry: Entry | None) -> V:
-            return fn(default if entry is None else self.decode(entry))
+            return fn(default if entry is None else self._decode(entry))
 
         return await binding_of(self).update(key, change, fence=fence, ttl_s=ttl_s)
 
@@ -203,6 +221,10 @@ class StrongMap(MapValues[V], Synchronous):
 
         Every entry that exists throughout the scan is yielded exactly once. Entries that are written or
         deleted during the scan may or may not be yielded.
+
+        Args:
+            prefix: Only keys that start with this.
+            limit: The most entries to yield. None means all.
         """
         binding = binding_of(self)
         start = binding.locate_prefix(prefix)
@@ -213,7 +235,7 @@ class StrongMap(MapValues[V], Synchronous):
         with binding.operations.begin("scan", self.name, (prefix, limit)) as operation:
             while left is None or left > 0:
                 entries, after = await binding.page(start, after, _PAGE if left is None else min(_PAGE, left))
-                for entry, value in self.readable(entries):
+                for entry, value in self._readable(entries):
                     item = Item(entry.key[skipped:], value, entry.version, expires_at(entry))
                     if observed:
                         operation.progress(Item(item.key, value, entry.version))
@@ -225,8 +247,12 @@ class StrongMap(MapValues[V], Synchronous):
     async def watch(self, prefix: str = "", *, initial: bool = True) -> AsyncGenerator[MapChange[V], None]:
         """Yield each change to the keys that start with `prefix`, beginning with the existing entries.
 
-        `initial=False` skips the existing entries. The newest state of a key is never missed. The generator
-        never finishes: to stop, leave the loop or close the generator.
+        The newest state of a key is never missed. The generator never finishes: to stop, leave the loop or
+        close the generator.
+
+        Args:
+            prefix: Only keys that start with this.
+            initial: Whether to yield the existing entries first.
         """
         binding = binding_of(self)
         start = binding.locate_prefix(prefix)
@@ -252,7 +278,7 @@ class StrongMap(MapValues[V], Synchronous):
         if change.value is None:
             yield MapChange(key, None, change.version, deleted=True)
         else:
-            for entry, value in self.readable([Entry(change.key, change.value, change.version)]):
+            for entry, value in self._readable([Entry(change.key, change.value, change.version)]):
                 yield MapChange(key, value, entry.version)
 
 

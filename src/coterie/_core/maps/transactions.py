@@ -101,7 +101,7 @@ _read_record = msgspec.msgpack.Decoder(_Ended | list[msgspec.Raw]).decode
 class Startable(Protocol[P, H_co]):
     """The target of `txn.start`: a workflow, with or without options."""
 
-    def staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
+    def _staged(self, draft: Draft, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Add the start of a run to `draft`, and return the run's handle."""
         ...
 
@@ -117,7 +117,7 @@ class Sendable(Protocol[E_contra, H_co]):
 class Recipient(Protocol[E_contra]):
     """The target of `txn.signal`: the handle of a run."""
 
-    def staged(self, draft: Draft, message: E_contra, /) -> None:
+    def _staged(self, draft: Draft, message: E_contra, /) -> None:
         """Add the delivery of `message` to `draft`."""
         ...
 
@@ -153,9 +153,10 @@ class Transaction:
     """
 
     def __init__(self, draft: Draft, step: Step = PLAIN) -> None:
+        """Only Coterie calls this constructor."""
         self.draft = draft
         """Internal to Coterie: the transaction's reads and writes, as Store keys and bytes."""
-        self.resource: Resource | None = None
+        self._resource: Resource | None = None
         """The resource that `enlist` added, if any."""
         self._step = step
 
@@ -171,9 +172,9 @@ class Transaction:
         binding = self._binding(mapping)
         stored = binding.locate(key)
         if stored in draft.puts:
-            return mapping.codec.decode(mapping.payload_of(Entry(stored, draft.puts[stored], 0)))
+            return mapping._codec.decode(mapping._payload_of(Entry(stored, draft.puts[stored], 0)))
         entry = None if stored in draft.deletes else await binding.read(draft, stored)
-        return default if entry is None else mapping.decode(entry)
+        return default if entry is None else mapping._decode(entry)
 
     async def scan(self, mapping: StrongMap[V], prefix: str = "", *, limit: int = 1) -> list[Item[V]]:
         """Return the first `limit` entries whose keys start with `prefix`, in key order.
@@ -181,6 +182,11 @@ class Transaction:
         The commit fails if one of these entries changes in the meantime, or if an entry is inserted among
         them. It is therefore safe to take the first entry of a waiting list. Entries that this transaction
         has put have version 0, and no `expires_at` yet.
+
+        Args:
+            mapping: The map to read.
+            prefix: Only keys that start with this.
+            limit: The most entries to return.
         """
         draft = self._own_draft()
         binding = self._binding(mapping)
@@ -212,14 +218,20 @@ class Transaction:
         seen = (found[key] for key in sorted(found.keys() - self.draft.deletes))
         return [
             Item(entry.key[len(binding.prefix) :], value, entry.version, expires_at(entry))
-            for entry, value in binding.values.readable(seen)
+            for entry, value in binding.values._readable(seen)
         ]
 
     def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: Ttl = None) -> None:
         """Write `value` under `key` on commit. Unless `get` has read the key, this overwrites any value.
 
         If the entry was read, in this transaction or before it, fields that only a later version of the
-        application knows are preserved. `ttl_s` works as in `StrongMap.put`.
+        application knows are preserved.
+
+        Args:
+            mapping: The map to write.
+            key: The entry's key.
+            value: A value of the map's type.
+            ttl_s: Seconds after which the entry is deleted, as in `StrongMap.put`.
         """
         binding = self._binding(mapping)
         stored = binding.locate(key, "write")
@@ -245,22 +257,28 @@ class Transaction:
         debounced.
         """
         self.draft.check_open()
-        return workflow.staged(self.draft, *args, **kwargs)
+        return workflow._staged(self.draft, *args, **kwargs)
 
     def signal(self, run: Recipient[H], signal: Sendable[E, H], value: E, *, id: str = "") -> None:  # noqa: A002
         """Send a signal to a run if, and only if, the transaction commits.
 
         The transaction raises the same errors as `Handle.signal`, so it does not commit if the run has
         finished.
+
+        Args:
+            run: The handle of the run.
+            signal: A signal from `app.signal`.
+            value: A value of the signal's type.
+            id: Identifies the message, so that sending it again has no effect.
         """
         self.draft.check_open()
-        run.staged(self.draft, signal.message(value, id))
+        run._staged(self.draft, signal.message(value, id))
 
     def fence(self, fence: Fencing) -> None:
         """Commit only if the lease is still held and no later holder has committed; else raise `Fenced`."""
         self._own_draft().fences.append(fence)
 
-    def enlist(self, kind: type[ResourceT]) -> ResourceT:
+    def _enlist(self, kind: type[ResourceT]) -> ResourceT:
         """Return this attempt's `Resource`. The first call creates it by calling `kind()`.
 
         Raises `InvalidArgument` inside a task, a step or a handler that does more than run this transaction.
@@ -273,10 +291,10 @@ class Transaction:
                 hint="make it a whole step, as in `await step(transfer, ...)`, or a task of its own",
             )
         self._own_draft()
-        self.resource = self.resource or kind()
-        if not isinstance(self.resource, kind):
+        self._resource = self._resource or kind()
+        if not isinstance(self._resource, kind):
             raise InvalidArgument("a transaction can enlist only one kind of resource")
-        return self.resource
+        return self._resource
 
     @property
     def reads(self) -> Mapping[str, int]:
@@ -336,8 +354,11 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
     def __init__(
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], key: Key | None = None
     ) -> None:
+        """Only Coterie calls this constructor."""
         self.function = function
+        """The undecorated function."""
         self.name: str = getattr(function, "__qualname__", repr(function))
+        """The function's qualified name."""
         self._codec: Codec[Any] | None = None
         functools.update_wrapper(self, function)
         self._signature = signature_of(function)
@@ -441,8 +462,8 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
                     if await self._commit(txn, step, self._recorded(step, returned[0], is_replayable)):
                         return returned[0]
             finally:
-                if txn.resource is not None:
-                    await txn.resource.close()
+                if txn._resource is not None:
+                    await txn._resource.close()
         raise Conflict(
             f"{self!r} conflicted with other writes in each of {Attempts.MAX} attempts",
             hint="read fewer shared keys, or spread the writes over several keys",
@@ -461,8 +482,8 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
             # Kapałka, "On the Correctness of Transactional Memory", 2008).
             if not await txn.draft.reads_are_consistent():
                 return None
-            if txn.resource is not None:
-                meaning = txn.resource.meaning(error)
+            if txn._resource is not None:
+                meaning = txn._resource.meaning(error)
                 if meaning is not error:
                     if isinstance(meaning, Conflict):
                         return None
@@ -481,10 +502,10 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
     async def _commit(self, txn: Transaction, step: Step, recorded: bytes | None) -> bool:
         """Commit the transaction together with the step's record. Return False if it must run again."""
         try:
-            if txn.resource is None:
+            if txn._resource is None:
                 await txn.draft.commit(step, recorded)
             else:
-                await txn.resource.commit(self.name, txn.draft, step, recorded)
+                await txn._resource.commit(self.name, txn.draft, step, recorded)
         except Conflict as error:
             if error.code != Conflict.code:
                 raise  # For example `Fenced`, which no retry can fix.

@@ -45,43 +45,45 @@ class MapValues(Generic[V]):
 
     def __init__(self, name: str, tp: type[V], payload_hook: PayloadHook) -> None:
         self.name = name
+        """The name under which it is declared."""
         self.type = tp
-        self.payload_hook: PayloadHook = payload_hook
-        self.codec: Codec[V] = codec_for(tp)
-        self.after_edit: Callable[[Runtime, str], Awaitable[object]] | None = None
+        """The type of the values."""
+        self._payload_hook: PayloadHook = payload_hook
+        self._codec: Codec[V] = codec_for(tp)
+        self._after_edit: Callable[[Runtime, str], Awaitable[object]] | None = None
         """Called with the stored key after an operator has changed an entry, to invalidate caches."""
-        self._unknown = UnknownFields(self.codec)
+        self._unknown = UnknownFields(self._codec)
 
-    def encode(self, value: V, former: Entry | None = None) -> bytes:
+    def _encode(self, value: V, former: Entry | None = None) -> bytes:
         """Encode `value` for the Store. Raises `InvalidArgument` if it is not of the map's type.
 
         Fields of the `former` entry that only a later version of the application knows are preserved.
         """
-        written = self.encode_plain(value)
+        written = self._encode_plain(value)
         if former is not None:
-            written = self._unknown.keep(self.payload_of(former), written)
-        return self.payload_hook.encode(written)
+            written = self._unknown.keep(self._payload_of(former), written)
+        return self._payload_hook.encode(written)
 
-    def encode_plain(self, value: V) -> bytes:
+    def _encode_plain(self, value: V) -> bytes:
         """Like `encode`, but without the payload codec."""
         try:
-            return self.codec.encode_valid(value)
+            return self._codec.encode_valid(value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"a value cannot be stored in the map {self.name!r}: {error}") from error
 
-    def payload_of(self, entry: Entry) -> bytes:
+    def _payload_of(self, entry: Entry) -> bytes:
         """Return an entry's value in the form that `encode_plain` produces. Raises `UndecodablePayload`."""
-        return self.payload_hook.decode(without_deadline(entry.value))
+        return self._payload_hook.decode(without_deadline(entry.value))
 
-    def has_unknown_fields(self, stored: str) -> bool:
+    def _has_unknown_fields(self, stored: str) -> bool:
         """Return whether the entry, when it was read, had fields that only a later version knows."""
         return stored in self._unknown.places
 
-    def readable(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, V]]:
+    def _readable(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, V]]:
         """Yield each entry with its value, skipping entries that this version of the app cannot decode."""
         for entry in entries:
             try:
-                value = self.decode(entry)
+                value = self._decode(entry)
             except UndecodablePayload:
                 raise  # Otherwise a full map could look empty.
             except CorruptData as error:
@@ -89,17 +91,17 @@ class MapValues(Generic[V]):
                 continue
             yield entry, value
 
-    def decode(self, entry: Entry) -> V:
+    def _decode(self, entry: Entry) -> V:
         """Return the value of an entry; raise `CorruptData` if it is not of the map's type."""
-        written = self.payload_hook.decode(without_deadline(entry.value))
+        written = self._payload_hook.decode(without_deadline(entry.value))
         try:
-            value = self.codec.read(written)
+            value = self._codec.read(written)
         except UNREADABLE as error:
             raise CorruptData(
                 f"the entry {entry.key!r} of the map {self.name!r} is "
                 f"not a valid {type_name(self.type)}: {error}",
                 hint="was the map's type changed? give new fields defaults, or use a new map name",
             ) from error
-        if self.codec.has_objects:
+        if self._codec.has_objects:
             self._unknown.note(entry.key, written, value)
         return value

@@ -49,15 +49,17 @@ class App(
 
         Within `with app.sync:`, a thread can use `acting_as` and `deadline`.
         """
-        return cast("sync_types.BlockingApp", BlockingApp(self, self.presence))
+        return cast("sync_types.BlockingApp", BlockingApp(self, self._presence))
 
     def connect(
         self, engine: str | None = None, *, config: NodeConfig | None = None
     ) -> AbstractAsyncContextManager[Connection]:
         """Connect as a client that runs no work. The app's handles work within the `async with`.
 
-        `engine` is the URL of the engine that the nodes run on. It defaults to the engine that `coterie run`
-        would use.
+        Args:
+            engine: The URL of the engine that the nodes run on. By default, the one that `coterie run` would
+                use.
+            config: Further settings, such as a cluster key.
         """
         return connect(self, engine=engine, config=config)
 

@@ -33,7 +33,7 @@ def blocks_of(app: Extensible) -> list[type[Block]]:
         from ..sql.block import TablesBlock
 
         blocks.append(TablesBlock)
-    return [*blocks, *app.extensions]
+    return [*blocks, *app._extensions]
 
 
 def blocks_of_process(
@@ -49,7 +49,7 @@ def blocks_of_process(
     blocks = blocks_of(app)
     if serves:
         blocks.insert(0, LifespanBlock)
-    for extension in app.extensions:
+    for extension in app._extensions:
         blocks = extension.arrange(blocks, config, ports, node=node)
     if node and WorkflowBlock in blocks:
         from ..worker.block import WorkerBlock

@@ -31,7 +31,9 @@ class Connection:
     """A client's view of the cluster."""
 
     def __init__(self, runtime: Runtime) -> None:
+        """Only Coterie calls this constructor."""
         self.runtime = runtime
+        """The connection's engine and bindings, for extensions."""
 
     async def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
         """Return every member's status, including members that do not respond within `timeout_s`."""
@@ -58,10 +60,10 @@ async def connect(
     from .opening import open_runtime
 
     if config is None:
-        config, _ = resolve({"engine": engine}, os.environ, extensions=app.extensions)
+        config, _ = resolve({"engine": engine}, os.environ, extensions=app._extensions)
     elif engine is not None:
         config = dataclasses.replace(config, engine=engine)
-    if app.presence.tested and ports is None and _is_configured(app, config):
+    if app._presence.tested and ports is None and _is_configured(app, config):
         raise NotRunning(
             "a test has a cluster of this app, so nothing may connect to the configured engine",
             hint="leave out app.connect(): handles lead to the cluster, in synchronous code through .sync",
@@ -92,6 +94,6 @@ async def connect_implicitly(app: Extensible) -> AsyncIterator[None]:
 
 def _is_configured(app: Extensible, config: NodeConfig) -> bool:
     """Return whether `config` names the engine that `coterie run` would use here."""
-    usual, _ = resolve({}, os.environ, extensions=app.extensions)
+    usual, _ = resolve({}, os.environ, extensions=app._extensions)
     usual_url = with_default_engine(app, usual).engine_url(app.name)
     return with_default_engine(app, config).engine_url(app.name) == usual_url

@@ -127,7 +127,7 @@ def extensions_of(runtime: Runtime) -> list[Extension]:
 class Extensible(Declarations):
     """The part of `App` that tracks which extensions the app uses."""
 
-    extensions: tuple[type[Extension], ...] = ()
+    _extensions: tuple[type[Extension], ...] = ()
     """The extensions that the app's nodes and connections run, in order of first use."""
 
     def use(self, extension: type[Extension]) -> None:
@@ -136,13 +136,13 @@ class Extensible(Declarations):
         Raises `InvalidConfiguration` if a node or a connection of the app is already running in this process,
         because it would never see the new declaration.
         """
-        self.presence.disconnect()  # If `.sync` connected implicitly, it reconnects on its next use.
-        if self.presence.running:
+        self._presence.disconnect()  # If `.sync` connected implicitly, it reconnects on its next use.
+        if self._presence.running:
             raise InvalidConfiguration(
                 f"the app {self.name!r} is already running, so it is too late to declare {extension.name}",
                 hint="declare it when the program is imported, before a node or a connection starts",
             )
         for needed in extension.uses:
             self.use(needed)
-        if extension not in self.extensions:
-            self.extensions += (extension,)
+        if extension not in self._extensions:
+            self._extensions += (extension,)

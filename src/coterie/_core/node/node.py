@@ -32,9 +32,15 @@ class Node:
     """A cluster member: it runs the app's work, and serves clients over HTTP.
 
     Call `start` to run the node, and `drain` followed by `close` to stop it. With `close` alone the node
-    leaves immediately, and calls in progress are cut off. If `ports` are not given, they are opened from
-    `config`; given ports stay open when the node closes. `observers` and `blocks` are added to the app's own.
-    A node that is not a `member` only serves HTTP; see `App.asgi`.
+    leaves immediately, and calls in progress are cut off.
+
+    Args:
+        app: The app to run.
+        config: The node's settings.
+        ports: Open engines, which stay open when the node closes. By default, they are opened from `config`.
+        blocks: Added to the app's own.
+        observers: Added to the app's own.
+        member: If False, the node only serves HTTP. See `App.asgi`.
     """
 
     def __init__(
@@ -48,11 +54,13 @@ class Node:
         member: bool = True,
     ) -> None:
         self.app = app
+        """The app that the node runs."""
         self._member = member
         self.config: NodeConfig = configured(app, config or NodeConfig())
+        """The node's settings."""
         self.runtime: Runtime
         """The node's running blocks. Set by `start`."""
-        self.metrics: NodeMetrics
+        self._metrics: NodeMetrics
         self._given = ports
         self._blocks = tuple(blocks)
         self._observers = tuple(observers)
@@ -95,15 +103,15 @@ class Node:
         try:
             if not self._member:
                 self._check_without_membership()
-            self.metrics = NodeMetrics(runtime, lambda: not self.ready())
-            self._stack.push_async_callback(self.metrics.close)
-            FACTS.answer(runtime, lambda _: self.facts())
+            self._metrics = NodeMetrics(runtime, lambda: not self.ready())
+            self._stack.push_async_callback(self._metrics.close)
+            FACTS.answer(runtime, lambda _: self._facts())
             CURRENT.set(runtime.call)
             await runtime.prepare()
             if self.config.http != "off":
-                await self._http.start(self.metrics, self._stack)
+                await self._http.start(self._metrics, self._stack)
             await runtime.run()
-            self.metrics.start()
+            self._metrics.start()
         except BaseException:
             await self.close()
             raise
@@ -116,27 +124,30 @@ class Node:
                 hint="set COTERIE_ENGINE to an engine on a server",
             )
 
-    def open_gateway(self, config: GatewayConfig, *, mounted: bool = True) -> Gateway:
+    def _open_gateway(self, config: GatewayConfig, *, mounted: bool = True) -> Gateway:
         """Return an ASGI app with the node's HTTP routes.
 
         If `mounted`, it runs in the application's server.
         """
-        return self._http.open_gateway(config, self.metrics, mounted=mounted)
+        return self._http.open_gateway(config, self._metrics, mounted=mounted)
 
     async def drain(self, timeout_s: float | None = None) -> int:
         """Finish the accepted work, and return how many calls did not finish in time.
 
         `/readyz` returns 503 immediately. The node works as usual during the shutdown delay, so that load
         balancers have time to notice. The delay counts towards `timeout_s`.
+
+        Args:
+            timeout_s: The most seconds to wait. By default, the setting `drain_s`.
         """
         if self._draining or not self._started:
             return self.pending
         self._draining = True
         timeout_s = self.config.drain_s if timeout_s is None else timeout_s
-        deadline = self.clock.monotonic() + timeout_s
+        deadline = self._clock.monotonic() + timeout_s
 
         def left_s() -> float:
-            return max(0.0, deadline - self.clock.monotonic())
+            return max(0.0, deadline - self._clock.monotonic())
 
         listeners = self._http.listeners
         if listeners:
@@ -217,11 +228,11 @@ class Node:
         return self.runtime.pending() if self._started else 0
 
     @property
-    def call(self) -> Call:
+    def _call(self) -> Call:
         """The root call of the node, under which the handles work: `CURRENT.set(node.call)`."""
         return self.runtime.call
 
-    def facts(self) -> NodeFacts:
+    def _facts(self) -> NodeFacts:
         """Return the status that the node reports about itself."""
         reasons = tuple(self.ready())
         return NodeFacts(
@@ -231,7 +242,7 @@ class Node:
             version=__version__,
             calls=sum(block.calls for block in self.runtime.blocks),
             pending=self.pending,
-            uptime_s=round(self.metrics.uptime_s, 3),
+            uptime_s=round(self._metrics.uptime_s, 3),
             ready=not reasons,
             reasons=reasons,
             engines={engine.name: dict(engine.statistics()) for engine in self.runtime.ports.engines},
@@ -240,10 +251,11 @@ class Node:
 
     @property
     def name(self) -> str:
+        """The name by which operators know the node."""
         return self.runtime.name if self._started else self.config.name
 
     @property
-    def clock(self) -> Clock:
+    def _clock(self) -> Clock:
         return self.runtime.ports.clock
 
     def ready(self) -> Sequence[str]:

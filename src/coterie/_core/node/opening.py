@@ -52,11 +52,11 @@ async def open_runtime(
         raise Presence.barred()
     refuse_lost_context()
     if ports is None:
-        app.presence.check_engine()
+        app._presence.check_engine()
     if node:
-        app.presence.discover()
+        app._presence.discover()
     else:
-        app.presence.before_connect()
+        app._presence.before_connect()
     config = configured(app, config)
     if ports is None:
         require_engine(app, config)
@@ -101,14 +101,14 @@ async def _open_ports(
         return await open_checked_engines(app.name, config, stack, clock=clock, entropy=entropy)
 
     opening: OpenEngines = connect
-    for extension in app.extensions if node else ():
+    for extension in app._extensions if node else ():
         opening = extension.opening(app, config, entropy, opening)
     engines = await opening(stack)
     return build(**engines._asdict())
 
 
 def _open_network(app: Extensible, config: NodeConfig, clock: Clock, entropy: Entropy) -> Network:
-    for extension in app.extensions:
+    for extension in app._extensions:
         network = extension.network(app, config, clock, entropy)
         if network is not None:
             return network

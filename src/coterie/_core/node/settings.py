@@ -66,12 +66,12 @@ def configured(app: Extensible, config: NodeConfig) -> NodeConfig:
     Raises `InvalidConfiguration` if `config` has settings of an extension that the app does not use.
     """
     for each in config.extensions:
-        if type(each) not in settings_of(app.extensions) and each != type(each)():
+        if type(each) not in settings_of(app._extensions) and each != type(each)():
             raise InvalidConfiguration(
                 f"the app {app.name!r} does not use the extension of the settings [{each.table}]",
                 hint="remove them, or add the extension with app.use(...)",
             )
-    for extension in app.extensions:
+    for extension in app._extensions:
         config = extension.configure(app, config)
     return with_default_engine(app, config)
 

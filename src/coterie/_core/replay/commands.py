@@ -116,7 +116,7 @@ class SignalType(Protocol):
     """What a body needs to know about a `Signal`."""
 
     name: str
-    codec: Codec[Any]
+    _codec: Codec[Any]
 
 
 class WaitCall(msgspec.Struct, frozen=True, eq=False):

@@ -30,10 +30,10 @@ Ts = TypeVarTuple("Ts")
 
 _log = logging.getLogger("coterie.workflows")
 
-_get_running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio.events._get_running_loop  # noqa: SLF001
-_set_running_loop = asyncio.events._set_running_loop  # noqa: SLF001
-_enter_task = asyncio.tasks._enter_task  # noqa: SLF001
-_leave_task = asyncio.tasks._leave_task  # noqa: SLF001
+_get_running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio.events._get_running_loop
+_set_running_loop = asyncio.events._set_running_loop
+_enter_task = asyncio.tasks._enter_task
+_leave_task = asyncio.tasks._leave_task
 
 _MAX_CALLBACKS = 1_000_000
 """How many callbacks one record may cause before the body counts as spinning."""

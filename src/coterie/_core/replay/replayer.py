@@ -191,7 +191,7 @@ def _result(call: Recorded, record: StepRecord) -> object:
         if isinstance(call, StepCall):
             return call.result.decode(record.result)
         return (
-            call.signal.codec.decode(record.result) if isinstance(call, WaitCall) and record.result else None
+            call.signal._codec.decode(record.result) if isinstance(call, WaitCall) and record.result else None
         )
     except InvalidArgument as error:
         raise MustPark(f"the result of the step {call.name!r} no longer fits its type: {error}") from error

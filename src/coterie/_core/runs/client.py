@@ -64,8 +64,8 @@ class Runs:
         self.clock: ClusterClock = runtime.bindings[ClusterClock]
         self.entropy: Entropy = runtime.ports.entropy
         self.operations: Operations = runtime.operations
-        self.errors: ErrorRegistry = runtime.app.errors
-        self.payload_hook: PayloadHook = runtime.app.payload_hook
+        self.errors: ErrorRegistry = runtime.app._errors
+        self.payload_hook: PayloadHook = runtime.app._payload_hook
         self.queues: Mapping[str, Queue] = run_queues_of(runtime.app)
         self.controls: QueueControls = QueueControls(self.store, self.entropy, runtime.app.name)
         self.keys: RunKeys = RunKeys(runtime.app.name)

@@ -46,6 +46,7 @@ class Queue:
         per_node: int | None = None,
     ) -> None:
         self.name: str = checked_name("a queue", name)
+        """The name under which it is declared."""
         slots = Range(1, _MAX_SLOTS, unit="runs at once")
         of = f"of the queue {name!r}"
         if concurrency is not None:
@@ -57,16 +58,20 @@ class Queue:
         if per_s is not None:
             Range(1e-5, 1e5, unit="starts per second").number(f"per_s {of}", per_s)
         self.concurrency: int | None = concurrency
+        """The declared limit on active runs in the cluster."""
         self.per_key: int | None = per_key
+        """The declared limit on active runs with the same key."""
         self.per_node: int | None = per_node
-        self.is_ordered: bool = False
+        """The declared limit on active runs on one node."""
+        self._is_ordered: bool = False
         """Whether a task keeps its slot during a backoff, so that later runs cannot overtake it."""
         self.rate: Rate | None = None
+        """The declared limit on starts, from `per_s`."""
         if per_s is not None:
             self.rate = Rate(rate=per_s, burst=max(1, round(per_s)))
 
     @property
-    def has_limits(self) -> bool:
+    def _has_limits(self) -> bool:
         """Whether the queue has a limit that spans nodes, so that their claims have to take turns."""
         return self.concurrency is not None or self.per_key is not None or self.rate is not None
 
@@ -77,7 +82,7 @@ class Queue:
 TICKS = Queue("schedules", per_key=1)
 """The queue for scheduled functions whose ticks must not overlap. A run's key is its schedule."""
 TICKS.name = ".schedules"  # No app can declare this name.
-TICKS.is_ordered = True
+TICKS._is_ordered = True
 
 
 class OwnDeclarations(dict[str, Any]):

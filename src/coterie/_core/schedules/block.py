@@ -37,7 +37,7 @@ class ScheduleBlock(Block):
                 f"the schedule of {schedule.name!r}", ScheduleRunner(schedule, self.runtime).run
             )
         for stored in self.runtime.app.declared(Schedules).values():
-            self._background.run(repr(stored), StoredRunners(stored.workflow, self.runtime).run)
+            self._background.run(repr(stored), StoredRunners(stored._target, self.runtime).run)
 
     async def retire(self) -> None:
         await self._background.stop()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import cast
 
 from ..concurrency.synchronous.plain import runs_on_a_thread
 from ..effects import Failed
@@ -12,7 +13,7 @@ from ..replay.commands import Arguments, StepCall
 from ..runs.queues import TICKS
 from ..storage.names import quoted
 from ..tasks.running_step import RunningStep, StepKind
-from ..tasks.task import Task
+from ..tasks.task import TaskDefinition
 from .policy import SchedulePolicy
 
 __all__ = ["Tick", "TickTask"]
@@ -49,7 +50,7 @@ async def _signature(due: float) -> None:
     """Define the parameters and the result type of a scheduled function's runs."""
 
 
-class TickTask(Task[[float], None], StepKind):
+class TickTask(TaskDefinition[[float], None], StepKind):
     """The internal task of the schedule `name`. It is also the `StepKind` that calls `function`."""
 
     def __init__(
@@ -75,10 +76,10 @@ class TickTask(Task[[float], None], StepKind):
         call.is_on_the_loop = not runs_on_a_thread(self._call)
         return call
 
-    def parks(self, failed: Failed, *, has_effects: bool) -> bool:
+    def _parks(self, failed: Failed, *, has_effects: bool) -> bool:
         return has_effects and self.crashed == "again"
 
-    async def attempt(self, step: RunningStep, given: Arguments) -> None:
+    async def _attempt(self, step: RunningStep, given: Arguments) -> None:
         """Call the function with its `Tick`."""
         runtime = self.runs().runtime
         run = step.run
@@ -94,4 +95,4 @@ class TickTask(Task[[float], None], StepKind):
         try:
             await self._call(tick)
         finally:
-            tick.end()
+            tick._end()

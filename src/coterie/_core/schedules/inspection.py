@@ -62,8 +62,8 @@ async def schedule_states(schedules: Iterable[Schedule]) -> list[ScheduleState]:
 
 
 async def _state(schedule: Schedule) -> ScheduleState:
-    runs = schedule.workflow.runs()
-    record = await schedule.read()
+    runs = schedule._workflow.runs()
+    record = await schedule._read()
     decided = runs.clock.time() if record is None or record.paused else record.tick
     nodes = frozenset(node.name for node in runs.nodes)
-    return ScheduleState(schedule, record, nodes, schedule.timing.next_after(decided))
+    return ScheduleState(schedule, record, nodes, schedule._timing.next_after(decided))

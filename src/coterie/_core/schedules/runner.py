@@ -59,7 +59,7 @@ class ScheduleRunner:
         self._runtime = runtime
         self._clock = runtime.bindings[ClusterClock]
         self._boottime = runtime.ports.clock.boottime
-        self._key = schedule.key(runtime.app.name)
+        self._key = schedule._key(runtime.app.name)
         self._longest_sleep_s = longest_sleep_s
         self._turn = turn or nullcontext()
         self._record: ScheduleRecord | None = None
@@ -148,14 +148,14 @@ class ScheduleRunner:
         """
         stored = self._record
         version = self._version
-        record = stored and await self._schedule.refreshed(stored)
+        record = stored and await self._schedule._refreshed(stored)
         now = await self._clock.after(0)
         draft = Draft(self._runtime.ports.store)
         action = self._decide(record, now)
         if isinstance(action, Decided):
             record = replace(action.record, at=now, node=self._runtime.name)
             if action.tick is not None:
-                record = record.with_ticks(await self._schedule.draft_tick(draft, action.tick))
+                record = record.with_ticks(await self._schedule._draft_tick(draft, action.tick))
         assert record is not None  # noqa: S101 - a schedule without one is decided at once
         if isinstance(action, Wait) and stored and _open_runs(record) == _open_runs(stored):
             self._changed_at = self._boottime()
@@ -175,7 +175,7 @@ class ScheduleRunner:
 
     async def _wait_until_unblocked(self, record: ScheduleRecord, wait: Wait) -> None:
         """Wait until the run that blocks a due tick has finished, or until `wait` expires."""
-        next_tick = self._schedule.timing.next_after(record.tick)
+        next_tick = self._schedule._timing.next_after(record.tick)
         now = await self._clock.after(0)
         if next_tick > now or record.paused:
             return  # No tick is due.
@@ -191,7 +191,7 @@ class ScheduleRunner:
             await cancel_and_wait([ending])
 
     async def _wake_when_finished(self, run: TickRecord) -> None:
-        await self._schedule.wait_for(run)
+        await self._schedule._wait_for(run)
         self._changed.set()
 
     async def _read_again(self) -> None:
@@ -205,7 +205,7 @@ class ScheduleRunner:
 
     def _decide(self, record: ScheduleRecord | None, now: float) -> Wait | Decided:
         return decide(
-            self._schedule.timing,
+            self._schedule._timing,
             self._schedule.policy,
             record,
             now=now,

@@ -52,7 +52,7 @@ class TablesBinding:
         self.runtime = runtime
         self.connector = connector
         self.source = source
-        self.errors: ErrorRegistry = runtime.app.errors
+        self.errors: ErrorRegistry = runtime.app._errors
         self._threads = Threads(4, "coterie-tables")
         self._engine: EngineIdentity | None = None
         self._record = EngineRecord(connector, source)
@@ -145,7 +145,7 @@ class TablesBinding:
         """
         first = "SELECT body FROM coterie_outbox WHERE source = :source AND lane = :lane ORDER BY id LIMIT 1"
         for (body,) in (await self.execute(first, lane=lane_of(path))).rows:
-            if is_plain_start(self.runtime.app.payload_hook, bytes(body)):
+            if is_plain_start(self.runtime.app._payload_hook, bytes(body)):
                 await self.check_engine(await self.recorded_engine())
                 await apply_row(self.runtime, bytes(body))
 

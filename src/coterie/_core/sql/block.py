@@ -40,13 +40,13 @@ class TablesBlock(Block):
     async def open(self) -> None:
         runtime = self.runtime
         for tables in runtime.app.declared(BaseTables).values():
-            binding = TablesBinding(runtime, tables.connector, tables.source)
+            binding = TablesBinding(runtime, tables._connector, tables._source)
             self.databases.append(binding)
-            runtime.bindings[TablesBinding, tables.connector] = binding
+            runtime.bindings[TablesBinding, tables._connector] = binding
             if (runs := runtime.bindings.get(Runs)) is not None:
                 runs.outboxes.append(binding)
             # The connections of an async database may belong to another event loop than a caller's.
-            if not (runtime.serves or tables.connector.is_async):
+            if not (runtime.serves or tables._connector.is_async):
                 await _check_callers_engine(binding)
 
     async def prepare(self) -> None:
@@ -57,7 +57,7 @@ class TablesBlock(Block):
     async def run(self) -> None:
         if self.runtime.node:
             for tables in self.runtime.app.declared(BaseTables).values():
-                self._relays.run(f"watching the outbox of {tables.source}", tables.relay)
+                self._relays.run(f"watching the outbox of {tables._source}", tables._relay)
 
     async def retire(self) -> None:
         await self._relays.stop()

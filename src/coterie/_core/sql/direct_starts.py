@@ -65,7 +65,7 @@ class DirectStarts:
         self._keys = RunKeys(app.name)
         self._connector = connector
         self._source = source
-        self._payload_hook = app.payload_hook
+        self._payload_hook = app._payload_hook
         self._clock = SystemClock()
 
     def may_be_possible(self) -> bool:

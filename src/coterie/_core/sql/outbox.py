@@ -28,7 +28,7 @@ from ..runs.starting import Start, draft_start
 from ..system import SystemClock, SystemEntropy
 from ..tasks.handle import Handle, defer_as_caller
 from ..tasks.hooks import with_context
-from ..tasks.workflow import Starter, Workflow
+from ..tasks.workflow import DeclaredWorkflow, Starter, declared_workflows
 from ..telemetry.tracing import forwarded_metadata, resumed
 
 __all__ = [
@@ -107,8 +107,8 @@ def checked_start(
     authorize: Authorize, starter: Starter[..., Any], args: tuple[object, ...], kwargs: dict[str, object]
 ) -> Start:
     """Authorize and encode a start without the engine. Raises the same errors as `task.start`."""
-    workflow = starter.workflow
-    options = starter.chosen
+    workflow = starter._workflow
+    options = starter._chosen
     given = workflow.authorize_start(authorize, options.id, args, kwargs)
     arguments = workflow.encode_call(args, kwargs)
     check_size(arguments)
@@ -120,7 +120,7 @@ def checked_start(
         arguments,
         workflow.digest_of(given),
         options,
-        starter.message,
+        starter._message,
         is_unique=not options.id,
     )
     return with_context(workflow.presence, start)
@@ -145,8 +145,8 @@ def of_start(hook: PayloadHook, start: Start) -> OutboxRow:
 def of_signal(run: Handle[Any], message: SignalMessage) -> OutboxRow:
     """Return the row that sends a signal."""
     return _row(
-        run.workflow.payload_hook,
-        run.workflow.name,
+        run._workflow.payload_hook,
+        run._workflow.name,
         _Signal(run.id, message),
         run.path,
         f"signal {message.name} to {run.path}",
@@ -187,7 +187,7 @@ def is_plain_start(hook: PayloadHook, body: bytes) -> bool:
 def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
     """Add a row's action to `draft`, on behalf of the sender. Return the path of the row's run, if any."""
     envelope = _read_body(body)
-    content = _read_content(runtime.app.payload_hook.decode(envelope.content))
+    content = _read_content(runtime.app._payload_hook.decode(envelope.content))
     before = CURRENT.set(Call(runtime.name, runtime.bindings, None, Metadata(envelope.context)))
     try:
         with resumed(envelope.context):
@@ -197,13 +197,13 @@ def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
                     raise NotFound(f"this version of the program declares no {envelope.name}")
                 destination.restore(content.payload).stage(draft)
                 return ""
-            workflow = runtime.app.declared(Workflow).get(envelope.name)
+            workflow = declared_workflows(runtime.app).get(envelope.name)
             if workflow is None:
                 raise NotFound(f"this version of the program declares no workflow {envelope.name!r}")
             if isinstance(content, _Start):
                 return _stage_start(draft, workflow, content).path
             run = Handle(workflow, content.id)
-            run.staged(draft, content.message)
+            run._staged(draft, content.message)
             return run.path
     finally:
         CURRENT.reset(before)
@@ -217,7 +217,7 @@ async def apply_row(runtime: Runtime, body: bytes) -> None:
     await runtime.bindings[Runs].commit(draft, PLAIN)
 
 
-def _stage_start(draft: Draft, workflow: Workflow[..., Any], start: _Start) -> Handle[Any]:
+def _stage_start(draft: Draft, workflow: DeclaredWorkflow[..., Any], start: _Start) -> Handle[Any]:
     queue = workflow.runs().queues.get(start.queue)
     if queue is None and start.queue:
         raise NotFound(f"this version of the program declares no queue {start.queue!r}")

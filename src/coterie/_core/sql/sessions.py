@@ -296,8 +296,8 @@ class _Block:
 
     def __init__(self, step: StepSession) -> None:
         self.session = step.given
-        self.commit = step._commit  # noqa: SLF001 - a part of that object
-        self.rollback = step._rollback  # noqa: SLF001
+        self.commit = step._commit
+        self.rollback = step._rollback
 
     def __enter__(self) -> Self:
         return self

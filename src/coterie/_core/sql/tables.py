@@ -79,24 +79,26 @@ class BaseTables:
     """One of the application's databases, with any SQL library. Creating it declares it in `app`."""
 
     def __init__(self, app: Declarations, name: str, connector: Connector) -> None:
+        """Only Coterie calls this constructor."""
         self.name: str = checked_name("a database", name)
-        self.connector: Connector = connector
-        self.source: str = f"{app.name}/{name}"
+        """The name of the database in the app."""
+        self._connector: Connector = connector
+        self._source: str = f"{app.name}/{name}"
         """The value that marks the rows of this app and database in Coterie's tables."""
         self._app = app
         self._wakers: set[Callable[[], object]] = set()
         self._clock = SystemClock()
         self._notified_at: dict[str, float] = {}
-        self._direct = DirectStarts(app, connector, self.source)
+        self._direct = DirectStarts(app, connector, self._source)
         app.declare("own tables", self, BaseTables)
         app.state(Connectors)[name] = connector
 
     def __repr__(self) -> str:
         return f"<tables {self.name}>"
 
-    async def relay(self) -> NoReturn:
+    async def _relay(self) -> NoReturn:
         """Drain the outbox whenever this node is needed for that, until cancelled."""
-        await RelayDuty(bound(TablesBinding, self.connector), self._wakers).run()
+        await RelayDuty(bound(TablesBinding, self._connector), self._wakers).run()
 
     def _transaction(
         self, function: Callable[..., object] | None, isolation: Isolation | None, idle_s: float
@@ -107,9 +109,9 @@ class BaseTables:
 
         def declare(function: Callable[..., object]) -> SqlStep[..., Any]:
             step = SqlStep[..., Any](
-                self._app, self.source, self.connector, function, isolation=isolation, idle_s=idle_s
+                self._app, self._source, self._connector, function, isolation=isolation, idle_s=idle_s
             )
-            return self._app.presence.adopt(step)
+            return self._app._presence.adopt(step)
 
         return declare if function is None else declare(function)
 
@@ -117,20 +119,20 @@ class BaseTables:
         self, session: object, run: object, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> Handle[Any]:
         starter = self._starter_of(run)
-        start = checked_start(self._app.authorizer.enforce, starter, args, kwargs)
+        start = checked_start(self._app.authorizer._enforce, starter, args, kwargs)
         self._insert_starts(session, [start])
         if start.options.debounce_s:
-            return DebouncedHandle(starter.workflow, start.id)
-        return Handle(starter.workflow, start.id)
+            return DebouncedHandle(starter._workflow, start.id)
+        return Handle(starter._workflow, start.id)
 
-    def start_with_new_id(self, session: object, run: object, *args: object) -> None:
+    def _start_with_new_id(self, session: object, run: object, *args: object) -> None:
         """Like `start`, for an id that the caller has just generated, and that needs no deduplication."""
-        start = checked_start(self._app.authorizer.enforce, self._starter_of(run), args, {})
+        start = checked_start(self._app.authorizer._enforce, self._starter_of(run), args, {})
         self._insert_starts(session, [replace(start, is_unique=True)])
 
     def _start_many(self, session: object, run: object, many: Iterable[object]) -> list[Handle[Any]]:
         starter = self._starter_of(run)
-        if starter.chosen.id:
+        if starter._chosen.id:
             raise InvalidArgument("start_many generates an id for each run", hint="to choose ids, call start")
         starts = []
         for args in many:  # Check all of them first, so that an error leaves no rows behind.
@@ -139,10 +141,10 @@ class BaseTables:
                     f"start_many takes a tuple of arguments for each run, not {args!r:.60}",
                     hint="write [(user.id,) for user in users]",
                 )
-            starts.append(checked_start(self._app.authorizer.enforce, starter, args, {}))
+            starts.append(checked_start(self._app.authorizer._enforce, starter, args, {}))
         for first in range(0, len(starts), _ROWS_PER_STATEMENT):
             self._insert_starts(session, starts[first : first + _ROWS_PER_STATEMENT])
-        return [Handle(starter.workflow, start.id) for start in starts]
+        return [Handle(starter._workflow, start.id) for start in starts]
 
     def _starter_of(self, run: object) -> Starter[..., Any]:
         starter = unwrapped(run)
@@ -152,20 +154,20 @@ class BaseTables:
             raise InvalidArgument(
                 f"start takes a task or a workflow, and then its arguments; not {starter!r:.60}"
             )
-        self._check_declared(starter.workflow)
-        queue = starter.chosen.queue
+        self._check_declared(starter._workflow)
+        queue = starter._chosen.queue
         if queue is not None and queue.name not in run_queues_of(self._app):
             raise InvalidArgument(f"{queue!r} is not declared by the app {self._app.name!r}")
         return starter
 
     def _check_declared(self, workflow: WorkflowOfHandle[object]) -> None:
-        if workflow.presence is not self._app.presence:
+        if workflow.presence is not self._app._presence:
             raise InvalidArgument(f"{workflow!r} is not declared by the app {self._app.name!r}")
 
     def _insert_starts(self, session: object, starts: Sequence[Start]) -> None:
         if all(can_insert(start) for start in starts) and self._insert_runs(session, starts):
             return
-        rows = [of_start(self._app.payload_hook, start) for start in starts]
+        rows = [of_start(self._app._payload_hook, start) for start in starts]
         if all(start.is_simple for start in starts):
             self._insert(session, rows)
             return
@@ -181,20 +183,20 @@ class BaseTables:
                 self._notify(self._direct.schema, "inserting", sql)
 
         if self._direct.may_be_possible():
-            with self.connector.needing_tables():
-                insertion = self._direct.insert(self.connector.joined(session, after_commit), starts)
+            with self._connector.needing_tables():
+                insertion = self._direct.insert(self._connector.joined(session, after_commit), starts)
         return insertion is not Insertion.REFUSED
 
     def _signal(self, session: object, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:
         handle: Handle[Any] = unwrapped(run)
-        self._check_declared(handle.workflow)
+        self._check_declared(handle._workflow)
         self._insert(session, [of_signal(handle, message_of(signal, value, id_))])
 
     def _add(self, session: object, message: Staged) -> None:
-        serialized = message.serialize(self._app.authorizer.enforce)
+        serialized = message.serialize(self._app.authorizer._enforce)
         if self._app.state(Destinations).get(serialized.destination.address) is not serialized.destination:
             raise InvalidArgument(f"{serialized.destination!r} is not declared by the app {self._app.name!r}")
-        self._insert(session, [of_message(self._app.payload_hook, serialized)])
+        self._insert(session, [of_message(self._app._payload_hook, serialized)])
 
     def _insert(self, session: object, rows: Sequence[OutboxRow]) -> None:
         values = ", ".join(_ROW.format(number) for number in range(len(rows)))
@@ -202,9 +204,9 @@ class BaseTables:
         for number, row in enumerate(rows):
             for column, value in row._asdict().items():
                 parameters[f"{column}_{number}_"] = value
-        with self.connector.needing_tables():
-            sql = self.connector.joined(session, self._notify_relay)
-            sql.execute(_INSERT + values, source=self.source, **parameters)
+        with self._connector.needing_tables():
+            sql = self._connector.joined(session, self._notify_relay)
+            sql.execute(_INSERT + values, source=self._source, **parameters)
 
     def _notify_relay(self, sql: Sql | None) -> None:
         """Wake the relay after a commit. A `NOTIFY` inside the transaction would serialize all commits."""
@@ -212,7 +214,7 @@ class BaseTables:
         for wake in wakers:
             with suppress(RuntimeError):  # The relay's event loop has closed.
                 wake()
-        if self.connector.dialect is Dialect.POSTGRESQL and not wakers:
+        if self._connector.dialect is Dialect.POSTGRESQL and not wakers:
             self._notify(CHANNEL, "", sql)
 
     def _notify(self, channel: str, text: str, committing: Sql | None) -> None:
@@ -224,7 +226,7 @@ class BaseTables:
             committing.execute("SELECT pg_notify(:channel, :text)", channel=channel, text=text)
             return
         try:
-            with self.connector.connect() as sql:
+            with self._connector.connect() as sql:
                 sql.execute(_NOTIFY, channel=channel, text=text)
         except Exception as error:  # noqa: BLE001 - the caller has committed, and the nodes also poll
             _log.info("the nodes could not be notified: %s", error)
@@ -263,8 +265,13 @@ class Tables(BaseTables, Generic[S]):
         nothing, and `rollback()` fails the attempt. The `before_commit` and `after_commit` listeners run at
         the real commit. An error in `after_commit` is logged.
 
-        The server aborts the transaction after `idle_s` seconds without a statement, so that a frozen node
-        releases its locks. Effects outside the transaction may happen more than once.
+        Effects outside the transaction may happen more than once.
+
+        Args:
+            function: A function that takes the session first.
+            isolation: The isolation level. By default, that of the application's connections.
+            idle_s: The server aborts the transaction after this many seconds without a statement, so that a
+                frozen node releases its locks.
         """
         return self._transaction(function, isolation, idle_s)
 
@@ -311,6 +318,13 @@ class Tables(BaseTables, Generic[S]):
         """Send a signal to a run once if, and only if, the session's transaction commits.
 
         If the run has finished by then, the row stays in the outbox and `coterie doctor` reports it.
+
+        Args:
+            session: The session whose transaction carries the signal.
+            run: The handle of the run.
+            signal: A signal from `app.signal`.
+            value: A value of the signal's type.
+            id: Identifies the message, so that sending it again has no effect.
         """
         self._signal(session, run, signal, value, id)
 
@@ -331,24 +345,31 @@ class AsyncTables(BaseTables, Generic[S]):
         isolation: Isolation | None = None,
         idle_s: float = 30.0,
     ) -> Any:
-        """Declare an `async def` that takes a session, and whose table changes commit exactly once."""
+        """Declare an `async def` that takes a session, and whose table changes commit exactly once.
+
+        Args:
+            function: A function that takes the session first.
+            isolation: The isolation level. By default, that of the application's connections.
+            idle_s: The server aborts the transaction after this many seconds without a statement, so that a
+                frozen node releases its locks.
+        """
         return self._transaction(function, isolation, idle_s)
 
     async def start(
         self, session: S | _JoinableAsync, run: AnyWorkflow[P, R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
         """Start a task or a workflow if, and only if, the session's transaction commits."""
-        return await self.connector.bridged(partial(self._start, session, run, args, kwargs))
+        return await self._connector.bridged(partial(self._start, session, run, args, kwargs))
 
     async def start_many(
         self, session: S | _JoinableAsync, run: AnyWorkflow[..., R], many: Iterable[tuple[object, ...]], /
     ) -> list[Handle[R]]:
         """Like `start`, but start a run for each tuple of arguments."""
-        return await self.connector.bridged(partial(self._start_many, session, run, many))
+        return await self._connector.bridged(partial(self._start_many, session, run, many))
 
     async def add(self, session: S | _JoinableAsync, message: Staged) -> None:
         """Send `message` once if, and only if, the session's transaction commits."""
-        await self.connector.bridged(partial(self._add, session, message))
+        await self._connector.bridged(partial(self._add, session, message))
 
     async def signal(
         self,
@@ -359,5 +380,13 @@ class AsyncTables(BaseTables, Generic[S]):
         *,
         id: str = "",  # noqa: A002
     ) -> None:
-        """Send a signal to a run once if, and only if, the session's transaction commits."""
-        await self.connector.bridged(partial(self._signal, session, run, signal, value, id))
+        """Send a signal to a run once if, and only if, the session's transaction commits.
+
+        Args:
+            session: The session whose transaction carries the signal.
+            run: The handle of the run.
+            signal: A signal from `app.signal`.
+            value: A value of the signal's type.
+            id: Identifies the message, so that sending it again has no effect.
+        """
+        await self._connector.bridged(partial(self._signal, session, run, signal, value, id))

@@ -30,6 +30,7 @@ from ..replay.commands import digest
 from ..runs import control
 from ..runs.client import Runs
 from ..runs.history import with_result_loaded
+from ..runs.options import RunOptions
 from ..runs.payloads import INLINE_BYTES
 from ..runs.starting import Start, draft_start
 from ..runs.state import Chunk, RunRecord, checked_id, encode, path_of
@@ -38,7 +39,7 @@ from ..storage.contention import Attempts
 from .chunks import Chunks, Outcomes
 from .handle import in_several_commits
 from .hooks import with_context
-from .workflow import Workflow
+from .workflow import DeclaredWorkflow
 
 __all__ = ["MAX_CHUNK", "Batch", "BatchRecord", "Progress", "progress_of", "read_batch"]
 
@@ -94,11 +95,13 @@ class Batch(Synchronous, Generic[R]):
     start, by default a week.
     """
 
-    def __init__(self, task: Workflow[..., Any], id_: str) -> None:
+    def __init__(self, task: DeclaredWorkflow[..., Any], id_: str) -> None:
+        """Only Coterie calls this constructor."""
         if len(checked_id("a batch", id_).encode()) > _MAX_ID:
             raise InvalidArgument(f"the id of a batch must have at most {_MAX_ID} bytes, got {id_!r:.60}")
         self.id: str = id_
-        self.presence: Presence = task.presence
+        """The id of the batch."""
+        self._presence: Presence = task.presence
         self._task = task
 
     if TYPE_CHECKING:
@@ -219,7 +222,7 @@ class Batch(Synchronous, Generic[R]):
         while part := list(itertools.islice(numbers, _MAX_CONCURRENT_CANCELS)):
             await asyncio.gather(*map(cancel, part))
 
-    async def submit(
+    async def _submit(
         self, chunks: Chunks, codec: Codec[A], inputs: Iterable[A], size: int | None, *, is_replay: bool
     ) -> None:
         """Implement `Task.map`. `codec` encodes one input. A replay only compares the inputs."""
@@ -239,7 +242,8 @@ class Batch(Synchronous, Generic[R]):
                 raise KeyReused(f"the id of the batch {self._path} is taken", hint=hint)
             size = stored.size
         mine = BatchRecord(created=await runs.clock.now(), size=size, principal=current().principal)
-        options = task.options(key=self.id if task.queue and task.queue.per_key else "").chosen
+        key = self.id if task.queue and task.queue.per_key else ""
+        options = RunOptions(queue=task.queue, key=key, expires=task.expires)
         for arguments in _split_into_chunks(inputs, codec, size):
             given = _validated_inputs(chunks, arguments, mine.inputs)
             if authorizes_each_input:

@@ -21,8 +21,8 @@ from ..runs.queues import OwnDeclarations
 from ..runs.search import due_runs
 from ..runs.state import Status
 from ..telemetry import WorkKind
-from .task import Task
-from .workflow import Workflow
+from .task import TaskDefinition
+from .workflow import DeclaredWorkflow, declared_workflows
 
 __all__ = ["RUNS", "WorkflowBlock", "definitions_of"]
 
@@ -37,9 +37,9 @@ RUNS: WorkKind = WorkKind(
 )
 
 
-def definitions_of(app: Declarations) -> Mapping[str, Workflow[..., Any]]:
+def definitions_of(app: Declarations) -> Mapping[str, DeclaredWorkflow[..., Any]]:
     """Return everything that can have runs, by name: an app's tasks, workflows and scheduled functions."""
-    return {**app.declared(Workflow), **app.state(OwnDeclarations)}
+    return {**declared_workflows(app), **app.state(OwnDeclarations)}
 
 
 class WorkflowBlock(Block):
@@ -68,10 +68,14 @@ class WorkflowBlock(Block):
         definitions = definitions_of(runtime.app)
         runtime.bindings[Definitions] = Definitions(definitions)
         runtime.bindings[Runs] = Runs(runtime)
-        jobs = [each.job for each in definitions.values() if isinstance(each, Task) and each.job is not None]
+        jobs = [
+            each.job
+            for each in definitions.values()
+            if isinstance(each, TaskDefinition) and each.job is not None
+        ]
         if jobs:
             config = runtime.config
-            modules = runtime.app.presence.imports | {job.module: job.file for job in jobs}
+            modules = runtime.app._presence.imports | {job.module: job.file for job in jobs}
             program = WorkerProgram(
                 list(sys.path), modules, runtime.name, config.log_level, config.log_format
             )

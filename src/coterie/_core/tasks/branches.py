@@ -39,10 +39,13 @@ def gather(many: Iterable[Coro[R]], /, *, limit: int = ...) -> Coro[list[R]]: ..
 def gather(*branches: object, limit: int = _MAX_BRANCHES) -> Coro[object]:
     """Run steps, or coroutines that call steps, concurrently, and return their results in order.
 
-    Takes up to four arguments, or one iterable of any length. At most `limit` branches (1 to 1,000) run at a
-    time, and a generator is asked for its next branch only when there is room. All branches run even if one
-    fails, and then the first error in argument order is raised. `asyncio.gather` would raise immediately,
-    while the other steps are still running.
+    All branches run even if one fails, and then the first error in argument order is raised. `asyncio.gather`
+    would raise immediately, while the other steps are still running.
+
+    Args:
+        *branches: Up to four awaitables, or one iterable of any length.
+        limit: How many branches run at a time, from 1 to 1,000. A generator is asked for its next branch only
+            when there is room.
     """
     body = body_here("gather(...) of a workflow")
     if type(limit) is not int or not 1 <= limit <= _MAX_BRANCHES:

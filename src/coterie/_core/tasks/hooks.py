@@ -45,7 +45,7 @@ class ContextDeclarations(Declarations):
             names: The attributes that the function may return. A value has up to 100 printable bytes. None
                 or "" leaves the attribute out. Values are stored unencrypted.
         """
-        presence = self.presence
+        presence = self._presence
         declared = (*presence.attribute_names, *names)
         if not names or not all(type(name) is str and name.isidentifier() for name in names):
             raise InvalidConfiguration(
@@ -85,7 +85,7 @@ class ContextDeclarations(Declarations):
         manager: Any = hook
         if inspect.isgeneratorfunction(hook):
             manager = contextmanager(hook)
-        self.presence.around.append(partial(_Around, manager))
+        self._presence.around.append(partial(_Around, manager))
         return hook
 
 

@@ -17,6 +17,8 @@ __all__ = ["RefersToRun", "RunTemplate", "StartsRuns"]
 class RunTemplate(NamedTuple):
     """A start without its arguments. `handles` stores the handles of the runs."""
 
+    declared: StartsRuns
+    """The `Workflow` without options, which has the name and the annotations of its function."""
     workflow: WorkflowDefinition[..., Any]
     handles: ResultCodec
     options: RunOptions = RunOptions()
@@ -47,7 +49,7 @@ class StartsRuns(ABC):
 
     @property
     @abstractmethod
-    def template(self) -> RunTemplate:
+    def _template(self) -> RunTemplate:
         """What a start consists of, apart from its arguments."""
 
 
@@ -56,5 +58,5 @@ class RefersToRun(ABC):
 
     @property
     @abstractmethod
-    def result_codec(self) -> ResultCodec:
+    def _result_codec(self) -> ResultCodec:
         """The codec for the run's result."""

@@ -37,7 +37,8 @@ class Output(Synchronous, Generic[R]):
 
     def __init__(self, name: str, tp: type[R]) -> None:
         self.name: str = checked_name("an output", name)
-        self.codec: Codec[R] = codec_for(tp)
+        """The name under which it is declared."""
+        self._codec: Codec[R] = codec_for(tp)
 
     if TYPE_CHECKING:
 
@@ -62,7 +63,7 @@ class Output(Synchronous, Generic[R]):
                 hint="in the body of a workflow, write in a function that you pass to step(...)",
             )
         try:
-            encoded = self.codec.encode(self.codec.validate(value))
+            encoded = self._codec.encode(self._codec.validate(value))
         except UNENCODABLE as error:
             raise InvalidArgument(f"the output {self.name!r}: {error}") from error
         if len(encoded) > INLINE_BYTES:

@@ -24,7 +24,8 @@ class Query(Synchronous, Generic[R]):
 
     def __init__(self, name: str, tp: type[R]) -> None:
         self.name: str = checked_name("a query", name)
-        self.codec: Codec[R] = codec_for(tp)
+        """The name under which it is declared."""
+        self._codec: Codec[R] = codec_for(tp)
 
     if TYPE_CHECKING:
 
@@ -43,7 +44,7 @@ class Query(Synchronous, Generic[R]):
         step = step_here(f"{self.name}.report(...)")
         await step.run.writer.report(step.key, self.name, self._encode(value))
 
-    async def reported(self) -> R | None:
+    async def _reported(self) -> R | None:
         """Return the value that the running step last reported, even in an earlier attempt on any node.
 
         A long step can use this to continue where it left off. Values set by other steps or by the body are
@@ -52,11 +53,11 @@ class Query(Synchronous, Generic[R]):
         step = step_here(f"{self.name}.reported()")
         read = partial(step.run.writer.reported, step.key, self.name)
         answer = await recorded(f"reported {self.name}", read, bytes | None)
-        return None if answer is None else self.codec.decode(answer)
+        return None if answer is None else self._codec.decode(answer)
 
     def _encode(self, value: R) -> bytes:
         try:
-            encoded = self.codec.encode(self.codec.validate(value))
+            encoded = self._codec.encode(self._codec.validate(value))
         except UNENCODABLE as error:
             raise InvalidArgument(f"the query {self.name!r}: {error}") from error
         if len(encoded) > _MAX_BYTES:

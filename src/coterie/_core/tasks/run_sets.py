@@ -35,7 +35,7 @@ async def find_statuses(
     wanted = checked_filter(runs, given, after)
 
     async def read() -> list[RunStatus]:
-        return [RunStatus.of(run) for run in await find_runs(runs, wanted, limit=limit, may=may)]
+        return [RunStatus._of(run) for run in await find_runs(runs, wanted, limit=limit, may=may)]
 
     return await recorded(f"find {wanted.task}", read, list[RunStatus], given, limit, after)
 
@@ -49,6 +49,7 @@ class RunSet(Synchronous):
     """
 
     def __init__(self, given: RunFilter) -> None:
+        """Only Coterie calls this constructor."""
         self._given = given
 
     def __repr__(self) -> str:
@@ -68,13 +69,15 @@ class RunSet(Synchronous):
             authorizer = runs.runtime.app.authorizer
             reason = authorizer.admit(who, "manage", "the cluster")
             if reason:
-                raise authorizer.denial(runs.runtime.audit, who, "manage", "the cluster", reason)
+                raise authorizer._denial(runs.runtime.audit, who, "manage", "the cluster", reason)
         return runs
 
     async def find(self, *, limit: int = 100, after: str = "") -> list[RunStatus]:
         """Return up to `limit` runs (1 to 10,000), the latest start first.
 
-        For the next page, pass the `cursor` of the last run as `after`.
+        Args:
+            limit: The most runs to return.
+            after: For the next page, the `cursor` of the last run.
         """
         return await find_statuses(self._runs(), self._given, limit=limit, after=after)
 
@@ -96,18 +99,34 @@ class RunSet(Synchronous):
         all: bool = False,  # noqa: A002
         after: str = "",
     ) -> ChangedRuns:
-        """Call `Handle.retry` for the runs. Without a `status`, these are failed, parked and retrying."""
+        """Call `Handle.retry` for the runs. Without a `status`, these are failed, parked and retrying.
+
+        Args:
+            restart: Start the task or the unfinished steps over, which repeats their effects so far.
+            accept_changes: Accept new arguments of recorded steps, and removed fields.
+            all: Required if the set has no filter, to confirm that you mean every run.
+            after: The cursor of an earlier call, to continue after it.
+        """
         change = retrying(restart=restart, accept_changes=accept_changes)
         return await self._apply("retry", change, is_all=all, after=after)
 
     async def cancel(self, *, all: bool = False, after: str = "") -> ChangedRuns:  # noqa: A002
-        """Call `Handle.cancel` for the open runs."""
+        """Call `Handle.cancel` for the open runs.
+
+        Args:
+            all: Required if the set has no filter, to confirm that you mean every run.
+            after: The cursor of an earlier call, to continue after it.
+        """
         return await self._apply("cancel", CANCEL, is_all=all, after=after)
 
     async def delete(self, *, all: bool = False, after: str = "") -> ChangedRuns:  # noqa: A002
         """Delete the finished runs. This frees their ids, so a repeated start with such an id runs again.
 
         A run is refused while the run that started it is open. So are the chunks of a batch.
+
+        Args:
+            all: Required if the set has no filter, to confirm that you mean every run.
+            after: The cursor of an earlier call, to continue after it.
         """
         return await self._apply("delete", DELETE, is_all=all, after=after)
 

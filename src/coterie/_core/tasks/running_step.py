@@ -27,33 +27,33 @@ T = TypeVar("T")
 class StepKind(ABC):
     """How a run executes one kind of step. An instance wraps a function. See `worker/step_kinds.py`."""
 
-    records_itself: bool = False
+    _records_itself: bool = False
     """Whether the step's only effect is a commit that also stores its record."""
-    commits_elsewhere: bool = False
+    _commits_elsewhere: bool = False
     """Whether the step is one transaction in another database, where a later attempt finds its result."""
-    is_a_run: bool = False
+    _is_a_run: bool = False
     """Whether the step only waits for another run.
 
     Such a step keeps no node busy, and its errors are final.
     """
-    is_plain: bool = False
+    _is_plain: bool = False
     """Whether the step is a plain `def`, which needs a thread."""
-    enters_hooks: bool = False
+    _enters_hooks: bool = False
     """Whether `attempt` applies `App.around_attempt` itself, also if the step is not plain."""
 
     @abstractmethod
-    def attempt(self, step: RunningStep, given: Arguments) -> Coro[object]:
+    def _attempt(self, step: RunningStep, given: Arguments) -> Coro[object]:
         """Make one attempt, and return the result."""
 
-    async def settle(self, step: RunningStep, cause: Cause) -> bool:
+    async def _settle(self, step: RunningStep, cause: Cause) -> bool:
         """Give up on the step because of `cause`, and return whether it may have left an effect."""
         return cause.outcome is Outcome.UNKNOWN
 
-    def remote_run(self, step_key: str) -> str:
+    def _remote_run(self, step_key: str) -> str:
         """Name the run of another app that the step with this idempotency key waits for, if there is one."""
         return ""
 
-    def parks(self, failed: Failed, *, has_effects: bool) -> bool:
+    def _parks(self, failed: Failed, *, has_effects: bool) -> bool:
         """Return whether giving up on the step parks the run. Otherwise the step just fails."""
         return isinstance(failed.error, Diverged | Parked)
 

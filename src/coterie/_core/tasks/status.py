@@ -49,7 +49,7 @@ class RunStatus:
     """The value for `after` with which `find` returns the runs that follow this one."""
 
     @classmethod
-    def of(cls, run: RunRecord, delay: Delay | None = None) -> RunStatus:
+    def _of(cls, run: RunRecord, delay: Delay | None = None) -> RunStatus:
         """Return the status of a run."""
         error = run.outcome.error or str(run.outcome.cause or "")
         attempt = run.progress.attempts

@@ -32,7 +32,9 @@ _STDERR = 2
 class LogFormatter(logging.Formatter):
     """Formats a record with its context and its `extra` fields, and masks secrets.
 
-    `form` is `json`, `text` or `color`. `node` is the node name for lines that are logged outside any node.
+    Args:
+        form: `json`, `text` or `color`.
+        node: The node name for lines that are logged outside any node.
     """
 
     def __init__(self, form: str = "text", *, node: str = "") -> None:
@@ -42,6 +44,7 @@ class LogFormatter(logging.Formatter):
         add_context()
 
     def format(self, record: logging.LogRecord) -> str:
+        """Return the text for a record."""
         fields = self._fields(record)
         if self._form == "json":
             return _escaped(msgspec.json.encode(fields).decode(), json=True)
@@ -106,9 +109,12 @@ class _Repeated(msgspec.Struct):
 class LogHandler(logging.Handler):
     """Writes to `stream`, by default standard error, from a background thread.
 
-    A warning or error that recurs within `window_s` is only counted, and a single line then reports the
-    count. While `max_queued` characters are waiting to be written, further lines are dropped, and a later
-    line reports how many.
+    Args:
+        stream: Where the lines are written.
+        window_s: A warning or error that recurs within this many seconds is only counted, and a single line
+            then reports the count.
+        max_queued: While this many characters wait to be written, further lines are dropped. A later line
+            reports how many.
     """
 
     dropped: int = 0
@@ -133,6 +139,7 @@ class LogHandler(logging.Handler):
         self._writing = False
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Queue a record for the background thread."""
         try:
             if os.getpid() != self._pid:  # A forked child has no writer thread, and exits without flushing.
                 self._write(self.format(record) + "\n")

@@ -41,20 +41,20 @@ __all__ = ["ChildStep"]
 class ChildStep(StepKind):
     """The kind of step that starts a workflow or a task as a child run, and waits for it."""
 
-    is_a_run = True
+    _is_a_run = True
 
     def __init__(self, starter: Starter[..., Any]) -> None:
         self._starter = starter
 
-    async def attempt(self, step: RunningStep, given: Arguments) -> object:
+    async def _attempt(self, step: RunningStep, given: Arguments) -> object:
         """Start the child unless it has already started, and return its result."""
-        workflow = self._starter.workflow
+        workflow = self._starter._workflow
         parent = step.run.writer
-        chosen = self._starter.chosen
+        chosen = self._starter._chosen
         options = replace(chosen, id=chosen.id or step.step_key)
         if step.timeout_s < math.inf:
             options = replace(options, timeout_s=step.timeout_s)
-        message = self._starter.message
+        message = self._starter._message
         start = workflow.to_start(
             given.positional, given.keywords, options, message, options.id, awaited=True
         )
@@ -69,7 +69,7 @@ class ChildStep(StepKind):
             raise attach_original(parent.runs.error_of(cause), preserved)
         return workflow.result_of(child)
 
-    async def settle(self, step: RunningStep, cause: Cause) -> bool:
+    async def _settle(self, step: RunningStep, cause: Cause) -> bool:
         """Cancel the child and wait for it to end. It has left no effect if it undid all its steps."""
         parent = step.run.writer
         key = step.key + CHILD

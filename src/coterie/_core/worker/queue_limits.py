@@ -81,7 +81,7 @@ class Slots:
         page = await self._store.scan(waiting, limit=1)
         if not page.entries:
             return []
-        slots = await self._read(now, with_slots=self._queue.has_limits)
+        slots = await self._read(now, with_slots=self._queue._has_limits)
         counted = [slot for slot in slots.values() if slot.lender not in slots]
         free = most
         if self._queue.concurrency is not None:
@@ -110,7 +110,7 @@ class Slots:
         last = dict(self._state.last)
         for stored in queued:
             last[rank_of(stored.run)] = quoted(stored.run.routing.key)
-        if not self._queue.has_limits and last == self._state.last:
+        if not self._queue._has_limits and last == self._state.last:
             return Commit()
         put = Put(self._state_key, msgspec.json.encode(QueueState(due, last)))
         return Commit((put,), checks=(Check(self._state_key, self._version),))

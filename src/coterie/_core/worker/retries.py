@@ -38,14 +38,14 @@ def retry_policy(call: StepCall, *, undoes: bool) -> RetryPolicy:
         return _UNDO_POLICY
     if call.retry is None:
         return _STEP_POLICY
-    return call.retry.applied_to(_STEP_POLICY)
+    return call.retry._applied_to(_STEP_POLICY)
 
 
 def is_final(owned: OwnedRun, kind: StepKind, error: BaseException) -> bool:
     """Return whether a retry would fail in the same way."""
     if isinstance(error, Lost | RunSuspended | MustPark) or owned.is_declared(error):
         return True
-    if kind.is_a_run:  # A child run has had its own retries.
+    if kind._is_a_run:  # A child run has had its own retries.
         return True
     if isinstance(error, RemoteError | Diverged):
         return False
@@ -81,7 +81,7 @@ async def _store_backoff(owned: OwnedRun, execution: Execution, verdict: Again, 
     until = await owned.runs.clock.after(verdict.pause_s)
     next_attempt = owned.writer.run.progress.generation + verdict.tries.failures + 1
     queue = owned.runs.queues.get(owned.writer.run.routing.queue)
-    keeps_slot = queue is not None and queue.is_ordered
+    keeps_slot = queue is not None and queue._is_ordered
     await owned.writer.apply(
         partial(
             transitions.back_off, until=until, next_attempt=next_attempt, error=error, keeps_slot=keeps_slot

@@ -17,7 +17,7 @@ from ..runs.tracing import run_span
 from ..runs.writer import RunWriter
 from ..tasks.outputs import Output
 from ..tasks.queries import Query
-from ..tasks.task import Task
+from ..tasks.task import TaskDefinition
 from .owned_run import OwnedRun
 from .reporting import format_error, report_failure
 from .step_executor import StepExecutor
@@ -45,7 +45,7 @@ class RunExecutor:
         """Set once this node has stopped working on the run."""
         self._runtime = owned.runs.runtime
         self._executor: TaskExecutor | WorkflowExecutor
-        if isinstance(owned.definition, Task):
+        if isinstance(owned.definition, TaskDefinition):
             self._executor = TaskExecutor(owned, owned.definition)
         else:
             self._executor = WorkflowExecutor(owned)

@@ -253,7 +253,7 @@ class StoreFetcher:
         runs = self._runs
         prefix = self._storage.in_ready_queue(ready)
         nodes = runs.hints.nodes_serving(ready, "")
-        if runs.queue_in_force(ready.queue).has_limits or len(nodes) <= 1:
+        if runs.queue_in_force(ready.queue)._has_limits or len(nodes) <= 1:
             return await slots.next(prefix, runs.clock.time(), most)
         indexes = await slots.next(prefix, runs.clock.time(), min(PAGE, most * len(nodes)))
         if not indexes:

@@ -10,7 +10,7 @@ from ..runs.causes import Cause
 from ..runs.ending import end_run
 from ..runs.journal import TASK_STEP, read_detail
 from ..runs.ready_queues import EXTERNAL, THREADS
-from ..tasks.task import Task
+from ..tasks.task import TaskDefinition
 from .owned_run import OwnedRun
 from .step_executor import StepExecutor
 
@@ -20,7 +20,7 @@ __all__ = ["TaskExecutor"]
 class TaskExecutor:
     """Executes one run of `task`."""
 
-    def __init__(self, owned: OwnedRun, task: Task[..., Any]) -> None:
+    def __init__(self, owned: OwnedRun, task: TaskDefinition[..., Any]) -> None:
         self.steps: StepExecutor = StepExecutor(owned)
         self._owned = owned
         self._writer = owned.writer

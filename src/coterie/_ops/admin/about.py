@@ -40,5 +40,5 @@ async def about(runtime: Runtime) -> About:
     now = runtime.ports.clock.time()
     kinds = {kind for kind, _ in app.state(Inventory)} | ({"lock"} if app.state(NamedLocks) else set())
     return About(
-        app.name, app.presence.target, app.presence.launcher, __version__, runtime.name, now, sorted(kinds)
+        app.name, app._presence.target, app._presence.launcher, __version__, runtime.name, now, sorted(kinds)
     )

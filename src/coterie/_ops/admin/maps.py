@@ -52,7 +52,7 @@ def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
     found = find_any_map(runtime, name)
     if not isinstance(found, StrongMap):
         raise InvalidArgument(
-            f"this needs a strong map, but {name} is {found.description}",
+            f"this needs a strong map, but {name} is {found._description}",
             hint="only strong maps have versions and expiry",
         )
     return found
@@ -70,7 +70,7 @@ async def maps(runtime: Runtime) -> list[MapSummary]:
         coterie maps list examples/shop.py
     """
     return [
-        MapSummary(name, type_name(each.type), each.description)
+        MapSummary(name, type_name(each.type), each._description)
         for name, each in sorted(maps_of(runtime.app).items())
     ]
 
@@ -93,8 +93,8 @@ async def scan_map(
     more = True
     while more and len(entries) <= limit:  # A page may be cut short, or hold unreadable entries.
         page = await binding.store.scan(start, after=last, limit=limit + 1)
-        for entry, value in found.readable(await binding.all_unexpired(page.entries)):
-            text = shown(runtime, json_of(found.codec, value))
+        for entry, value in found._readable(await binding.all_unexpired(page.entries)):
+            text = shown(runtime, json_of(found._codec, value))
             entries.append(MapEntry(entry.key.removeprefix(binding.prefix), text, entry.version))
         if more := page.more:
             last = page.entries[-1].key
@@ -173,5 +173,5 @@ async def delete_entry(
 
 async def _run_after_edit_hook(runtime: Runtime, name: str, key: str) -> None:
     found = find_map(runtime, name)
-    if found.after_edit is not None:
-        await found.after_edit(runtime, binding_of(found).locate(key))
+    if found._after_edit is not None:
+        await found._after_edit(runtime, binding_of(found).locate(key))

@@ -171,7 +171,7 @@ def _not_paused(runtime: Runtime) -> list[str]:
     "queues resume", title="Resume {name}?", consequence="The runs that have waited begin.", json="message"
 )
 async def resume_queue(runtime: Runtime, name: str = "", *, all_: _All = False) -> str:
-    """End a pause. --all ends that of `pause --all`, and missed ticks then follow their schedule's policy.
+    """Resume a queue. --all undoes `pause --all`, and missed ticks then follow their schedule's policy.
 
     Examples:
         coterie queues resume shop:app mail

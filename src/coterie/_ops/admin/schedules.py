@@ -77,9 +77,9 @@ async def find_schedule(runtime: Runtime, name: str) -> Schedule:
         return known[name]
     workflow, _, id_ = name.partition(":")
     if (stored := runtime.app.declared(Schedules).get(workflow)) is not None:
-        if definition := await stored.definition_of(id_):
-            return StoredSchedule(stored.workflow, id_, definition)
-        raise NotFound(f"the {stored.workflow.kind} {workflow} has no schedule {id_!r}")
+        if definition := await stored._definition_of(id_):
+            return StoredSchedule(stored._workflow, id_, definition)
+        raise NotFound(f"the {stored._workflow.kind} {workflow} has no schedule {id_!r}")
     near = most_similar(name, known)
     hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
     if near:
@@ -101,14 +101,14 @@ async def _listed(runtime: Runtime) -> list[Schedule]:
     found = list(runtime.app.declared(Schedule).values())
     for stored in runtime.app.declared(Schedules).values():
         most = len(found) + _MAX_STORED
-        async with aclosing(stored.records()) as records:
+        async with aclosing(stored._records()) as records:
             while len(found) < most and (each := await anext(records, None)) is not None:
-                found.append(StoredSchedule(stored.workflow, each[0], each[1].definition))
+                found.append(StoredSchedule(stored._workflow, each[0], each[1].definition))
     return found
 
 
 def _summary(state: ScheduleState) -> ScheduleSummary:
-    declared = state.schedule.timing
+    declared = state.schedule._timing
     when = When(in_words(declared))
     if isinstance(declared, Every):
         when.every_s = declared.seconds
@@ -205,7 +205,7 @@ async def unpark_tick(
     """Retry or end a parked tick. TICK is its time in seconds since 1970: see `schedules --json`.
 
     Options:
-        --how: Continue where it has stopped, or stay half done.
+        --how: Retry the tick where it stopped, or end it unfinished.
         --restart: Retry it from the top with an empty journal, which repeats its effects.
 
     Examples:

@@ -158,7 +158,7 @@ async def _first_of_each_task(runs: Runs, ready: ReadyQueue) -> list[RunRecord]:
 def _command_for(runs: Runs, run: RunRecord) -> str:
     """Return a command that starts a worker for `run`."""
     queue = served_as(run.routing.queue)
-    command = runs.runtime.app.presence.worker_command()
+    command = runs.runtime.app._presence.worker_command()
     if not command:
         return f"coterie run TARGET --queues={shlex.quote(queue)}"
     if queue == DEFAULT and run.routing.pool != EXTERNAL:

@@ -74,11 +74,11 @@ def reset_engine(program: CliProgram, *, yes: bool = False) -> None:
     records = {}
     engines = {}
     for tables in program.app.declared(BaseTables).values():
-        record = EngineRecord(tables.connector, tables.source)
-        engine = run_async(run_once(tables.connector, record.read))
+        record = EngineRecord(tables._connector, tables._source)
+        engine = run_async(run_once(tables._connector, record.read))
         if engine is not None:
-            records[tables.connector] = record
-            engines[tables.source] = engine.url
+            records[tables._connector] = record
+            engines[tables._source] = engine.url
     if not records:
         program.report("No engine is recorded.", forgotten=engines)
         return

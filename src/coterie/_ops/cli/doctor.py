@@ -50,14 +50,14 @@ def diagnose(
         coterie doctor shop:app --ignore engine_without_sync
         coterie doctor shop:app --fail-on critical --json   # for a monitoring check
     """
-    known = [*CHECKS, *(name for each in program.app.extensions for name in each.checks)]
+    known = [*CHECKS, *(name for each in program.app._extensions for name in each.checks)]
     for name in ignore:
         check_known(name, known, f"--ignore: there is no check {name!r}")
     try:
         found = program.run(_examine)
     except OUTAGES as error:
         found = Diagnosis.of(Facts(time.time(), [], {}, unreachable=error.message))
-    findings = list(_findings_to_show(found.findings, ignore, program.app.presence.suggest))
+    findings = list(_findings_to_show(found.findings, ignore, program.app._presence.suggest))
     if program.json:
         print_json(msgspec.structs.replace(found, findings=findings))
     else:
@@ -89,7 +89,9 @@ async def _examine(runtime: Runtime) -> Diagnosis:
 
 def _show(findings: list[Finding], nodes: int) -> None:
     count = sum(each.urgency != "healing" for each in findings)
-    headline = {0: "Nothing needs you.", 1: "One thing needs you."}.get(count, f"{count} things need you.")
+    headline = {0: "Nothing needs your attention.", 1: "One thing needs you."}.get(
+        count, f"{count} things need you."
+    )
     echo(f"{click.style(headline, bold=True)} {nodes} node{'' if nodes == 1 else 's'} answered.")
     for each in findings:
         label = click.style(each.urgency.ljust(len(_MARGIN)), fg=_COLOURS[each.urgency], bold=True)

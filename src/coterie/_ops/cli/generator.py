@@ -322,7 +322,7 @@ def _build(
                 run(program, **arguments)
             # `Runtime.block` raises this error if the command's extension is not running.
             except LookupError:
-                unused = set(installed_extensions()) - set(program.app.extensions)
+                unused = set(installed_extensions()) - set(program.app._extensions)
                 if not any(declaration.__module__ in each.commands for each in unused):
                     raise
                 raise InvalidConfiguration(

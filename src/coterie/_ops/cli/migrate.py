@@ -17,7 +17,7 @@ __all__ = ["migrate_command"]
 
 @command("migrate")
 def migrate_command(program: CliProgram, *, check: bool = False, sql: bool = False) -> None:
-    """Carry the stored data of TARGET over to this version of Coterie.
+    """Migrate the stored data of TARGET to this version of Coterie.
 
     For a new minor version, first stop the nodes and all other programs that use the app, and take a backup.
     If the command is interrupted, run it again. It does nothing if the data is up to date.

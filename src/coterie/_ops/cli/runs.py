@@ -17,7 +17,7 @@ from coterie._core.ports.run_table import ErrorGroup
 from coterie._core.runs.filters import is_empty
 from coterie._core.runs.state import Status
 from coterie._core.tasks.bulk import ChangedRuns
-from coterie._core.tasks.workflow import Workflow
+from coterie._core.tasks.workflow import declared_workflows
 
 from ..admin import run_changes as changes
 from ..admin.runs import (
@@ -105,7 +105,7 @@ def list_page(
         coterie runs shop:app --task checkout --argument customer=42
         coterie runs shop:app --attribute customer=ada --status done --status failed
     """
-    if not program.app.declared(Workflow):
+    if not declared_workflows(program.app):
         program.report(f"The app {program.app.name!r} declares no tasks or workflows.", runs=[], after="")
         return
 
@@ -146,7 +146,7 @@ def _what_to_do(program: CliProgram, runs: list[RunSummary], *, has_nodes: bool)
         yield f"  {program.suggest(changes.retry_runs, paths=parked[:1])}"
     if not has_nodes and any(not each.ended for each in runs):
         yield "No node is running, so no run makes progress:"
-        yield f"  {program.app.presence.worker_command() or suggested('coterie run TARGET')}"
+        yield f"  {program.app._presence.worker_command() or suggested('coterie run TARGET')}"
 
 
 def _row(run: RunSummary, *, with_arguments: bool) -> OutputRow:
@@ -254,7 +254,7 @@ def show(program: CliProgram, run: str) -> None:
         return
     for line in _summary_lines(program, found):
         echo(line)
-    kinds = {each.base: each.kind for each in program.app.declared(Workflow).values()}
+    kinds = {each.base: each.kind for each in declared_workflows(program.app).values()}
     told = _details(found, kinds.get(found.task, "workflow")) | {
         name: json_line(value) for name, value in values.items() if value
     }

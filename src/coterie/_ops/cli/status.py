@@ -51,13 +51,13 @@ def _row(status: NodeStatus, statuses: Sequence[NodeStatus]) -> OutputRow:
     return {
         "node": member.name,
         "state": member.state,
-        "answers": ("yes", "green") if facts is not None else (f"no: {status.error}", "red"),
+        "responding": ("yes", "green") if facts is not None else (f"no: {status.error}", "red"),
         "up": f"{up_s:.0f} s" if up_s < 120 else span(up_s),
         "calls": facts and facts.calls,
-        "under_way": facts and facts.pending,
+        "in_flight": facts and facts.pending,
         "suspicion": _suspicion(status, statuses),
         "HTTP": member.http or "off",
-        "wire": member.address or "off",
+        "peer_address": member.address or "off",
         "pid": str(member.pid),
     }
 

@@ -80,7 +80,7 @@ def command(
     flags = ["--console"] if console or (sys.stdout.isatty() and not _looks_deployed(app, config)) else []
 
     # Pass the settings in the environment, where other users of the machine cannot see the secrets.
-    known = all_options(app.extensions)
+    known = all_options(app._extensions)
     environment = {
         known[name].environment: str(value) for name, value in options.items() if value is not None
     }

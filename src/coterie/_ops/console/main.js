@@ -52,7 +52,7 @@ function content(view) {
     return view?.draw() ?? headline("There is no such page.", link("#overview", "Go to the overview"));
   } catch (error) {
     reportError(error);
-    return headline("This view cannot be drawn.", `If Coterie was upgraded, reload the page. ${error}`);
+    return headline("This view cannot be displayed.", `If Coterie was upgraded, reload the page. ${error}`);
   }
 }
 

@@ -70,7 +70,7 @@ async def gather(runtime: Runtime) -> Facts:
     facts = Facts(
         ports.clock.time(), members_of(runtime), {each.engine: each.durability for each in guarantees}
     )
-    facts.worker_command = runtime.app.presence.worker_command()
+    facts.worker_command = runtime.app._presence.worker_command()
 
     async def read(what: str, work: Awaitable[None]) -> None:
         try:
@@ -98,7 +98,7 @@ async def gather(runtime: Runtime) -> Facts:
         read("locks and schedules", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
         read("failed runs", _failed_runs(runtime, facts)),
-        *(read(f"the outbox of {each.source}", _outbox(runtime, facts, each)) for each in databases),
+        *(read(f"the outbox of {each._source}", _outbox(runtime, facts, each)) for each in databases),
     )
     return facts
 
@@ -176,7 +176,7 @@ async def _coordination(runtime: Runtime, facts: Facts) -> None:
     facts.locks = await scan_queues(here.store, here.app)
     facts.schedules = await schedule_states(runtime.app.declared(Schedule).values())
     for stored in runtime.app.declared(Schedules).values():
-        facts.schedules += await schedule_states(await stored.failing(MAX_COUNTED))
+        facts.schedules += await schedule_states(await stored._failing(MAX_COUNTED))
 
 
 async def _workflows(runtime: Runtime, facts: Facts) -> None:
@@ -217,7 +217,7 @@ async def _failed_runs(runtime: Runtime, facts: Facts) -> None:
 
 
 async def _outbox(runtime: Runtime, facts: Facts, tables: BaseTables) -> None:
-    binding: TablesBinding = runtime.bindings[TablesBinding, tables.connector]
+    binding: TablesBinding = runtime.bindings[TablesBinding, tables._connector]
     stuck = await binding.stuck(MAX_COUNTED)
     stalled = await binding.stalled(TIMEOUT_S.get())
-    facts.outboxes[tables.source] = stuck, stalled
+    facts.outboxes[tables._source] = stuck, stalled

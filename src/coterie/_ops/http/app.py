@@ -265,7 +265,7 @@ class Gateway:
             await exchange.respond(problem.status, PROBLEM_HEADERS + headers, encoded)
 
     def _problem(self, error: Exception, exchange: Exchange) -> tuple[Problem, ResponseHeaders]:
-        found = problem_of(error, self._runtime.app.errors, for_operator=exchange.operator)
+        found = problem_of(error, self._runtime.app._errors, for_operator=exchange.operator)
         if found is not None:
             return found
         return internal_problem(logged_as(error) or self._log_internal(error, exchange)), []

@@ -115,7 +115,7 @@ class AuthenticatingAccess(Access):
         reason = self._authorizer.admit(who, action, target)
         if not reason:
             return
-        error = self._authorizer.denial(self.audit, who, action, target, reason)
+        error = self._authorizer._denial(self.audit, who, action, target, reason)
         if who is not ANONYMOUS:
             raise error
         if self._login is not None and b"text/html" in exchange.headers.get(b"accept", b""):

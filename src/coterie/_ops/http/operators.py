@@ -201,7 +201,7 @@ class Console:
         elif endpoint.count is not None:
             counting = functools.partial(endpoint.count, self._runtime, SimpleNamespace(**arguments))
             count = await self._read(endpoint, arguments, who, counting)
-        command = self._runtime.app.presence.suggest(preview.command)
+        command = self._runtime.app._presence.suggest(preview.command)
         return msgspec.structs.replace(preview, command=command, count=count)
 
     async def _act(self, endpoint: Endpoint, arguments: dict[str, object], who: str, reason: str) -> object:

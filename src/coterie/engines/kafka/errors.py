@@ -24,20 +24,20 @@ __all__ = ["END_OF_PARTITION", "GONE", "new_client", "translated"]
 
 C = TypeVar("C")
 
-END_OF_PARTITION = KafkaError._PARTITION_EOF  # noqa: SLF001
+END_OF_PARTITION = KafkaError._PARTITION_EOF
 GONE = {
     KafkaError.UNKNOWN_TOPIC_OR_PART,
     KafkaError.UNKNOWN_TOPIC_ID,
-    KafkaError._UNKNOWN_TOPIC,  # noqa: SLF001 - the library's own errors have such names
-    KafkaError._UNKNOWN_PARTITION,  # noqa: SLF001
-    KafkaError._NOENT,  # noqa: SLF001
+    KafkaError._UNKNOWN_TOPIC,
+    KafkaError._UNKNOWN_PARTITION,
+    KafkaError._NOENT,
 }
 """The error codes for a topic or partition that does not exist, or that the broker does not know yet."""
 _DENIED = {
     KafkaError.GROUP_AUTHORIZATION_FAILED,
     KafkaError.CLUSTER_AUTHORIZATION_FAILED,
     KafkaError.SASL_AUTHENTICATION_FAILED,
-    KafkaError._AUTHENTICATION,  # noqa: SLF001
+    KafkaError._AUTHENTICATION,
 }
 _TOO_LARGE = {KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_MSG_SIZE}
 _MISCONFIGURED = {

@@ -278,7 +278,7 @@ class TopicAdmin:
     def _cause(self, error: KafkaError) -> KafkaError:
         """Return the reason for a timeout, such as a refused login, if the library has reported one."""
         self._admin.poll(0)  # Calls back with the errors.
-        causes = [each for each in self._errors if each.code() != KafkaError._ALL_BROKERS_DOWN]  # noqa: SLF001
-        if causes and error.code() == KafkaError._TIMED_OUT:  # noqa: SLF001
+        causes = [each for each in self._errors if each.code() != KafkaError._ALL_BROKERS_DOWN]
+        if causes and error.code() == KafkaError._TIMED_OUT:
             return causes[-1]
         return error

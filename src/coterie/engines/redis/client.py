@@ -67,7 +67,7 @@ async def connect(config: RedisConfig, inspect: Inspect) -> Connection:
     try:
         async with asyncio.timeout(config.connect_timeout_s):
             await connection.connect()  # type: ignore[no-untyped-call]
-            writer: Any = connection._writer  # noqa: SLF001 - redis-py has no other way
+            writer: Any = connection._writer
             keep_transport_from_children(writer.transport)
             await inspect(connection)
     except (RedisError, OSError, TimeoutError) as error:

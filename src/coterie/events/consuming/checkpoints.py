@@ -157,7 +157,7 @@ class ProgressCheckpoint:
             self._store,
             keys.done(subscription.name, owner.partition),
             owner=owner,
-            payload_hook=runtime.app.payload_hook,
+            payload_hook=runtime.app._payload_hook,
             on_doubt=owner.doubt,
         )
         self.owner: Ownership = owner
@@ -221,7 +221,7 @@ class ProgressCheckpoint:
             cursor, has_run=not held, rewound=None, topic_id=cursor.topic_id or publisher.topic_id
         )
         await self._write(cursor)
-        progress = GroupProgress(cursor, subscription.group, handled, order=subscription.order, held=held)
+        progress = GroupProgress(cursor, subscription.group, handled, order=subscription._order, held=held)
         progress.begun = self._classify_journals()
         progress.begun_below = 1 + max(map(self._offset, self.journal.keys), default=-1)
         await self._load_begun_replays(progress)
@@ -263,9 +263,9 @@ class ProgressCheckpoint:
         A view handles a whole partition in order, so for a view this waits until there are no such keys.
         """
         subscription = self._subscription
-        while subscription.order != "none":
+        while subscription._order != "none":
             pending = await keys_pending_in_parent(publisher, subscription.name, self.owner.partition)
-            if not pending or subscription.order == "key":
+            if not pending or subscription._order == "key":
                 return pending
             await asyncio.sleep(PARENT_POLL_S)
         return set()

@@ -283,7 +283,7 @@ class _Dispatcher:
             return
         subscription = self._subscription
         took_s = self._loop.time() - task.began
-        if took_s >= _TICK_S and not subscription.batches:
+        if took_s >= _TICK_S and not subscription._batches:
             self.progress.stuck[task.queue.key] = task.queue
         if took_s < subscription.timeout_s:
             return

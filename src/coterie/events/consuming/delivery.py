@@ -87,8 +87,8 @@ class Deliverer:
         self.changed: asyncio.Event = asyncio.Event()
         """Set when events may have arrived for a batch that is still filling."""
         self.shared: SharedCommits | None = None
-        self._is_transactional = subscription.transaction is not None
-        if self._is_transactional and not subscription.batches:
+        self._is_transactional = subscription._transaction is not None
+        if self._is_transactional and not subscription._batches:
             self.shared = SharedCommits(runtime, handler, checkpoint, progress, dispatch)
         self._subscription = subscription
         self._threads = handler.threads
@@ -109,13 +109,13 @@ class Deliverer:
 
     async def deliver(self, task: HandlerTask) -> None:
         """Deliver one batch, or single events until none is ready or it is time to yield."""
-        if self._subscription.batches:
+        if self._subscription._batches:
             await self._linger()
         if self._threads is not None:
             await self._acquire_thread(self._threads)
         ATTEMPT_THREADS.set(task.threads)
         try:
-            if self._subscription.batches:
+            if self._subscription._batches:
                 await self._deliver_batch(task)
             else:
                 await self._deliver_events(task)
@@ -189,7 +189,7 @@ class Deliverer:
         task.began = math.inf  # The timeout is paused while other events suspected of crashes are run.
         scope.batch = await retry_during_outage(partial(checkpoint.resume, last), self._random)
         await retry_during_outage(execution.load, self._random)
-        if scope.batch and not self._subscription.batches:
+        if scope.batch and not self._subscription._batches:
             raise Diverged(
                 "an earlier attempt handled this event in a batch, but the handler now takes single events"
             )

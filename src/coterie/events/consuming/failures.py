@@ -108,7 +108,7 @@ class FailureHandler:
 
         A failing `EventRange` is halved until the bad event is alone.
         """
-        if events > 1 and self._subscription.gives == "range" and not _is_transient(error):
+        if events > 1 and self._subscription._gives == "range" and not _is_transient(error):
             error = SplitBatch(events // 2, is_usual=type(error) is TooLarge)
         if not isinstance(error, SplitBatch):
             return False
@@ -124,7 +124,7 @@ class FailureHandler:
     async def _decide_retry(
         self, queue: KeyQueue, scope: EventExecution, error: BaseException
     ) -> Again | Failed:
-        if type(error) is Conflict and self._subscription.gives == "range":
+        if type(error) is Conflict and self._subscription._gives == "range":
             error = Overloaded(error.message)  # A view must not lose an event to contention.
         policy = self._subscription.retry
         if len(scope.events) > 1 and queue.batch is None:  # Each event gets its own attempts.

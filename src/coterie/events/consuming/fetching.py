@@ -104,9 +104,9 @@ class Fetcher:
     async def _listed(self, segment: Segment, *, are_new: bool = False) -> Segment:
         """Return a segment without the types of events that the topic skips. Count them if they `are_new`."""
         topic = self._handler.subscription.topic
-        if not topic.skips_types:
+        if not topic._skips_types:
             return segment
-        names = [await when_ready(topic.unlisted_type, each.record) for each in segment.records]
+        names = [await when_ready(topic._unlisted_type, each.record) for each in segment.records]
         listed = []
         for event, unlisted in zip(segment.records, names, strict=True):
             if not unlisted:

@@ -88,20 +88,20 @@ class EventHandler:
         self.meter: Meter = runtime.bindings[Meter, subscription]
         self.threads: SlotQueue | None = None
         """Where the calls of a plain handler wait for a thread. None for an `async` handler."""
-        if subscription.needs_thread:
+        if subscription._needs_thread:
             self.threads = SlotQueue(runtime.thread_slots, _SHARE_OF_THREADS)
         self._runtime = runtime
         self._counter = counter
         self._logged_types: set[str] = set()
-        self._function = self._with_hooks(subscription.transaction or subscription.handler)
+        self._function = self._with_hooks(subscription._transaction or subscription.handler)
         self.in_shared_commit = self._with_hooks(subscription.handler)
         """The handler as a function of the event and a transaction."""
 
     def _with_hooks(self, function: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
         """Apply `App.around_attempt`, unless a thread does that. The handler of a view is Coterie's own."""
-        presence = self._runtime.app.presence
+        presence = self._runtime.app._presence
         subscription = self.subscription
-        if not presence.around or subscription.gives == "range" or runs_on_a_thread(subscription.handler):
+        if not presence.around or subscription._gives == "range" or runs_on_a_thread(subscription.handler):
             return function
 
         async def with_hooks(*arguments: object) -> None:
@@ -155,23 +155,23 @@ class EventHandler:
         """Set the current task's call context for the handler, and return the handler's decoded argument."""
         runtime = self._runtime
         topic = self.subscription.topic
-        gives = self.subscription.gives
+        gives = self.subscription._gives
         CURRENT.set(Call(runtime.name, runtime.bindings, execution=execution))
         events = execution.events
         if span.carrier:
             CURRENT.get().metadata = Metadata(span.carrier)
         try:
             if gives == "batch":
-                return [topic.decode(each.record) for each in execution.batch or events]
+                return [topic._decode(each.record) for each in execution.batch or events]
             if gives == "event batch":
                 return [
-                    event_of(topic.decode(each.record), topic.name, partition, each, attempt)
+                    event_of(topic._decode(each.record), topic.name, partition, each, attempt)
                     for each in execution.batch or events
                 ]
             if gives == "range":
-                decoded = events if self.subscription.decodes else ()
-                return EventRange(partition, events, [topic.decode(each.record) for each in decoded])
-            value = topic.decode(events[0].record)
+                decoded = events if self.subscription._decodes else ()
+                return EventRange(partition, events, [topic._decode(each.record) for each in decoded])
+            value = topic._decode(events[0].record)
         except (InvalidArgument, *UNREADABLE) as error:
             raise self._undecodable(error) from error
         if gives == "value":
@@ -214,7 +214,7 @@ class EventHandler:
         assert subscription.dead_letter is not None  # noqa: S101 - the consumer has checked this
         origin = Origin(subscription.topic.name, subscription.group, partition, offset_of(event))
         further = {} if journal is None else {JOURNAL: str(journal)}
-        publisher = subscription.dead_letter.binding()
+        publisher = subscription.dead_letter._binding()
         store = self._runtime.ports.store
         letter = build_dead_letter(
             event.record, time_of(event), origin, attempt, error, store=store, **further

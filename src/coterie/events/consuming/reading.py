@@ -315,9 +315,9 @@ class Reader(Generic[E]):
         is_wanted = (
             self._key in {None, record.key} and not position.repeats(stored) and not header(record, ONLY)
         )
-        if is_wanted and not await when_ready(topic.unlisted_type, record):
+        if is_wanted and not await when_ready(topic._unlisted_type, record):
             try:
-                found = event_of(await topic.decoded(record), topic.name, partition, stored)
+                found = event_of(await topic._decoded(record), topic.name, partition, stored)
             except InvalidArgument as error:
                 found = Gap(partition, f"the event at offset {stored.offset} is unreadable: {error.message}")
         after = position.after(self._page.popleft())

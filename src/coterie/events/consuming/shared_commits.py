@@ -89,7 +89,7 @@ class SharedCommits:
         progress: GroupProgress,
         committed: Callable[[], None],
     ) -> None:
-        transaction = handler.subscription.transaction
+        transaction = handler.subscription._transaction
         assert transaction is not None  # noqa: S101 - other handlers have nothing to share
         self._transaction = transaction
         self._binding = runtime.bindings[TransactionBinding]

@@ -108,7 +108,7 @@ class Brokers:
     def _create_members(self) -> None:
         for subscription in self._subscriptions:
             # A view counts every event itself, so it never shares a group.
-            if subscription.topic in self.topics and subscription.gives != "range":
+            if subscription.topic in self.topics and subscription._gives != "range":
                 log = self._logs[subscription.topic]
                 group = log.external.group(subscription.group)
                 member = self._by_group.setdefault(group, GroupMember(subscription.group, group))

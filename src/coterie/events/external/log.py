@@ -68,7 +68,7 @@ class ExternalLog:
     async def describe(self) -> TopicDescription:
         """Ask the broker about the topic, and remember the answer."""
         found = await self.external.describe()
-        declared = self._topic.declared_partitions
+        declared = self._topic._declared_partitions
         if found.partitions < declared:
             raise InvalidConfiguration(
                 f"{self._topic!r} should have {declared} partitions, but the broker has {found.partitions}",

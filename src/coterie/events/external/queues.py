@@ -207,10 +207,10 @@ class Inbox:
         if (
             not key
             and self._topic.key is not None
-            and not await when_ready(self._topic.unlisted_type, record)
+            and not await when_ready(self._topic._unlisted_type, record)
         ):
             try:
-                key = as_text(self._topic.key(await self._topic.decoded(record)).encode())[:_MAX_KEY]
+                key = as_text(self._topic.key(await self._topic._decoded(record)).encode())[:_MAX_KEY]
             except OUTAGES:
                 raise
             except Exception as error:  # noqa: BLE001 - a bad message must not block the queue
@@ -226,7 +226,7 @@ def sending_topic(
     sending.dead_letters = topic.dead_letters
     sending.name = topic.name + SENDING
     sending.partitions = 1
-    sending.declared_partitions = 1
+    sending._declared_partitions = 1
     return sending, _Sender(runtime, queue, topic.name)
 
 

@@ -76,7 +76,7 @@ class Avro(SchemaFormat):
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return the id of the schema, followed by `event` in Avro."""
-        name = self.types.name_of(event)
+        name = self._types.name_of(event)
         prefix, schema = self._writer(name)
         out = BytesIO()
         plain = msgspec.to_builtins(
@@ -93,7 +93,7 @@ class Avro(SchemaFormat):
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event with the Avro schema that it was written with, after checking its type."""
         if self._declared:
-            codec = self.types.codec_of(self.type_of(value, headers))
+            codec = self._types.codec_of(self.type_of(value, headers))
         schema, body = self._split(value, headers)
         return converted(codec, self._read(body, schema.wrapper)["event"])
 
@@ -105,7 +105,7 @@ class Avro(SchemaFormat):
             raise InvalidArgument(f"the event is not valid Avro: its union has no branch {branch}")
         name = schema.names[branch]
         short = name.rpartition(".")[2]
-        if short in self.types.codecs and name not in self.types.codecs:  # A union must not skip it.
+        if short in self._types.codecs and name not in self._types.codecs:  # A union must not skip it.
             raise InvalidArgument(f"the format must list the full name {name!r}, got {short!r}")
         return name
 

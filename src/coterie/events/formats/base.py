@@ -106,7 +106,7 @@ class Format(ABC):
 class TypedFormat(Format):
     """A format in which each event names its type."""
 
-    types: EventTypes
+    _types: EventTypes
     """Set by `bind`."""
 
     @abstractmethod
@@ -137,7 +137,7 @@ class Json(Format):
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON."""
         encoded = codec.encode_json(event)
-        codec.screen.json(encoded)  # Reject now any JSON that the topic's readers would reject.
+        codec._screen.json(encoded)  # Reject now any JSON that the topic's readers would reject.
         return encoded, {_CONTENT_TYPE: self.content_type}
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
@@ -202,8 +202,8 @@ class CloudEvents(Json, TypedFormat):
     def bind(self, codec: Codec[Any], name: str) -> Self:
         """Return a copy, since topics on different brokers may share a format."""
         bound = copy.copy(self)
-        bound.types = EventTypes(self._declared, codec)
-        bound._name_headers(_HTTP_PREFIX)  # noqa: SLF001 - another object of this class
+        bound._types = EventTypes(self._declared, codec)
+        bound._name_headers(_HTTP_PREFIX)
         return bound
 
     def adapt(self, engine: EngineDescriptor) -> None:
@@ -212,7 +212,7 @@ class CloudEvents(Json, TypedFormat):
 
     def _name_headers(self, prefix: str) -> None:
         self.id_header: str = f"{prefix}id"
-        self._headers_by_type = {name: self._headers_for(prefix, name) for name in self.types.codecs}
+        self._headers_by_type = {name: self._headers_for(prefix, name) for name in self._types.codecs}
 
     def _headers_for(self, prefix: str, event_type: str) -> Headers:
         attributes = {"specversion": "1.0", "source": self._source, "type": event_type}
@@ -223,14 +223,14 @@ class CloudEvents(Json, TypedFormat):
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return `event` as JSON, and the attributes as headers."""
-        name = self.types.name_of(event)
-        value, headers = super().encode(self.types.codec_of(name), event)
+        name = self._types.name_of(event)
+        value, headers = super().encode(self._types.codec_of(name), event)
         return value, {**headers, **self._headers_by_type[name]}
 
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode the data of a CloudEvent in either content mode, after checking its type."""
         name, data = _type_and_data(value, headers)
-        event: E = super().decode(self.types.codec_of(name), data, headers)
+        event: E = super().decode(self._types.codec_of(name), data, headers)
         return event
 
     def type_of(self, value: bytes, headers: Headers) -> str:

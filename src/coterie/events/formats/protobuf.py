@@ -67,10 +67,10 @@ class Protobuf(SchemaFormat):
 
     def encode(self, codec: Codec[E], event: E) -> tuple[bytes, Headers]:
         """Return the schema id and the message indexes, followed by the serialized message."""
-        name = self.types.name_of(event)
+        name = self._types.name_of(event)
         prefix = self._writer(name)
         try:
-            message = self._json.Parse(self.types.codec_of(name).encode_json(event), self._messages[name]())
+            message = self._json.Parse(self._types.codec_of(name).encode_json(event), self._messages[name]())
             return prefix + message.SerializeToString(), {}
         except Exception as error:  # The library's errors have no common base.
             raise InvalidArgument(f"the event does not match the message {name}: {error}") from error
@@ -78,7 +78,7 @@ class Protobuf(SchemaFormat):
     def decode(self, codec: Codec[E], value: bytes, headers: Headers) -> E:
         """Decode an event from Protobuf, after checking its type."""
         name, body = self._split(value, headers)
-        codec = self.types.codec_of(name)
+        codec = self._types.codec_of(name)
         try:
             plain = self._json.MessageToDict(
                 self._messages[name].FromString(body),

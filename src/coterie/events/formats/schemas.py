@@ -40,12 +40,12 @@ class SchemaFormat(TypedFormat):
         """Return a copy whose subject is named after the topic, unless a subject was given."""
         bound = copy.copy(self)
         bound.subject = self.subject or f"{name}-value"
-        bound.types = EventTypes(self._declared, codec)
+        bound._types = EventTypes(self._declared, codec)
         return bound
 
     async def prepare(self) -> None:
         """Fetch the writer schemas from the registry."""
-        for name in self.types.codecs:
+        for name in self._types.codecs:
             with suppress(InvalidConfiguration):  # `encode` raises it, if the app publishes this type.
                 await when_ready(self._writer, name)
 

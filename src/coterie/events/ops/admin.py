@@ -181,7 +181,7 @@ async def dead_letters(
         raw = None
         try:
             if CALL not in headers:
-                value = shown(runtime, json_of(topic.codec, await topic.decoded(record)))
+                value = shown(runtime, json_of(topic._codec, await topic._decoded(record)))
             else:
                 value = shown(runtime, json.dumps(f"a call of the view {headers[CALL]}"))
         except (InvalidArgument, Unavailable):

@@ -128,7 +128,7 @@ def publish(
         coterie topics publish shop:app orders - --id order-7 < order.json
     """
     topic = find_declared("topic", name, program.app.declared(Topic))
-    value = topic.codec.decode_json(event)
+    value = topic._codec.decode_json(event)
     program.run(lambda _: topic.publish(value, id=id_, key=key, after_s=after_s))
     program.report("", published=name)
 
@@ -160,7 +160,7 @@ def tail(
     async def follow(runtime: Runtime) -> None:
         begin = parse_start(start, runtime.ports.clock.time())
         count = 0
-        async with topic.binding().tail.reader(begin, key) as reader:
+        async with topic._binding().tail.reader(begin, key) as reader:
             while count != limit and (found := await reader.next(wait=not no_follow)) is not None:
                 if isinstance(found, Gap):
                     echo(visible(f"partition {found.partition}: {found.reason}"), err=True)
@@ -172,7 +172,7 @@ def tail(
 
 
 def _print_event(topic: Topic[Any], event: Event[Any], *, json_: bool) -> None:
-    value = json.loads(json_of(topic.codec, event.value))
+    value = json.loads(json_of(topic._codec, event.value))
     if json_:
         facts = pick(event, "key id partition offset")
         print_json({"value": value, **facts, "time": event.time.isoformat(), "headers": dict(event.headers)})
@@ -211,12 +211,12 @@ def replay(
     topic = find_declared("topic", name, program.app.declared(Topic))
     groups = {each.group: each for each in program.app.declared(Subscription).values() if each.topic is topic}
     subscription = find_declared("group", group, groups)
-    if any(subscription in view.subscriptions for view in program.app.declared(View).values()):
+    if any(subscription in view._subscriptions for view in program.app.declared(View).values()):
         raise InvalidArgument("a view would count the events twice", hint="raise its version to rebuild it")
 
     async def plan(runtime: Runtime) -> list[Rewind]:
         begin = parse_start(start, runtime.ports.clock.time())
-        await topic.binding().create()
+        await topic._binding().create()
         chosen = sorted(set(partitions)) or range(topic.partitions)
         return [await plan_rewind(subscription, partition, begin) for partition in chosen]
 

@@ -40,7 +40,7 @@ class Rewind(msgspec.Struct, frozen=True):
 
 async def plan_rewind(subscription: Subscription[Any], partition: int, start: Start) -> Rewind:
     """Return the offset to which `start` would rewind a partition, without changing anything."""
-    publisher = subscription.topic.binding()
+    publisher = subscription.topic._binding()
     await publisher.check_not_shared(subscription.name, partition)
     bounds = await publisher.log.bounds(publisher.name, partition)
     offset = max(bounds.first, await start_of(publisher.log, publisher.name, partition, start))

@@ -116,7 +116,7 @@ class Publisher:
         self.external: ExternalLog | None = log if isinstance(log, ExternalLog) else None
         self._observed = runtime.operations.observed("publish")
         self._appenders: dict[int, Appender] = {}
-        self._round_robin = runtime.ports.entropy.randbelow(topic.declared_partitions)
+        self._round_robin = runtime.ports.entropy.randbelow(topic._declared_partitions)
         self._created = False
 
     async def create(self, *, grow: bool = False) -> None:
@@ -211,7 +211,7 @@ class Publisher:
         # Validate now, or the Log would reject all events in the same append.
         if len(record.value) > _SMALL_BYTES:
             validate_records((record,), self.log.guarantees)
-        partition = self._bucket_of(record.key, self._topic.declared_partitions)
+        partition = self._bucket_of(record.key, self._topic._declared_partitions)
         appender = self._appenders.get(partition)
         if appender is None:
             name = f"partition {partition} of {self._topic!r}"
@@ -254,7 +254,7 @@ class Publisher:
     async def _append_routed(self, bucket: int, records: Sequence[Record], layout: Layout) -> None:
         routed_at = self.routing.read_at
         parts = defaultdict[int, list[Record]](list)
-        if self.external or layout.partitions == layout.base == self._topic.declared_partitions:
+        if self.external or layout.partitions == layout.base == self._topic._declared_partitions:
             parts[bucket] += records
         else:
             for each in records:

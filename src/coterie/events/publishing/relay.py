@@ -225,7 +225,7 @@ class TopicRelay:
         try:
             await self._publisher.append(partition, [*records.values()])
         except InvalidArgument as error:
-            if self._topic.holds_dead_letters:
+            if self._topic._holds_dead_letters:
                 raise
             for key, record in records.items():
                 if len(records) == 1:

@@ -95,7 +95,7 @@ class Routing:
         self, runtime: Runtime, topic: TopicDefinition[Any], log: Log, name: str, *, is_external: bool
     ) -> None:
         self.is_external: bool = is_external
-        self._layout = Layout(topic.declared_partitions, topic.declared_partitions)
+        self._layout = Layout(topic._declared_partitions, topic._declared_partitions)
         self.read_at: float = -math.inf
         """When the last read of the layout began, by the monotonic clock."""
         self._store = runtime.ports.store
@@ -128,7 +128,7 @@ class Routing:
     async def create(self, *, grow: bool = False) -> None:
         """Create the topic's missing partitions in the Log. With `grow`, add newly declared ones too."""
         layout = await self.current()
-        wanted = max(layout.partitions, self._topic.declared_partitions if grow else 0)
+        wanted = max(layout.partitions, self._topic._declared_partitions if grow else 0)
         await self._log.create(self._name, layout.base)
         for partition in range(layout.base, wanted):
             await self._log.create(_added_topic(self._name, partition), 1)
@@ -170,7 +170,7 @@ class Routing:
 
     async def _initial_layout(self) -> Layout:
         """Return the layout for a topic that has none in the Store: as found in the Log, or as declared."""
-        base = partitions = self._topic.declared_partitions
+        base = partitions = self._topic._declared_partitions
         try:
             if not self.is_external:
                 await self._log.create(self._name, base)

@@ -125,7 +125,7 @@ class DeadLetters:
                 f"the app no longer has the group {letter.group!r}",
                 hint=f"replay it with code that has that group, or {drop}",
             )
-        unlisted = await when_ready(self._topic.unlisted_type, record)
+        unlisted = await when_ready(self._topic._unlisted_type, record)
         if unlisted:
             raise NotFound(f"the format of {self._topic!r} does not list the type {unlisted!r}", hint=drop)
         if letter.journal and not restart and not await self._store.get(self._journal(letter) + PARKED):
@@ -151,7 +151,7 @@ class DeadLetters:
         record = letter.stored.record
         view = header(record, CALL)
         if view:
-            return await self._resolve(letter, self._runtime.app.state(Views)[view].retried(record))
+            return await self._resolve(letter, self._runtime.app.state(Views)[view]._retried(record))
         failure_begins = max(at for at, (name, _) in enumerate(record.headers) if name == "topic")
         own = record.headers[:failure_begins]
         id_ = dict(own).get(ID) or default_id(
@@ -240,7 +240,7 @@ async def deletable_below(runtime: Runtime, topic: BaseTopic[Any], partition: in
     If the app subscribes to the dead letters, only half-handled events and failed view callbacks are kept.
     """
     groups = runtime.app.declared(Subscription).values()
-    if topic.holds_dead_letters or any(each.dead_letter is topic for each in groups):
+    if topic._holds_dead_letters or any(each.dead_letter is topic for each in groups):
         prefix = TopicKeys(runtime.app.name).resolved(topic.name, partition)
         publisher = runtime.bindings[Publisher, topic]
         signs = (JOURNAL, CALL) if any(each.topic is topic for each in groups) else ("trace",)

@@ -49,9 +49,9 @@ def checked_start(start: Start, topic: TopicDefinition[Any]) -> Start:
                 'start must be "earliest", "latest", a time, an offset or offsets by partition, got '
                 f"{start!r}"
             )
-        if max(offsets, default=0) >= topic.declared_partitions and not topic.at:
+        if max(offsets, default=0) >= topic._declared_partitions and not topic.at:
             raise InvalidConfiguration(
-                f"a partition of {topic!r} must be between 0 and {topic.declared_partitions - 1}, got "
+                f"a partition of {topic!r} must be between 0 and {topic._declared_partitions - 1}, got "
                 f"{max(offsets)}"
             )
     return start

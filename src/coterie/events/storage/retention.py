@@ -84,7 +84,7 @@ async def trim(runtime: Runtime, topic: BaseTopic[Any], partition: int, log_cloc
         for group in _groups(runtime, topic)
     }
     # Dead letters are kept for their subscribers. A view or a ledger that missed events would stay wrong.
-    all_wait = topic.wait_for_groups or topic.holds_dead_letters
+    all_wait = topic.wait_for_groups or topic._holds_dead_letters
     for group, offset in needs.items():
         if all_wait or is_group_of_view(group) or group.startswith(f"{LEDGER_GROUP}/"):
             end = min(end, offset)

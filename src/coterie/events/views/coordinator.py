@@ -74,10 +74,10 @@ async def check_version(runtime: Runtime, view: BaseView) -> None:
     Its windows may exceed the engine's commit size, it may be of another kind than the live version, or
     retention may have deleted events that its rebuild needs.
     """
-    window = view.operator.window
-    tables = view.tables
+    window = view._operator.window
+    tables = view._tables
     if isinstance(window, Aligned):
-        most = keys_per_commit(runtime.ports.store) // (CELL_KEYS + len(view.operator.timers(0)))
+        most = keys_per_commit(runtime.ports.store) // (CELL_KEYS + len(view._operator.timers(0)))
         if window.seconds > most * window.step_s:
             raise InvalidConfiguration(
                 f"on this engine, an event of {view!r} can be in up to {most} windows",
@@ -86,18 +86,18 @@ async def check_version(runtime: Runtime, view: BaseView) -> None:
     live = (await tables.control.get(CONTROL, Control(view.version))).live
     async for item in tables.positions.scan(versioned(live), limit=1):
         was = item.value.kind
-        if was not in {"", view.operator.kind}:
+        if was not in {"", view._operator.kind}:
             raise InvalidConfiguration(
                 f"{view!r} cannot take over from {was}: calls would be lost, or made twice",
                 hint="give the view a new name, so that it handles all retained events of its topics",
             )
     if live == view.version:
         return
-    for group in view.subscriptions:
+    for group in view._subscriptions:
         retention_s = await _lacks_events(view, group, live)
         if retention_s is not None:
             lack = f"retention has deleted events of {group.topic!r} that version {live} has counted"
-            if not view.partial_rebuild and retention_s < view.operator.history_s:
+            if not view.partial_rebuild and retention_s < view._operator.history_s:
                 hint = "keep the version, or pass partial_rebuild=True to replace the results anyway"
                 raise InvalidConfiguration(f"{view!r} cannot be rebuilt: {lack}", hint=hint)
             _log.warning("%r is rebuilt although %s: its oldest results will be incomplete", view, lack)
@@ -109,8 +109,8 @@ async def _lacks_events(view: BaseView, group: Subscription[Any], live: int) -> 
     If so, return the retention in seconds that the live version declared. Otherwise return None.
     """
     prefix = versioned(live, f"{group.topic.name}/")
-    async for item in view.tables.positions.scan(prefix):
-        cursor, bounds, _ = await group.topic.binding().backlog(
+    async for item in view._tables.positions.scan(prefix):
+        cursor, bounds, _ = await group.topic._binding().backlog(
             group.name, int(item.key.removeprefix(prefix))
         )
         needed = cursor.committed if cursor.has_run else item.value.first
@@ -131,14 +131,14 @@ class ViewCoordinator:
         self._store = runtime.ports.store
         self._clock = runtime.ports.clock
         keys_per_timer = CELL_KEYS + 1
-        if view.operator.then:
+        if view._operator.then:
             keys_per_timer += CALL_KEYS
         self._batch = keys_per_commit(runtime.ports.store) // keys_per_timer
         self._extra = 0
         """How many timers beyond `_batch` to try per commit. Most timers use fewer keys than estimated."""
         self._keys = TopicKeys(runtime.app.name)
         self._view = view
-        self._tables = view.tables
+        self._tables = view._tables
         self._moved: dict[str, tuple[ViewPosition, float]] = {}
         """The view's position in each partition, and the monotonic time at which it last advanced."""
         self._calls_at = 0.0
@@ -150,7 +150,7 @@ class ViewCoordinator:
         """The partitions that the view reads, by name. Their number can grow."""
         return {
             f"{each.topic.name}/{partition}": (each, partition)
-            for each in self._view.subscriptions
+            for each in self._view._subscriptions
             for partition in range(each.topic.partitions)
         }
 
@@ -158,7 +158,7 @@ class ViewCoordinator:
         """Switch versions, run deferred callbacks and fire timers, until cancelled."""
         CURRENT.set(NodeCall(self._runtime.name, self._runtime.bindings))
         self._moved.clear()  # The duration of an outage must not count as idle time.
-        window = self._view.operator.window
+        window = self._view._operator.window
         while True:
             control = await self._tables.control.get(CONTROL)
             if control is not None and control.oldest <= self._view.version:
@@ -179,9 +179,9 @@ class ViewCoordinator:
         """Do nothing: the next coordinator continues wherever this one stops."""
 
     async def _positions(self, version: int) -> dict[str, ViewPosition]:
-        for each in self._view.subscriptions:  # Another node may have added partitions.
-            await each.topic.binding().locate()
-            await each.topic.binding().routing.current()
+        for each in self._view._subscriptions:  # Another node may have added partitions.
+            await each.topic._binding().locate()
+            await each.topic._binding().routing.current()
         stored = {item.key: item.value async for item in self._tables.positions.scan(versioned(version))}
         return {name: stored.get(versioned(version, name), ViewPosition()) for name in self._partitions}
 
@@ -241,11 +241,11 @@ class ViewCoordinator:
         @Transactional
         async def copy(txn: Transaction, keys: Sequence[str]) -> None:
             if (await txn.get(self._tables.control, CONTROL, Control(0))).live == view.version:
-                for key, cell in (await view.load(txn, keys)).items():
-                    view.write_result(txn, key, cell)
+                for key, cell in (await view._load(txn, keys)).items():
+                    view._write_result(txn, key, cell)
 
         if view.into is not None:
-            for table, prefix in ((view.into, ""), (self._tables.cells, view.own())):
+            for table, prefix in ((view.into, ""), (self._tables.cells, view._own())):
                 async for keys in _batches(table, prefix, self._batch):
                     # A batch of large values may not fit in one commit.
                     await in_batches(keys, self._batch, copy)
@@ -271,7 +271,7 @@ class ViewCoordinator:
         if not first:
             return False
         due = due_of(first[0][0])
-        watermark = await self._tables.watermarks.get(self._view.own(), 0.0)
+        watermark = await self._tables.watermarks.get(self._view._own(), 0.0)
         if watermark < due:
             watermark = await self._watermark(window, due)
             if watermark < due:
@@ -282,7 +282,7 @@ class ViewCoordinator:
         return await self._fire_all(timers, held) and len(timers) == _MAX_TIMERS
 
     async def _timers(self, limit: int) -> _Timers:
-        prefix = self._view.own()
+        prefix = self._view._own()
         found = self._tables.timers.scan(prefix, limit=limit)
         return [(item.key.removeprefix(prefix), item.value) async for item in found]
 
@@ -320,7 +320,7 @@ class ViewCoordinator:
         return True
 
     async def _drop(self, txn: Transaction, name: str, timer: ViewTimer, error: str) -> bool:
-        txn.delete(self._tables.timers, self._view.own(name))
+        txn.delete(self._tables.timers, self._view._own(name))
         txn.put(
             self._tables.calls,
             name,
@@ -363,7 +363,7 @@ class ViewCoordinator:
         calls = await txn.get(table, name)
         if calls:
             if error is None:
-                await view.call(txn, calls[:1])
+                await view._call(txn, calls[:1])
             else:
                 await self._give_up(txn, calls[0], error)
             if calls[1:]:
@@ -373,15 +373,15 @@ class ViewCoordinator:
         return True
 
     async def _give_up(self, txn: Transaction, call: UserCall, error: BaseException) -> None:
-        group = self._view.subscriptions[0]
+        group = self._view._subscriptions[0]
         now = self._clock.time()
         # A callback has no offset, so the time serves as the id of its dead letter.
         origin = Origin(group.topic.name, group.group, 0, int(now * 1e6))
-        record = Record(self._view.payload_hook.encode(encode(call)), call.key)
+        record = Record(self._view._payload_hook.encode(encode(call)), call.key)
         # The letter holds no event, so `ONLY` hides it from the subscribers of the dead letters.
         further = {CALL: self._view.name, ONLY: RELAY}
         letter = build_dead_letter(record, now, origin, 1, error, store=txn.draft.store, **further)
-        publisher = (group.dead_letter or group.topic).binding()
+        publisher = (group.dead_letter or group.topic)._binding()
         put, outbox = await publisher.stage(letter)
         txn.draft.outgoing.append((put, partial(publisher.wake, outbox)))
 
@@ -397,13 +397,13 @@ class ViewCoordinator:
                 self._ends.pop(name, None)
             if name not in paused and not await self._waits_for_parent(name, positions):
                 partitions[name] = PartitionActivity(position, now - self._moved[name][1])
-        if not partitions or window.watermark(partitions.values()) < due:
+        if not partitions or window._watermark(partitions.values()) < due:
             return 0.0
         for name, each in partitions.items():
             if each.silent_s > window.idle_s and await self._has_backlog(name):
                 partitions[name] = PartitionActivity(each.position, 0.0)
         real_time = await self._runtime.bindings[ClusterClock].now()
-        return min(window.watermark(partitions.values()), real_time - window.late_s)
+        return min(window._watermark(partitions.values()), real_time - window.late_s)
 
     async def _paused(self, positions: Mapping[str, ViewPosition], idle_s: float) -> set[str]:
         """Return the partitions that a standby version of the view leaves out of its watermark.
@@ -422,7 +422,7 @@ class ViewCoordinator:
     async def _waits_for_parent(self, name: str, positions: Mapping[str, ViewPosition]) -> bool:
         """Return whether a newly split partition is waiting for the view to catch up in its parent."""
         subscription, partition = self._partitions[name]
-        routing = subscription.topic.binding().routing
+        routing = subscription.topic._binding().routing
         if positions[name].offset:
             return False
         parent = routing.layout.parent_of(partition)
@@ -439,7 +439,7 @@ class ViewCoordinator:
         A partition whose recent events all became dead letters counts as idle, and so holds no window open.
         """
         subscription, partition = self._partitions[name]
-        publisher = subscription.topic.binding()
+        publisher = subscription.topic._binding()
         now = self._clock.monotonic()
         outbox = self._keys.outbox(subscription.topic.name, partition % publisher.routing.layout.base)
         is_in_outbox = bool((await self._store.scan(outbox, limit=1)).entries)
@@ -451,24 +451,24 @@ class ViewCoordinator:
         if await self._behind(name, earlier):
             return True
         self._ends[name] = end, now
-        position = await self._tables.positions.get(self._view.own(name), ViewPosition())
+        position = await self._tables.positions.get(self._view._own(name), ViewPosition())
         return now - at > _SAMPLE_S or position.published != self._moved[name][0].published
 
     async def _advance(self, txn: Transaction, watermark: float) -> None:
-        if watermark > await txn.get(self._tables.watermarks, self._view.own(), 0.0):
-            txn.put(self._tables.watermarks, self._view.own(), watermark)
+        if watermark > await txn.get(self._tables.watermarks, self._view._own(), 0.0):
+            txn.put(self._tables.watermarks, self._view._own(), watermark)
 
     async def _fire(self, txn: Transaction, timers: _Timers, held: set[str], *, defer: bool = False) -> bool:
         """Fire timers in their order; return whether all of them could fire."""
         view = self._view
         tables = self._tables
-        operator = self._view.operator
+        operator = self._view._operator
         live = (await txn.get(tables.control, CONTROL, Control(0))).live == view.version
         if live:
             fired = await txn.get(tables.fired, CONTROL, "")
         else:
             fired = await tables.fired.get(CONTROL, "")
-        cells = await view.load(txn, (each.key for _, each in timers))
+        cells = await view._load(txn, (each.key for _, each in timers))
         for name, each in timers:
             key = each.key
             event = each.event
@@ -481,18 +481,18 @@ class ViewCoordinator:
                 calls = operator.apply_delayed(cell, key, event)
             if calls and place > fired and not live:
                 return False  # No version has run these callbacks, so this one may have to once it is live.
-            txn.delete(tables.timers, view.own(name))
+            txn.delete(tables.timers, view._own(name))
             if event is None or cell.result:  # A session gets longer even if its result stays the same.
-                view.save(txn, key, cell)
+                view._save(txn, key, cell)
             if live and cell.result != before:
-                view.write_result(txn, key, cell)
+                view._write_result(txn, key, cell)
             if live and place > fired:
                 txn.put(tables.fired, CONTROL, place)
                 if calls and (defer or calls[0].key in held):  # Keep the order of a key's callbacks.
                     held.add(calls[0].key)
                     txn.put(tables.calls, name, calls)
                 else:
-                    await view.call(txn, calls)
+                    await view._call(txn, calls)
         return True
 
     async def _try_transaction(

@@ -176,7 +176,7 @@ class Operator(abc.ABC):
 
     def buffered(self, event: Input) -> Buffered:
         """Encode an event for storage in a window's buffer or in a timer."""
-        return Buffered(event.time, self.sources[event.source].topic.codec.encode(event.value), event.source)
+        return Buffered(event.time, self.sources[event.source].topic._codec.encode(event.value), event.source)
 
     def _has_ended(self, old: Buffered, event: Input, stop: float = math.inf) -> bool:
         """Return whether `old` leaves the buffer before `stop`, once the watermark gets to `event`."""
@@ -200,7 +200,7 @@ class Operator(abc.ABC):
         return added
 
     def _value(self, event: Buffered) -> object:
-        return self.sources[event.source].topic.codec.decode(event.value)
+        return self.sources[event.source].topic._codec.decode(event.value)
 
 
 @dataclass
@@ -229,11 +229,11 @@ class Fold(Operator):
         key, result = call.arguments
         if self.then is None:
             return None
-        return self.then(txn, key.decode(), self.into.codec.decode(result))
+        return self.then(txn, key.decode(), self.into._codec.decode(result))
 
     def _folded(self, events: Iterable[object], before: bytes = b"") -> bytes:
-        start = self.into.codec.decode(before or self.initial)
-        return self.into.encode_plain(reduce(self.fold, events, start))
+        start = self.into._codec.decode(before or self.initial)
+        return self.into._encode_plain(reduce(self.fold, events, start))
 
     def _then_calls(self, key: str, results: Iterable[bytes], name: str = "") -> list[UserCall]:
         if self.then is None:
@@ -360,7 +360,7 @@ class JoinOperator(Operator):
 
     def run(self, txn: Transaction, call: UserCall) -> Awaitable[None] | None:
         values = [
-            each.topic.codec.decode(value) for each, value in zip(self.sources, call.arguments, strict=False)
+            each.topic._codec.decode(value) for each, value in zip(self.sources, call.arguments, strict=False)
         ]
         function = self.then if len(values) == 2 else self.unmatched
         return function(txn, *values) if function else None

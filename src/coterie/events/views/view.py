@@ -125,7 +125,7 @@ class BaseView:
             )
         for topic, key, at in operator.sources:
             check_plain_functions(f"the view {name!r}", key=key, at=at)
-            if key is None and not topic.has_keys:
+            if key is None and not topic._has_keys:
                 raise InvalidConfiguration(
                     f"the view {name!r} needs a key, and {topic!r} has none",
                     hint="pass key=lambda event: ...",
@@ -135,13 +135,16 @@ class BaseView:
                     f"the view {name!r} has at= but no window", hint="pass window=, too"
                 )
         self.name: str = checked_name("a view", name)
+        """The name under which it is declared."""
         self.version: int = version
-        self.operator: Operator = operator
+        """The version of the computation."""
+        self._operator: Operator = operator
         self.into: StrongMap[Any] | None = into
-        self.payload_hook: PayloadHook = payload_hook
-        self.tables: ViewTables = ViewTables(name, payload_hook)
+        """The map that holds the results. A join has none."""
+        self._payload_hook: PayloadHook = payload_hook
+        self._tables: ViewTables = ViewTables(name, payload_hook)
         self.partial_rebuild: bool = partial_rebuild
-        self.subscriptions: tuple[Subscription[Any], ...] = tuple(
+        self._subscriptions: tuple[Subscription[Any], ...] = tuple(
             Subscription(
                 source.topic,
                 group=f"{_GROUP}{name}-v{version}",
@@ -159,43 +162,43 @@ class BaseView:
 
     async def status(self) -> ViewStatus:
         """Return the progress of this version. Raises `Unavailable` if the engine is unreachable."""
-        control = await self.tables.control.get(CONTROL, Control(0))
-        watermark = await self.tables.watermarks.get(self.own())
+        control = await self._tables.control.get(CONTROL, Control(0))
+        watermark = await self._tables.watermarks.get(self._own())
         return ViewStatus(
             live_version=control.live,
             ready=control.live in {0, self.version} and not control.copying,
-            lag=sum([await each.lag() for each in self.subscriptions]),
+            lag=sum([await each.lag() for each in self._subscriptions]),
             watermark=datetime.fromtimestamp(watermark, UTC) if watermark else None,
         )
 
-    def own(self, key: str = "") -> str:
+    def _own(self, key: str = "") -> str:
         """Return `key` with the prefix of this version's state."""
         return versioned(self.version, key)
 
-    async def load(self, txn: Transaction, keys: Iterable[str]) -> dict[str, Cell]:
+    async def _load(self, txn: Transaction, keys: Iterable[str]) -> dict[str, Cell]:
         """Read the stored state (cell) of each key, concurrently."""
         distinct = [*dict.fromkeys(keys)]
-        table = self.tables.cells
-        cells = await read_many(txn.draft.store, distinct, lambda key: txn.get(table, self.own(key)))
+        table = self._tables.cells
+        cells = await read_many(txn.draft.store, distinct, lambda key: txn.get(table, self._own(key)))
         return dict(zip(distinct, map(read_cell, cells), strict=True))
 
-    def save(self, txn: Transaction, key: str, cell: Cell) -> None:
+    def _save(self, txn: Transaction, key: str, cell: Cell) -> None:
         """Write the state (cell) of a key, or delete it if it is empty."""
         if cell.result or cell.events or cell.settled:
-            txn.put(self.tables.cells, self.own(key), encode(cell))
+            txn.put(self._tables.cells, self._own(key), encode(cell))
         else:
-            txn.delete(self.tables.cells, self.own(key))
+            txn.delete(self._tables.cells, self._own(key))
 
-    def write_result(self, txn: Transaction, key: str, cell: Cell) -> None:
+    def _write_result(self, txn: Transaction, key: str, cell: Cell) -> None:
         """Write a cell's result to the view's map, or delete the key if the cell has no result."""
         if self.into is None:
             return
         if cell.result:
-            txn.put(self.into, key, self.into.codec.decode(cell.result))
+            txn.put(self.into, key, self.into._codec.decode(cell.result))
         else:
             txn.delete(self.into, key)
 
-    async def call(self, txn: Transaction, calls: Iterable[UserCall]) -> None:
+    async def _call(self, txn: Transaction, calls: Iterable[UserCall]) -> None:
         """Run the application's callbacks, which may be `async`."""
         for each in calls:
             if each.error:
@@ -203,26 +206,26 @@ class BaseView:
                     f"a timer of the key {each.key!r} was dropped for {each.error}",
                     hint="drop the dead letter",
                 )
-            result = self.operator.run(txn, each)
+            result = self._operator.run(txn, each)
             if inspect.isawaitable(result):
                 await result
 
-    def retried(self, letter: Record) -> Put:
+    def _retried(self, letter: Record) -> Put:
         """Return the write that queues a dead-lettered callback for another attempt."""
-        calls = self.tables.calls
-        call = msgspec.msgpack.decode(self.payload_hook.decode(letter.value), type=UserCall)
-        return Put(binding_of(calls).prefix + timer(0, header(letter, "offset")), calls.encode([call]))
+        calls = self._tables.calls
+        call = msgspec.msgpack.decode(self._payload_hook.decode(letter.value), type=UserCall)
+        return Put(binding_of(calls).prefix + timer(0, header(letter, "offset")), calls._encode([call]))
 
     async def _apply(self, source: int, batch: EventRange, txn: Transaction) -> None:
         """Apply consecutive events of one partition."""
-        operator = self.operator
-        tables = self.tables
+        operator = self._operator
+        tables = self._tables
         events = batch.events
         partition = f"{operator.sources[source].topic.name}/{batch.partition}"
         live = await self._wait_until_allowed(txn, partition, events)
-        watermark = await txn.get(tables.watermarks, self.own(), 0.0) if operator.window else 0.0
+        watermark = await txn.get(tables.watermarks, self._own(), 0.0) if operator.window else 0.0
         inputs, parts = self._plan(source, batch, watermark, keys_per_commit(txn.draft.store))
-        cells = await self.load(txn, (part.key for part in parts))
+        cells = await self._load(txn, (part.key for part in parts))
         # Check for queues after reading the cells. Queueing a call also changes its cell, so the commit
         # conflicts if this check misses a new queue.
         has_queues = live and operator.calls_per_event and await self._count_queues(1) > 0
@@ -240,10 +243,10 @@ class BaseView:
                 raise await self._wait_for_room(partition, key, batch, added[0], max_bytes)
             if isinstance(operator.window, Buffering) or not cell.result:
                 for name in timers:
-                    txn.put(tables.timers, self.own(name), ViewTimer(key))
+                    txn.put(tables.timers, self._own(name), ViewTimer(key))
             calls = operator.add(cell, added, time)
             if calls and live:
-                self.write_result(txn, key, cell)
+                self._write_result(txn, key, cell)
                 queue = await self._queue_of(txn, key) if has_queues else None
                 if queue is None:
                     await self._call_now(txn, calls, len(events))
@@ -260,20 +263,20 @@ class BaseView:
 
     def _save_all(self, txn: Transaction, cells: dict[str, Cell], *, live: bool) -> None:
         for key, cell in cells.items():
-            self.save(txn, key, cell)
+            self._save(txn, key, cell)
             if live:
-                self.write_result(txn, key, cell)
+                self._write_result(txn, key, cell)
 
     async def _copy_matches(self, txn: Transaction, cells: dict[str, Cell]) -> None:
         """In a standby version of a join, copy which buffered events have matched from the live version."""
-        if isinstance(self.operator, SlidingJoin):
-            live = (await txn.get(self.tables.control, CONTROL, Control(0))).live
-            table = self.tables.cells
+        if isinstance(self._operator, SlidingJoin):
+            live = (await txn.get(self._tables.control, CONTROL, Control(0))).live
+            table = self._tables.cells
             # Read outside the transaction, because the live cells change constantly and would cause
             # conflicts.
             stored = await asyncio.gather(*(table.get(versioned(live, key)) for key in cells))
             for ours, theirs in zip(cells.values(), stored, strict=True):
-                self.operator.follow(ours, read_cell(theirs))
+                self._operator.follow(ours, read_cell(theirs))
 
     async def _advance_position(
         self,
@@ -288,39 +291,39 @@ class BaseView:
 
         With `in_timers`, the events belong to no cell yet, and are stored in timers until they do.
         """
-        operator = self.operator
-        tables = self.tables
+        operator = self._operator
+        tables = self._tables
         events = batch.events
-        position = await txn.get(tables.positions, self.own(partition), ViewPosition(offset_of(events[0])))
+        position = await txn.get(tables.positions, self._own(partition), ViewPosition(offset_of(events[0])))
         if operator.window is not None:
             for event, stored in zip(inputs, events, strict=True):
-                position = operator.window.seen(position, event.time, event.published)
+                position = operator.window._seen(position, event.time, event.published)
                 if in_timers:
                     name = timer_of_event(event.time, batch.partition, offset_of(stored))
-                    txn.put(tables.timers, self.own(name), ViewTimer(event.key, operator.buffered(event)))
+                    txn.put(tables.timers, self._own(name), ViewTimer(event.key, operator.buffered(event)))
                     for due in operator.closes(event.time):
-                        txn.put(tables.timers, self.own(timer(due, event.key)), ViewTimer(event.key))
+                        txn.put(tables.timers, self._own(timer(due, event.key)), ViewTimer(event.key))
         retention_s = operator.sources[inputs[0].source].topic.retention_s
         if events[-1].offset >= 0:  # A replay from the Store has no place in the partition.
             position = replace(position, offset=events[-1].offset + 1)
         position = replace(position, retention_s=retention_s, kind=operator.kind)
-        txn.put(tables.positions, self.own(partition), position)
+        txn.put(tables.positions, self._own(partition), position)
 
     async def _queue_of(self, txn: Transaction, key: str) -> list[UserCall] | None:
-        return await txn.get(self.tables.calls, QUEUE + key)
+        return await txn.get(self._tables.calls, QUEUE + key)
 
     async def _count_queues(self, most: int) -> int:
-        return len([each async for each in self.tables.calls.scan(QUEUE, limit=most)])
+        return len([each async for each in self._tables.calls.scan(QUEUE, limit=most)])
 
     async def _call_now(self, txn: Transaction, calls: Sequence[UserCall], events: int) -> None:
         """Run an event's callbacks now. On an outage, create a queue for their key and restart the batch."""
         try:
-            await self.call(txn, calls)
+            await self._call(txn, calls)
         except Exception as error:
             if not is_outage(error) or await self._count_queues(_MAX_QUEUES) == _MAX_QUEUES:
                 raise
             with within_scope(None):
-                await self.tables.calls.update(QUEUE + calls[0].key, list, default=[])
+                await self._tables.calls.update(QUEUE + calls[0].key, list, default=[])
             _log.warning(
                 "%r: the calls for the key %r wait for an outage to end: %r", self, calls[0].key, error
             )
@@ -336,7 +339,7 @@ class BaseView:
         has_room = not queue or load <= _MAX_QUEUE_BYTES
         if has_room:
             txn.put(
-                self.tables.calls,
+                self._tables.calls,
                 QUEUE + calls[0].key,
                 [*queue, *(replace(each, load=load) for each in calls)],
             )
@@ -349,22 +352,22 @@ class BaseView:
 
         Returns the exception to raise: `SplitBatch` to retry at once, or `Unavailable` after a timeout.
         """
-        tables = self.tables
-        window = self.operator.window
+        tables = self._tables
+        window = self._operator.window
         assert window is not None  # noqa: S101 - it has a buffer
 
         def seen(position: ViewPosition) -> ViewPosition:
-            return window.seen(position, event.time, event.published)
+            return window._seen(position, event.time, event.published)
 
         # The watermark must reflect this input's progress, even though the event is not applied yet.
         with within_scope(None):
             await tables.positions.update(
-                self.own(partition), seen, default=ViewPosition(offset_of(batch.events[0]))
+                self._own(partition), seen, default=ViewPosition(offset_of(batch.events[0]))
             )
             for _ in range(_POLLS):
                 await asyncio.sleep(_POLL_S)
-                cell = read_cell(await tables.cells.get(self.own(key)))
-                if not self.operator.is_ahead(cell, event, max_bytes):
+                cell = read_cell(await tables.cells.get(self._own(key)))
+                if not self._operator.is_ahead(cell, event, max_bytes):
                     return SplitBatch(len(batch.events))
         return Unavailable(
             f"{self!r} is ahead in {partition}, and waits for its other inputs", outcome=Outcome.NOT_APPLIED
@@ -377,7 +380,7 @@ class BaseView:
 
         Raises `SplitBatch` if the batch needs more keys than one commit allows.
         """
-        operator = self.operator
+        operator = self._operator
         inputs = list[Input]()
         known = set[str]()
         timers = set[str]()
@@ -413,24 +416,26 @@ class BaseView:
 
     async def _wait_until_allowed(self, txn: Transaction, partition: str, events: Sequence[Stored]) -> bool:
         """Wait until this version of the view may apply the events, and return whether it is the live one."""
-        control = await txn.get(self.tables.control, CONTROL)
+        control = await txn.get(self._tables.control, CONTROL)
         if control is None:
             control = Control(self.version)
-            txn.put(self.tables.control, CONTROL, control)
+            txn.put(self._tables.control, CONTROL, control)
         if control.live == self.version and not control.successor:
             return True
         # Read outside the transaction: the live version's position advances constantly, and would cause
         # conflicts.
         for _ in range(_POLLS):
             if control.oldest <= self.version != control.live:
-                position = await self.tables.positions.get(versioned(control.live, partition), ViewPosition())
+                position = await self._tables.positions.get(
+                    versioned(control.live, partition), ViewPosition()
+                )
                 limit = position.offset
                 if events[-1].offset < limit:
                     return False
                 if events[0].offset < limit:
                     raise SplitBatch(sum(each.offset < limit for each in events))
             await asyncio.sleep(_POLL_S)
-            if await self.tables.control.get(CONTROL) != control:
+            if await self._tables.control.get(CONTROL) != control:
                 break
         why = "waits for a takeover"
         if self.version < control.oldest:
@@ -438,17 +443,17 @@ class BaseView:
         raise Unavailable(f"{self!r} {why}", outcome=Outcome.NOT_APPLIED)
 
     def _input(self, source: int, stored: Stored, value: object, watermark: float) -> Input:
-        _, key_of, at = self.operator.sources[source]
+        _, key_of, at = self._operator.sources[source]
         key = stored.record.key if key_of is None else key_of(value)
         if type(key) is not str or not key:
             raise InvalidArgument(f"a key of the view {self.name!r} must be a non-empty str, got {key!r:.60}")
         published = time_of(stored) if stored.record.headers else stored.time
         time = published if at is None else timestamp(at(value))
         event = Input(source, key, time, published, value)
-        if at is None and self.operator.is_late(event, watermark) and not header(stored.record, ONLY):
+        if at is None and self._operator.is_late(event, watermark) and not header(stored.record, ONLY):
             # The event is late only because the outbox was slow, so use the time at which it reached the Log.
             event.time = event.published = stored.time
-        if self.operator.is_late(event, watermark):
+        if self._operator.is_late(event, watermark):
             raise LateEvent(
                 f"the event is {watermark - event.time:.1f} s behind the watermark; "
                 "a larger late_s waits longer"

@@ -85,11 +85,11 @@ class Window:
         check_fields(self, "a window")
 
     @property
-    def shape(self) -> tuple[object, ...]:
+    def _shape(self) -> tuple[object, ...]:
         """The window's type and the parameters that the stored state of a view depends on."""
         return type(self), *(getattr(self, each.name) for each in fields(self) if not each.kw_only)
 
-    def seen(self, before: ViewPosition, time: float, published: float) -> ViewPosition:
+    def _seen(self, before: ViewPosition, time: float, published: float) -> ViewPosition:
         """Return a partition's position after an event. A future-dated event does not advance it."""
         if time > published + self.late_s + _AHEAD_S:
             return before
@@ -101,7 +101,7 @@ class Window:
         newest = max(before.newest, min(time, published))
         return ViewPosition(before.first, before.offset, newest, published, (since, until))
 
-    def watermark(self, partitions: Collection[PartitionActivity]) -> float:
+    def _watermark(self, partitions: Collection[PartitionActivity]) -> float:
         """Return the event time before which no more events are expected.
 
         The slowest active partition determines the watermark. When all partitions are idle, event time

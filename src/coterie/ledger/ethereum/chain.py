@@ -35,16 +35,18 @@ class Anchor(msgspec.Struct, frozen=True):
 class Ethereum:
     """Connects an app to the chain `chain_id`, through the JSON-RPC server at `url`.
 
-    A node does not start if the server belongs to another chain. Logs and errors do not show the URL, since
-    providers put API keys in it.
-
-    To send, give the file `key_file` or the environment variable `key_env` with the private key of an account
-    that nothing else uses. To change the key, put the new key on a line before the old one, and restart the
-    nodes.
-
-    No transaction offers more than `max_fee_gwei` per unit of gas. A chain that does not finalize its blocks
-    needs `confirmations`: a block counts as final once this many blocks follow it. The server is polled every
-    `poll_s` seconds.
+    Args:
+        app: The app that declares it.
+        name: The name of the chain in this app.
+        url: The server's URL. Logs and errors do not show it, since providers put API keys in it.
+        chain_id: A node does not start if the server belongs to another chain.
+        key_file: For sending: the file with the private key of an account that nothing else uses. To change
+            the key, put the new key on a line before the old one, and restart the nodes.
+        key_env: The environment variable with that key, instead of a file.
+        max_fee_gwei: The most that a transaction offers per unit of gas.
+        confirmations: For a chain that does not finalize its blocks: a block counts as final once this many
+            blocks follow it.
+        poll_s: Seconds between two polls of the server.
     """
 
     def __init__(
@@ -74,7 +76,7 @@ class Ethereum:
         if key_file or key_env:
             key = key_reader(self._rpc.name, key_file, key_env)
             self._sender = Sender(app, name, self._rpc, key, max_fee=max_fee, poll_s=poll_s)
-        if not app.errors.declares(Rejected.__name__):  # An app may use several chains.
+        if not app._errors.declares(Rejected.__name__):  # An app may use several chains.
             app.error(Rejected)
 
         async def connect() -> AsyncIterator[None]:

@@ -317,7 +317,7 @@ class Sender:
     async def _is_held(self, key: str) -> bool:
         with suppress(NotFound):
             run = await self._holders.get(key)
-            return run is not None and not (await self.send.runs().read(run)).has_ended
+            return run is not None and not (await self.send._definition.runs().read(run)).has_ended
         return False
 
     async def _release(self, order: _Order) -> None:

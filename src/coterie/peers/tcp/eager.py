@@ -22,8 +22,8 @@ T = TypeVar("T")
 _EAGER = sys.version_info >= (3, 12)
 _EAGERLY: dict[str, Any] = {"eager_start": True}
 # asyncio's hooks that let a third-party task implementation set the current task.
-_enter_task = asyncio.tasks._enter_task  # noqa: SLF001 - documented in "Extending asyncio"
-_leave_task = asyncio.tasks._leave_task  # noqa: SLF001
+_enter_task = asyncio.tasks._enter_task
+_leave_task = asyncio.tasks._leave_task
 
 
 class EagerStarter:
@@ -140,7 +140,7 @@ class _Spare(Coroutine[Any, Any, object]):
             # A future sets this flag when its `__await__` yields it. Clear the flag until the future is
             # yielded to the task, because another coroutine may await the same future before then.
             self._blocking = True
-            awaited._asyncio_future_blocking = False  # noqa: SLF001 - as every task does
+            awaited._asyncio_future_blocking = False
         if self._wake is not None and not self._wake.done():
             self._wake.set_result(None)
 
@@ -181,7 +181,7 @@ class _Spare(Coroutine[Any, Any, object]):
 
     def _wait_for(self, future: Any) -> object:
         self._awaited = None
-        future._asyncio_future_blocking = True  # noqa: SLF001 - as its await does
+        future._asyncio_future_blocking = True
         return future
 
 

@@ -90,7 +90,7 @@ class LargeMapBlock(Extension):
     async def open(self) -> None:
         for each in self._maps:
             self.runtime.bindings[MergedBinding, each] = self
-            self.runtime.bindings.refuse(each, each.no_transactions)
+            self.runtime.bindings.refuse(each, each._no_transactions)
 
     async def prepare(self) -> None:
         try:
@@ -151,7 +151,7 @@ class LargeMapBlock(Extension):
         self, mapping: MapSpec[Any], key: str, mutate: Mutator, step: Step, *, durable: bool
     ) -> CrdtEntries:
         await self._check(mapping)
-        durable |= mapping.kind.has_counters
+        durable |= mapping._kind.has_counters
         async with self._key_locks.setdefault(key, asyncio.Lock()):
             return await self._backend.write(
                 self._prefix + key, partial(_bounded, key, mutate), step, durable=durable

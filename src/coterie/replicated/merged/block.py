@@ -126,7 +126,7 @@ class ReplicationBlock(Extension):
         frontier = None
         if runtime.node and self.maps:
             await self._open_replicas()
-        causal = [name for name, each in self.maps.items() if each.log == CAUSAL]
+        causal = [name for name, each in self.maps.items() if each._log == CAUSAL]
         if causal and self.followers:
             frontier = Frontier(runtime.name, self.followers[CAUSAL], self.messenger.counters, causal[0])
         store = runtime.ports.store
@@ -137,9 +137,9 @@ class ReplicationBlock(Extension):
         eventual = MergedBinding(runtime, self.messenger, self._local, outboxes)
         causal_access = CausalAccess(runtime, self.messenger, self._local, outboxes, frontier)
         for each in self.maps.values():
-            runtime.bindings[MergedBinding, each] = causal_access if each.log == CAUSAL else eventual
+            runtime.bindings[MergedBinding, each] = causal_access if each._log == CAUSAL else eventual
             # A transaction asks for the binding of a strong map, and gets this error instead.
-            runtime.bindings.refuse(each, each.no_transactions)
+            runtime.bindings.refuse(each, each._no_transactions)
 
     async def _open_replicas(self) -> None:
         runtime = self.runtime
@@ -150,12 +150,12 @@ class ReplicationBlock(Extension):
                 hint="add an engine with a Log, such as etcd+postgres",
             )
         storage = self.storage = await open_storage(
-            runtime, dict.fromkeys(each.log for each in self.maps.values())
+            runtime, dict.fromkeys(each._log for each in self.maps.values())
         )
         for name, replica in storage.logs.items():
             follower = self.followers[name] = ReplicaFollower(runtime, log, replica)
             self._compactors[name] = Compactor(
-                runtime, follower, [m for m in self.maps.values() if m.log == name]
+                runtime, follower, [m for m in self.maps.values() if m._log == name]
             )
         self._local = LocalReplica(runtime.name, self.followers, self.messenger.counters)
         try:
@@ -183,7 +183,7 @@ class ReplicationBlock(Extension):
     async def _serve_type(self, name: str) -> Shape:
         if name not in self.maps:
             raise Unavailable(f"{self.runtime.name} does not declare the map {name!r:.80}")
-        return shape_of(self.maps[name].kind)
+        return shape_of(self.maps[name]._kind)
 
     async def _connect(self, storage: Storage[Replica]) -> None:
         """Catch up with the engine, check the map declarations against it, and start following its Log."""
@@ -200,8 +200,8 @@ class ReplicationBlock(Extension):
 
     def _is_in_use(self, mapping: MergedMap[Any]) -> bool:
         others = (each for each in self._membership.members if each.id != self.runtime.id)
-        keys = self.followers[mapping.log].replica.view.snapshot().items(f"{mapping.name}/")
-        return any(mapping.log in COPIES.of(each) for each in others) or any(keys)
+        keys = self.followers[mapping._log].replica.view.snapshot().items(f"{mapping.name}/")
+        return any(mapping._log in COPIES.of(each) for each in others) or any(keys)
 
     async def _connect_later(self, storage: Storage[Replica]) -> None:
         try:
@@ -309,7 +309,7 @@ class ReplicationBlock(Extension):
         ]
         for name, mapping in sorted(self.maps.items()):
             copies = {
-                node: each.logs[mapping.log] for node, each in reports.items() if mapping.log in each.logs
+                node: each.logs[mapping._log] for node, each in reports.items() if mapping._log in each.logs
             }
             if not copies:
                 continue

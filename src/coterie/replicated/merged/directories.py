@@ -52,7 +52,7 @@ async def open_storage(runtime: Runtime, logs: Collection[str]) -> Storage[Repli
             folder = f"_{name}"
         else:
             folder = name
-        storage = Storage(root / folder, logs, runtime.app.payload_hook, runtime.ports.entropy, Replica)
+        storage = Storage(root / folder, logs, runtime.app._payload_hook, runtime.ports.entropy, Replica)
         try:
             await storage.open()
         except BaseException as error:

@@ -35,17 +35,21 @@ class MapSpec(Generic[M]):
         if ttl_s is not None:
             Range(1, 3660 * DAY_S, unit="seconds").number(f"ttl_s of the map {name!r}", ttl_s)
         self.name: str = checked_name("a map", name)
+        """The name under which it is declared."""
         self.type: type[M] = tp
-        self.kind: Kind[M] = kind_of(tp)
+        """The mergeable type of the values."""
+        self._kind: Kind[M] = kind_of(tp)
         self.consistency: str = consistency
+        """The map's consistency level."""
         self.ttl_s: float | None = ttl_s
-        self.log: str = CAUSAL if consistency == "causal" else name
+        """Seconds after its last update at which a key expires."""
+        self._log: str = CAUSAL if consistency == "causal" else name
 
-    def visible(self, entries: CrdtEntries, now_s: float) -> CrdtEntries:
+    def _visible(self, entries: CrdtEntries, now_s: float) -> CrdtEntries:
         """Return the entries of a key, or none if it has expired."""
         return EMPTY if self.ttl_s and has_expired(entries, now_s) else entries
 
-    def no_transactions(self) -> InvalidArgument:
+    def _no_transactions(self) -> InvalidArgument:
         """Return the error for using this map in a transaction."""
         return InvalidArgument(
             f"the {self.consistency} map {self.name!r} cannot be part of a transaction",

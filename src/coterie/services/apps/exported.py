@@ -55,7 +55,7 @@ class ExportedRuns(Generic[A]):
     async def poll(self, id: str) -> RunReport | None:  # noqa: A002
         """Return the state of a run and its outcome, or null if there is no such run."""
         workflow = self._workflow()
-        runs = workflow.runs()
+        runs = workflow._definition.runs()
         stored = await runs.get(workflow.handle(id).path)
         if stored is None or not runs.may_access(workflow.name, id, principal_in(stored.run.request.context)):
             return None
@@ -74,13 +74,13 @@ class ExportedRuns(Generic[A]):
     def _report_end(self, run: RunRecord) -> RunReport:
         workflow = self._workflow()
         try:
-            result = workflow.result_of(run)
+            result = workflow._definition.result_of(run)
         except Exception as error:  # noqa: BLE001 - it is the outcome of the run
-            found = problem_of(error, workflow.runs().errors)
+            found = problem_of(error, workflow._definition.runs().errors)
             problem = internal_problem(run.path) if found is None else found[0]
             return RunReport(run.status.value, None, msgspec.json.encode(problem).decode(), run.has_effects)
         return RunReport(
-            Status.DONE.value, workflow.result.encode_json(result).decode(), None, run.has_effects
+            Status.DONE.value, workflow._definition.result.encode_json(result).decode(), None, run.has_effects
         )
 
 

@@ -79,7 +79,7 @@ class _Provided(NamedTuple, Generic[R]):
         problem = read_problem(report.problem or "")
         if problem is None:
             return RemoteError(f"{self.describe(id_)} has failed")
-        errors = self.caller.errors
+        errors = self.caller._errors
         problem = explained(problem, self.provider, f"the run {self.definition.name}/{id_}", errors)
         if problem.code == "internal":
             detail = f"{self.describe(id_)} failed with an error that it does not declare"
@@ -91,9 +91,10 @@ class RemoteHandle(Synchronous, Generic[R]):
     """A reference to a run of another app. Only the app that has started the run can use it."""
 
     def __init__(self, provided: _Provided[R], id_: str) -> None:
+        """Only Coterie calls this constructor."""
         self.id: str = id_
         """The id of the run in the other app."""
-        self.presence = provided.caller.presence
+        self._presence = provided.caller._presence
         self._provided = provided
 
     if TYPE_CHECKING:
@@ -163,7 +164,7 @@ class RemoteHandle(Synchronous, Generic[R]):
 class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
     """A workflow or a task of another app. See `remote_workflow`."""
 
-    is_a_run = True
+    _is_a_run = True
 
     def __init__(
         self,
@@ -172,9 +173,11 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
         provider: str,
         connect: Callable[[str, type[object]], ExportedRuns[Any]],
     ) -> None:
+        """Only Coterie calls this constructor."""
         definition = WorkflowDefinition(function.__name__, function)
         self.name: str = definition.name
-        self.presence = caller.presence
+        """The workflow's name in the other app."""
+        self._presence = caller._presence
         self.__name__: str = function.__name__
         self.__qualname__: str = f"{provider}.{function.__name__}"
         self.__doc__ = function.__doc__
@@ -216,10 +219,10 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
 
     # The interface `StepKind`.
 
-    def remote_run(self, step_key: str) -> str:
+    def _remote_run(self, step_key: str) -> str:
         return self._provided.describe(step_key)
 
-    async def attempt(self, step: RunningStep, given: Arguments) -> R:
+    async def _attempt(self, step: RunningStep, given: Arguments) -> R:
         try:
             report = await self._child(step, given).run()
         except NotFound:
@@ -231,7 +234,7 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
         except RemoteError as error:  # The run has succeeded, so failing the step would undo it.
             raise MustPark(str(error)) from None
 
-    async def settle(self, step: RunningStep, cause: Cause) -> bool:
+    async def _settle(self, step: RunningStep, cause: Cause) -> bool:
         step.detach()
         try:
             child = self._child(step, step.call.arguments)
@@ -241,7 +244,7 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
 
     def _child(self, step: RunningStep, given: Arguments) -> RemoteChild:
         arguments = self._provided.arguments(given.positional, given.keywords)
-        return RemoteChild(step, self._provided.runs, arguments, self.remote_run(step.step_key))
+        return RemoteChild(step, self._provided.runs, arguments, self._remote_run(step.step_key))
 
 
 def _with_optional_fields(arguments: type[msgspec.Struct]) -> type[msgspec.Struct]:
@@ -276,7 +279,7 @@ def _start_as_step(workflow: RemoteWorkflow[..., object]) -> _AsStep:
 
 
 def _result_as_step(handle: RemoteHandle[object]) -> _AsStep:
-    provided = handle._provided  # noqa: SLF001 - hidden only from applications
+    provided = handle._provided
     name = f"result of {provided.provider}.{provided.definition.name}"
     return _AsStep(name, provided.definition.result, (handle.id,))
 

@@ -128,7 +128,7 @@ def with_key(client: object, name: str) -> Callable[..., Any]:
 
 
 def make_client(
-    spec: ServiceSpec, client: ClientSpec | None = None, presence: Presence = Synchronous.presence
+    spec: ServiceSpec, client: ClientSpec | None = None, presence: Presence = Synchronous._presence
 ) -> Any:
     """Return a proxy with the service's public methods. Callers cast the proxy to the service's class.
 

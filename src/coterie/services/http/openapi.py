@@ -42,7 +42,7 @@ def openapi(
     """Return the OpenAPI document as plain JSON values. `root` is the gateway's mount path."""
     methods = [method for service in services.values() for method in service.methods.values()]
     schemas = MethodSchemas(methods)
-    responses = _error_responses(runtime.app.errors, secured=config.secured)
+    responses = _error_responses(runtime.app._errors, secured=config.secured)
     document: dict[str, Any] = {
         "openapi": "3.1.0",
         "info": {

@@ -79,7 +79,10 @@ class _Calls(Generic[A, R]):
         if run_id is None:
             run_id = _id_of_request() or None
         starter = self._workflow.options(id=run_id)
-        given = {name: getattr(arguments, name) for name in self._workflow.arguments.type.__struct_fields__}
+        given = {
+            name: getattr(arguments, name)
+            for name in self._workflow._definition.arguments.type.__struct_fields__
+        }
         return StartedRun((await starter.start(**given)).id)
 
     async def status(self, id: str) -> RunState:  # noqa: A002
@@ -88,13 +91,13 @@ class _Calls(Generic[A, R]):
 
     async def follow(self, id: str) -> AsyncIterator[RunState]:  # noqa: A002
         """Send where a run is now, and each change, until it ends or is parked."""
-        runs = self._workflow.runs()
+        runs = self._workflow._definition.runs()
         path = self._workflow.handle(id).path
         last = None
         await runs.check_access(self._workflow.name, path, id)
         async with aclosing(watch_records(runs, path)) as records:
             async for run in records:
-                state = self._state(RunStatus.of(run))
+                state = self._state(RunStatus._of(run))
                 if state != last:
                     last = state
                     yield state
@@ -180,7 +183,7 @@ class WorkflowServices:
             self.specs,
             {service: spec.cls() for service, spec in self.specs.items()},
             bindings=runtime.bindings,
-            errors=runtime.app.errors,
+            errors=runtime.app._errors,
             clock=runtime.ports.clock,
             operations=runtime.operations,
         )
@@ -196,9 +199,10 @@ class WorkflowServices:
 def _latest(app: Declarations, name: str) -> Workflow[..., Any]:
     """Return the latest version of a workflow; raise `InvalidConfiguration` if it cannot be served."""
     declared = app.declared(Workflow).values()
-    versions = [each for each in declared if each.base == name]
+    versions = [each for each in declared if each._definition.base == name]
     if not versions:
-        hint = f"the app declares: {', '.join(dict.fromkeys(each.base for each in declared)) or 'none'}"
+        names = dict.fromkeys(each._definition.base for each in declared)
+        hint = f"the app declares: {', '.join(names) or 'none'}"
         raise InvalidConfiguration(f"{_SETTING}: there is no workflow or task {name!r}", hint=hint)
     workflow = max(versions, key=lambda each: int(each.name.partition("@")[2] or 1))
     rule = app.state(Permissions).rules.get(("manage", workflow.name))
@@ -207,7 +211,7 @@ def _latest(app: Declarations, name: str) -> Workflow[..., Any]:
             f"{_SETTING}: with manage=MEMBERS, whoever may start {name!r} would reach all of its runs",
             hint="name a role instead, or use the workflow from a method of a service",
         )
-    if workflow.queue is not None and workflow.queue.per_key is not None:
+    if workflow._definition.queue is not None and workflow._definition.queue.per_key is not None:
         raise InvalidConfiguration(
             f"{_SETTING}: the runs of {name!r} need a key in their queue, which a client must not choose",
             hint="start them from a method of a service",
@@ -218,7 +222,10 @@ def _latest(app: Declarations, name: str) -> Workflow[..., Any]:
 def _methods(app: Declarations, workflow: Workflow[..., Any], served: Collection[str]) -> dict[str, _Method]:
     """Return a workflow's HTTP methods, keyed by their path below `/workflows/NAME/`."""
     calls = _Calls[Any, Any](workflow, served)
-    types: dict[object, object] = {A: workflow.arguments.type, R: workflow.result.type}
+    types: dict[object, object] = {
+        A: workflow._definition.arguments.type,
+        R: workflow._definition.result.type,
+    }
     common = (calls.start, calls.status, calls.follow, calls.result, calls.cancel)
     methods: dict[str, _Method] = {each.__name__: (each, types) for each in common}
     signals = app.declared(Signal)
@@ -226,14 +233,15 @@ def _methods(app: Declarations, workflow: Workflow[..., Any], served: Collection
     for name in served:
         if (name in signals) == (name in queries):
             raise InvalidConfiguration(
-                f"{_SETTING} {workflow.base}: {name!r} must name exactly one signal, update or query",
+                f"{_SETTING} {workflow._definition.base}: {name!r} must name exactly one "
+                "signal, update or query",
                 hint=f"the app declares: {', '.join([*signals, *queries]) or 'none'}",
             )
         declared = signals.get(name) or queries[name]
         messages = _Messages[Any, Any](workflow, declared)
-        types = {A: declared.codec.type}
+        types = {A: declared._codec.type}
         if isinstance(declared, Update):
-            types = {A: msgspec.structs.fields(declared.request)[0].type, R: declared.answers.type}
+            types = {A: msgspec.structs.fields(declared._request)[0].type, R: declared._answers.type}
             methods[f"update/{name}"] = messages.update, types
         elif isinstance(declared, Signal):
             methods[f"signal/{name}"] = messages.signal, types

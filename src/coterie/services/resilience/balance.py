@@ -148,9 +148,12 @@ class PowerOfTwo(msgspec.Struct, frozen=True):
 class ConsistentHash:
     """A balancer that sends equal keys to the same target, unless that target is far busier than the rest.
 
-    Each target owns `points` positions on a hash ring, and a key goes to the next position clockwise. When a
-    target joins or leaves, only the keys at that target's positions move. A target with more than `balance`
-    times the average number of calls in flight is skipped.
+    A key goes to the next position clockwise on a hash ring. When a target joins or leaves, only the keys at
+    that target's positions move.
+
+    Args:
+        points: How many positions each target owns.
+        balance: A target with more than this multiple of the average number of calls in flight is skipped.
     """
 
     def __init__(self, *, points: int = 100, balance: float = 1.25) -> None:

@@ -39,7 +39,7 @@ class Limiter:
         """How many calls wait now."""
         return len(self._queue)
 
-    def usage(self, side: str, name: str) -> Iterator[Usage]:
+    def _usage(self, side: str, name: str) -> Iterator[Usage]:
         """Yield how much of the limit and of the queue is in use. `side` is `server` or `client`."""
         yield Usage(f"{side}_calls", name, self.in_flight, self.limit)
         yield Usage(f"{side}_queue", name, self.waiting, self._length)

@@ -84,8 +84,11 @@ class SharedRate(Synchronous):
     def __init__(self, name: str, rate: Rate, *, when_unsure: WhenUnsure = "open") -> None:
         check_choice("when_unsure", when_unsure, ("open", "closed"))
         self.name = name
+        """The name under which it is declared."""
         self.rate = rate
+        """The rate and the burst for each key."""
         self.when_unsure: WhenUnsure = when_unsure
+        """Whether requests are allowed (`open`) while the engine is unreachable."""
 
     def __repr__(self) -> str:
         return f"RateLimit({self.name!r}, {self.rate})"
@@ -99,8 +102,13 @@ class SharedRate(Synchronous):
         Each attempt needs a permit of its own, because it calls the limited system again. So code that is
         retried waits for a new permit where an earlier attempt got one.
 
-        Raises `DeadlineExceeded` if a wait outlasts the current deadline, and `Unavailable` if the Store does
-        not answer and the limit is `closed`.
+        Args:
+            key: Each key, such as a customer's name, has its own limit.
+            units: How much to take, from 1 to the burst.
+
+        Raises:
+            DeadlineExceeded: A wait outlasted the current deadline.
+            Unavailable: The Store did not respond, and the limit is `closed`.
         """
         binding = bound(RateBinding, self)
         if not 1 <= units <= self.rate.burst:

@@ -89,7 +89,7 @@ def command(
         --sync MAP=PREFIX: What each edge syncs; {name} stands for the edge's name. Repeatable.
         --faults CLASS,...: Only these classes of faults (or none); by default each universe picks some.
         --time: How long faults are injected, in virtual time; by default each universe picks 8s to 1m.
-        --intensity: Inject at least this many times as many faults at random times.
+        --intensity: Multiply the rate of random faults by at least this factor.
         --weak WEAKNESS,...: Let the engine break its guarantees: stale-reads, lost-writes, repeated-writes.
         --checks MODULE: A module whose PLUGIN runs additional checks in each universe.
         --from OLD: Upgrade from this version in each universe: its file, or git:REVISION for TARGET in that

@@ -24,7 +24,7 @@ class MemoryNetwork(Switchboard):
         self._apps: dict[str, str] = {}
         """The name of each node's app."""
 
-    def wire(self, node: str, app: str = "") -> MemoryWire:
+    def _wire(self, node: str, app: str = "") -> MemoryWire:
         """Return a new wire for a node of `app`. Raises `InvalidConfiguration` if it has an open one."""
         if node in self._wires and not self._wires[node].closed:
             raise InvalidConfiguration(f"the network has an open wire called {node!r} already")

@@ -214,7 +214,7 @@ class Switchboard:
         self._cuts: set[frozenset[str]] = set()
         self._last_free = 0
 
-    def bind(self, address: str, listener: MemoryListener) -> str:
+    def _bind(self, address: str, listener: MemoryListener) -> str:
         """Register `listener` at `address`, and return the address. `memory:0` picks a free one."""
         scheme, colon, name = address.partition(":")
         if scheme != "memory" or not colon:
@@ -235,14 +235,14 @@ class Switchboard:
             if address not in self._listeners:
                 return address
 
-    def release(self, address: str) -> None:
+    def _release(self, address: str) -> None:
         self._listeners.pop(address, None)
 
     def is_cut(self, a: str, b: str) -> bool:
         """Return whether the link between two nodes is broken."""
         return frozenset((a, b)) in self._cuts
 
-    def reach(self, node: str, address: str) -> MemoryListener:
+    def _reach(self, node: str, address: str) -> MemoryListener:
         """Return the listener at `address`. Raises `Unavailable` if `node` cannot reach it."""
         listener = self._listeners.get(address)
         if listener is None:
@@ -302,7 +302,7 @@ class MemoryWire:
 
     def reach(self, address: str) -> MemoryListener:
         """Return the listener at `address`; raise `Unavailable` if it cannot be reached."""
-        return self._network.reach(self.node, address)
+        return self._network._reach(self.node, address)
 
     def lose_calls(self, node: str, why: str) -> None:
         """End the calls to `node`, because the connection is lost."""
@@ -311,14 +311,14 @@ class MemoryWire:
 
     def bind(self, address: str, listener: MemoryListener) -> str:
         """Register `listener` at `address`, and return the address. `memory:0` picks a free one."""
-        address = self._network.bind(address, listener)
+        address = self._network._bind(address, listener)
         self._listeners[address] = listener
         return address
 
     def release(self, listener: MemoryListener) -> None:
         """Forget a closed listener, and free its address."""
         if self._listeners.pop(listener.address, None) is not None:
-            self._network.release(listener.address)
+            self._network._release(listener.address)
 
     def forget(self, channel: MemoryChannel) -> None:
         """Forget a closed channel."""

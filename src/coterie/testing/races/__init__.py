@@ -27,12 +27,17 @@ def race(first: Callable[[], object], second: Callable[[], object] | None = None
 
         race(lambda: pay(order.pk), lambda: cancel(order.pk))
 
-    Call it in a test that may use its database, through Django or SQLAlchemy. Without `second`, `first` races
-    against itself. Let each function load its own model instances, as separate processes would. The test then
-    continues as if neither function had run.
+    Call it in a test that may use its database, through Django or SQLAlchemy. Let each function load its own
+    model instances, as separate processes would. The test then continues as if neither function had run.
 
-    Raises `AssertionError` with a report of the harmful races, or `Unsupported` if the functions could not be
-    tried: because they write nothing, hang, or reach outside the test.
+    Args:
+        first: A function without arguments.
+        second: Another one. By default, `first` races against itself.
+
+    Raises:
+        AssertionError: There are harmful races. The message reports them.
+        Unsupported: The functions could not be tried, because they write nothing, hang, or reach outside the
+            test.
     """
     __tracebackhide__ = True
     from .functions import find_harmful_races

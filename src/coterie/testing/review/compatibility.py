@@ -16,7 +16,7 @@ from coterie._core.schedules import Schedule
 from coterie._core.tasks.outputs import Output
 from coterie._core.tasks.queries import Query
 from coterie._core.tasks.signals import Signal
-from coterie._core.tasks.workflow import Workflow
+from coterie._core.tasks.workflow import DeclaredWorkflow, declared_workflows
 
 from .changes import Compatibility, DeclarationChange, changes_of_type, outline
 from .program import supports_for
@@ -51,10 +51,10 @@ def _names(old: App, new: App) -> Iterator[DeclarationChange]:
 
 
 def _payload_codec(old: App, new: App) -> Iterator[DeclarationChange]:
-    if new.payload_hook.is_active and not old.payload_hook.is_active:
+    if new._payload_hook.is_active and not old._payload_hook.is_active:
         reason = "it is new, and old nodes cannot read what new ones write: stop all old nodes first"
         yield DeclarationChange(Compatibility.BREAKS, "the payload codec", reason)
-    elif old.payload_hook.is_active and not new.payload_hook.is_active:
+    elif old._payload_hook.is_active and not new._payload_hook.is_active:
         yield DeclarationChange(
             Compatibility.BREAKS,
             "the payload codec",
@@ -63,8 +63,8 @@ def _payload_codec(old: App, new: App) -> Iterator[DeclarationChange]:
 
 
 def _maps(old: App, new: App) -> Iterator[DeclarationChange]:
-    before = {name: each.codec.info for name, each in old.declared(StrongMap).items()}
-    after = {name: each.codec.info for name, each in new.declared(StrongMap).items()}
+    before = {name: each._codec.info for name, each in old.declared(StrongMap).items()}
+    after = {name: each._codec.info for name, each in new.declared(StrongMap).items()}
     put = "; an old node removes new fields only if it puts an entry that it has not read"
     yield from _stored("map", before, after, put)
 
@@ -101,7 +101,7 @@ def _functions(old: App, new: App) -> Iterator[DeclarationChange]:
         one = before[name]
         other = after[name]
         what = f"the function {name!r}"
-        if str(one.timing) != str(other.timing):
+        if str(one._timing) != str(other._timing):
             reason = "its schedule has changed: until the end of the upgrade, it runs at the times of both"
             yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
         if one.policy != other.policy:
@@ -110,24 +110,26 @@ def _functions(old: App, new: App) -> Iterator[DeclarationChange]:
 
 
 def _workflows(old: App, new: App) -> Iterator[DeclarationChange]:
-    for name in old.declared(Workflow).keys() - new.declared(Workflow).keys():
+    for name in declared_workflows(old).keys() - declared_workflows(new).keys():
         version = name if "@" in name else f"{name}@1"
         reason = (
             "its unfinished runs need it: first release a version that starts none, and remove it when the "
             f"last one has ended: `coterie runs count TARGET --task {version}` counts them"
         )
         yield DeclarationChange(
-            Compatibility.TWO_STEPS, f"the {old.declared(Workflow)[name].kind} {name!r}", reason
+            Compatibility.TWO_STEPS, f"the {declared_workflows(old)[name].kind} {name!r}", reason
         )
-    for name in new.declared(Workflow).keys() - old.declared(Workflow).keys():
-        what = f"the {new.declared(Workflow)[name].kind} {name!r}"
+    for name in declared_workflows(new).keys() - declared_workflows(old).keys():
+        what = f"the {declared_workflows(new)[name].kind} {name!r}"
         yield DeclarationChange(Compatibility.COMPATIBLE, what, "it is new: only new nodes run it")
-    for name in old.declared(Workflow).keys() & new.declared(Workflow).keys():
-        what = f"the {new.declared(Workflow)[name].kind} {name!r}"
-        yield from _workflow(what, old.declared(Workflow)[name], new.declared(Workflow)[name])
+    for name in declared_workflows(old).keys() & declared_workflows(new).keys():
+        what = f"the {declared_workflows(new)[name].kind} {name!r}"
+        yield from _workflow(what, declared_workflows(old)[name], declared_workflows(new)[name])
 
 
-def _workflow(what: str, old: Workflow[..., Any], new: Workflow[..., Any]) -> Iterator[DeclarationChange]:
+def _workflow(
+    what: str, old: DeclaredWorkflow[..., Any], new: DeclaredWorkflow[..., Any]
+) -> Iterator[DeclarationChange]:
     for patch in sorted(set(old.patches) - set(new.patches)):
         reason = f"the patch {patch!r} was removed: remove it when the last run has ended that began with it"
         yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
@@ -157,14 +159,14 @@ def _signals_and_queries(old: App, new: App) -> Iterator[DeclarationChange]:
     for name in new.declared(Signal).keys() - old.declared(Signal).keys():
         yield DeclarationChange(Compatibility.COMPATIBLE, f"the signal {name!r}", "it is new")
     for name in old.declared(Signal).keys() & new.declared(Signal).keys():
-        before = old.declared(Signal)[name].codec.info
-        after = new.declared(Signal)[name].codec.info
+        before = old.declared(Signal)[name]._codec.info
+        after = new.declared(Signal)[name]._codec.info
         yield from changes_of_type(f"the signal {name!r}", before, after)
-    old_queries = {name: each.codec.info for name, each in old.declared(Query).items()}
-    new_queries = {name: each.codec.info for name, each in new.declared(Query).items()}
+    old_queries = {name: each._codec.info for name, each in old.declared(Query).items()}
+    new_queries = {name: each._codec.info for name, each in new.declared(Query).items()}
     yield from _stored("query", old_queries, new_queries)
-    old_outputs = {name: each.codec.info for name, each in old.declared(Output).items()}
-    new_outputs = {name: each.codec.info for name, each in new.declared(Output).items()}
+    old_outputs = {name: each._codec.info for name, each in old.declared(Output).items()}
+    new_outputs = {name: each._codec.info for name, each in new.declared(Output).items()}
     yield from _stored("output", old_outputs, new_outputs)
 
 
@@ -204,8 +206,8 @@ def _locks(old: App, new: App) -> Iterator[DeclarationChange]:
 
 
 def _errors(old: App, new: App) -> Iterator[DeclarationChange]:
-    before = {name for name, _, _ in old.errors.declared()}
-    after = {name for name, _, _ in new.errors.declared()}
+    before = {name for name, _, _ in old._errors.declared()}
+    after = {name for name, _, _ in new._errors.declared()}
     for name in before ^ after:
         reason = "callers of the other version get it as a `RemoteError`"
         yield DeclarationChange(Compatibility.COMPATIBLE, f"the error {name}", reason)

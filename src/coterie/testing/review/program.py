@@ -254,7 +254,11 @@ class ReviewedProgram:
             yield from support.parts(self)
         for name, workflow in app.declared(Workflow).items():
             if isinstance(workflow, Task):
-                yield Part("task", name, workflow.timeout_s, workflow.repeatable), workflow.function, ()
+                yield (
+                    Part("task", name, workflow._definition.timeout_s, workflow._definition.repeatable),
+                    workflow.function,
+                    (),
+                )
             else:
                 yield Part("workflow", name), inspect.unwrap(workflow), ()
         for name, schedule in app.declared(Schedule).items():

@@ -250,12 +250,12 @@ def _partitions(program: ReviewedProgram) -> _AnswerAndEvidence:
 
 def _simulated(program: ReviewedProgram) -> _AnswerAndEvidence:
     app = program.app
-    if app.presence.target.startswith("coterie.django"):
+    if app._presence.target.startswith("coterie.django"):
         return _UNKNOWN, ["only `manage.py coterie sim` loads the simulation.py of a Django project"]
     own = app.state(SimulationDeclarations)
     if not own.workloads:
         return "no", ["it declares no @sim.workload, so `coterie sim` has no users to try it with"]
     declared = f"workloads: {len(own.workloads)}, promises: {len(own.invariants) + len(own.goals)}"
     return _UNKNOWN, [
-        f"it is ready ({declared}), but `coterie sim {app.presence.target}` keeps no record of its runs"
+        f"it is ready ({declared}), but `coterie sim {app._presence.target}` keeps no record of its runs"
     ]

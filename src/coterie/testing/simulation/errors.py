@@ -87,7 +87,7 @@ def _call_site() -> str:
 
     Frames of installed libraries count, because a library may have attempted the refused operation.
     """
-    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001 - the way to a caller's line
+    frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         if is_of_program(frame) and not frame.f_code.co_filename.startswith(_SYNC):
             return f"{frame.f_code.co_filename}:{frame.f_lineno} in {frame.f_code.co_name}"
@@ -114,7 +114,7 @@ def own_place(frame: FrameType | None = None) -> str:
 
     If the code serves a `.sync` call, the search continues on the stack of the calling thread.
     """
-    frame = frame or sys._getframe(1)  # noqa: SLF001 - the way to a caller's line
+    frame = frame or sys._getframe(1)
     has_switched_threads = False
     while frame is not None:
         code = frame.f_code
@@ -138,7 +138,7 @@ def _request_of(frame: FrameType) -> object:
 
 def _waiting_for(request: object) -> FrameType | None:
     """Return the frame in which another thread waits for the answer to `request`."""
-    stacks = [traceback.walk_stack(top) for top in sys._current_frames().values()]  # noqa: SLF001 - no other way
+    stacks = [traceback.walk_stack(top) for top in sys._current_frames().values()]
     asking = (frame for stack in stacks for frame, _ in stack if frame.f_code.co_name == "_ask")
     return next((frame for frame in asking if _request_of(frame) is request), None)
 

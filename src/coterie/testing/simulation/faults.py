@@ -144,7 +144,7 @@ def _kill(world: World, stream: Stream, names: Sequence[str]) -> Injected | None
     if not world.host(victim).running:
         return None
     world.kill(victim)
-    disk = world.replace_disk(victim, stream)
+    disk = world._replace_disk(victim, stream)
     return Injected(f"{victim} is killed, and restarts afterwards{disk}", lambda: world.revive(victim))
 
 
@@ -154,7 +154,7 @@ def _crash(world: World, stream: Stream, names: Sequence[str]) -> Injected | Non
     if not world.host(victim).running:
         return None
     world.crash(victim)
-    disk = world.replace_disk(victim, stream)
+    disk = world._replace_disk(victim, stream)
     return Injected(f"{victim} loses power, and comes back afterwards{disk}", lambda: world.revive(victim))
 
 
@@ -213,7 +213,7 @@ def _dns(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
 
 @fault_class("schedule")
 def _schedule(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
-    world.loop.schedule = world.tape.stream("schedule")
+    world.loop.schedule = world.tape._stream("schedule")
 
     def undo() -> None:
         world.loop.schedule = None
@@ -223,9 +223,9 @@ def _schedule(world: World, stream: Stream, names: Sequence[str]) -> Injected | 
 
 @fault_class("engine")
 def _engine(world: World, stream: Stream, names: Sequence[str]) -> Injected | None:
-    if not world.engine_faults:
+    if not world._engine_faults:
         return None
-    inject = stream.choose(tuple(world.engine_faults.values()))
+    inject = stream.choose(tuple(world._engine_faults.values()))
     return inject(stream)
 
 

@@ -65,11 +65,11 @@ class Plan:
         """Draw up to `most` faults of `classes` within `duration_s`. Their labels are `<name>/<index>`."""
         if not classes:
             return cls(())
-        count = tape.stream(f"{name}s").below(most + 1)
+        count = tape._stream(f"{name}s").below(most + 1)
         faults = []
         for index in range(count):
             label = f"{name}/{index}"
-            stream = tape.stream(label)
+            stream = tape._stream(label)
             if stream.fraction() is None:
                 continue  # Shrinking has removed this fault.
             kind = stream.choose(classes)
@@ -83,6 +83,7 @@ class Storm:
     """A period of fault injection. Calls `inject` for each planned fault at its time, and undoes it later."""
 
     def __init__(self, loop: VirtualLoop, plan: Plan, inject: Callable[[Fault], Injected | None]) -> None:
+        """Only Coterie calls this constructor."""
         self.plan = plan
         self.fired: list[Fired] = []
         self._loop = loop

@@ -185,7 +185,7 @@ class Tape:
         self.edits: Edits = edits or Edits()
         self._streams: dict[str, Stream] = {}
 
-    def stream(self, label: str) -> Stream:
+    def _stream(self, label: str) -> Stream:
         """Return the stream of `label`, the same one at each call."""
         found = self._streams.get(label)
         if found is None:

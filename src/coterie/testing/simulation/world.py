@@ -76,11 +76,11 @@ class World:
         self.hosts: dict[str, Host] = {}
         self.modules: PrivateModules = PrivateModules(private, lambda: self.loop.environment)
         self.sqlite: SqliteFiles = SqliteFiles(self.loop)
-        self.engine_faults: dict[str, Callable[[Stream], Injected | None]] = {}
+        self._engine_faults: dict[str, Callable[[Stream], Injected | None]] = {}
         """Faults of the class `engine`, by the name of the engine."""
         self.members: Members | None = None
         """The nodes that faults of the class `scale` add and remove."""
-        self.replace_disk: Callable[[str, Stream], str] = lambda _name, _stream: ""
+        self._replace_disk: Callable[[str, Stream], str] = lambda _name, _stream: ""
         """A hook that may replace the disk of a host that a fault has stopped.
 
         It returns a description of the replacement, or an empty string.
@@ -168,7 +168,7 @@ class World:
         host = self.host(name)
         self.note("kill", name)
         for process in host.running:
-            process.end(ProcessState.KILLED)
+            process._end(ProcessState.KILLED)
 
     def crash(self, name: str) -> None:
         """Cut a host's power: its peers are not notified, and unsynced data may be lost."""
@@ -176,7 +176,7 @@ class World:
         self.note("crash", name)
         host.stack.lose_power()
         for process in host.running:
-            process.end(ProcessState.KILLED)
+            process._end(ProcessState.KILLED)
         host.disk.lose_power()
 
     def restart(self, name: str, *, path: Iterable[str] | None = None) -> None:
@@ -247,7 +247,7 @@ class World:
         if isinstance(process, Process):
             if not isinstance(error, SystemExit) or error.code not in {0, None}:
                 process.error = error
-            process.end(ProcessState.ENDED)
+            process._end(ProcessState.ENDED)
 
     # Clocks.
 
@@ -349,7 +349,7 @@ class World:
 
     def _inject(self, names: Sequence[str], fault: Fault) -> Injected | None:
         targets = names if self.members is None else self.members.targets(names)
-        return CLASSES[fault.kind](self, self.tape.stream(fault.label), targets)
+        return CLASSES[fault.kind](self, self.tape._stream(fault.label), targets)
 
     # Running.
 
@@ -391,7 +391,7 @@ class World:
         for task in pending_tasks(self.loop):
             freeze(task)
             # A frozen task is never freed, so it would slow down every later listing of tasks.
-            asyncio._unregister_task(task)  # noqa: SLF001 - documented in "Extending asyncio"
+            asyncio._unregister_task(task)
         self.loop.close()
         self.sqlite.close()
 
@@ -465,7 +465,7 @@ def swarm(tape: Tape, classes: Iterable[str] | None = None) -> tuple[str, ...]:
 
     Faults of one class often hide bugs that another class would reveal (swarm testing, Groce et al., 2012).
     """
-    return tuple(name for name in _checked_classes(classes) if tape.stream(f"swarm/{name}").chance(0.5))
+    return tuple(name for name in _checked_classes(classes) if tape._stream(f"swarm/{name}").chance(0.5))
 
 
 def _checked_classes(classes: Iterable[str] | None) -> tuple[str, ...]:

@@ -139,7 +139,7 @@ async def test_every_operation_obeys_its_rule(cluster: Cluster) -> None:
 
 
 async def test_the_principal_travels_and_has_its_own_idempotency_keys(cluster: Cluster) -> None:
-    ports = msgspec.structs.replace(cluster.nodes[0].runtime.ports, wire=cluster.network.wire("caller"))
+    ports = msgspec.structs.replace(cluster.nodes[0].runtime.ports, wire=cluster.network._wire("caller"))
     async with connect(app, ports=ports):
         for who in (ADA, BOB):
             with acting_as(who), idempotency_key("same"):

@@ -73,7 +73,7 @@ class Echoing:
 @virtual
 async def a_delayed_first_attempt_has_no_effect() -> None:
     async with Pads() as c:
-        ports = replace(c.nodes[0].runtime.ports, wire=Echoing(c.network.wire("caller")))
+        ports = replace(c.nodes[0].runtime.ports, wire=Echoing(c.network._wire("caller")))
         async with connect(c.app, ports=ports):
             assert await c.pad("a").add("x") == ["x"]
 

@@ -178,7 +178,7 @@ async def test_a_redirect_is_no_error_in_metrics_or_traces(spans: Any) -> None:
     async with Pads(2) as c:
         pad, leaving = c.pad(await c.key_on(1)), c.nodes[1]
         await asyncio.gather(pad.slow("x", 1), *(pad.add("y") for _ in range(20)), leaving.drain())
-        shown = {family.name: family.samples for family in leaving.metrics.collect()}
+        shown = {family.name: family.samples for family in leaving._metrics.collect()}
         assert sum(each.value for each in shown["coterie_calls_total"] if "add" in each.labels[-1]) >= 20
         assert not shown["coterie_calls_failed_total"]
         assert spans()

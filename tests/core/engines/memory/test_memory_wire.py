@@ -54,7 +54,7 @@ async def network() -> AsyncIterator[MemoryNetwork]:
 
 async def test_a_cut_loses_the_calls_of_that_link_only(network: MemoryNetwork) -> None:
     echo = Echo()
-    a, b, c = (network.wire(name) for name in "abc")
+    a, b, c = (network._wire(name) for name in "abc")
     address = (await b.listen("memory:b", echo.handlers)).address
     lost = asyncio.ensure_future(a.connect(address).request("wait", b"", timeout_s=20))
     kept = asyncio.ensure_future(c.connect(address).request("wait", b"", timeout_s=20))
@@ -70,7 +70,7 @@ async def test_a_cut_loses_the_calls_of_that_link_only(network: MemoryNetwork) -
 
 async def test_nothing_crosses_a_cut_link_until_it_is_healed(network: MemoryNetwork) -> None:
     echo = Echo()
-    a, b = network.wire("a"), network.wire("b")
+    a, b = network._wire("a"), network._wire("b")
     channel = a.connect((await b.listen("memory:b", echo.handlers)).address)
     network.cut("a", "b")
     with pytest.raises(Unavailable) as caught:
@@ -87,7 +87,7 @@ async def test_nothing_crosses_a_cut_link_until_it_is_healed(network: MemoryNetw
 
 async def test_a_killed_node_is_gone_both_ways_and_may_come_back(network: MemoryNetwork) -> None:
     echo = Echo()
-    a, b = network.wire("a"), network.wire("b")
+    a, b = network._wire("a"), network._wire("b")
     listeners = [await wire.listen(f"memory:{wire.node}", echo.handlers) for wire in (a, b)]
     calls = [
         asyncio.ensure_future(wire.connect(address).request("wait", b"", timeout_s=20))
@@ -101,7 +101,7 @@ async def test_a_killed_node_is_gone_both_ways_and_may_come_back(network: Memory
         assert caught.value.outcome is Outcome.UNKNOWN
     with pytest.raises(Unavailable, match="nobody listens"):
         await a.connect("memory:b").request("echo", b"", timeout_s=20)
-    again = network.wire("b")
+    again = network._wire("b")
     await again.listen("memory:b", echo.handlers)
     assert await a.connect("memory:b").request("echo", b"back", timeout_s=20) == b"back"
     assert listeners[0].address == "memory:a"
@@ -112,8 +112,8 @@ async def test_a_call_that_times_out_before_its_handler_starts_is_not_applied(
     network: MemoryNetwork,
 ) -> None:
     echo = Echo()
-    b = network.wire("b")
-    channel = network.wire("a").connect((await b.listen("memory:0", echo.handlers)).address)
+    b = network._wire("b")
+    channel = network._wire("a").connect((await b.listen("memory:0", echo.handlers)).address)
     call = asyncio.ensure_future(channel.request("echo", b"", timeout_s=20))
     asyncio.get_running_loop().call_soon(lambda: [each.expire() for each in channel._calls])
     with pytest.raises(DeadlineExceeded) as caught:
@@ -124,9 +124,9 @@ async def test_a_call_that_times_out_before_its_handler_starts_is_not_applied(
 
 async def test_duplicate_wire_names_and_bad_addresses_are_refused(network: MemoryNetwork) -> None:
     echo = Echo()
-    a = network.wire("a")
+    a = network._wire("a")
     with pytest.raises(InvalidConfiguration, match="open wire called 'a'"):
-        network.wire("a")
+        network._wire("a")
     await a.listen("memory:1", echo.handlers)
     assert [(await a.listen(free, echo.handlers)).address for free in ("memory:", "memory:0")] == [
         "memory:2",
@@ -137,12 +137,12 @@ async def test_duplicate_wire_names_and_bad_addresses_are_refused(network: Memor
     with pytest.raises(InvalidConfiguration, match="memory:0"):
         await a.listen("127.0.0.1:0", echo.handlers)
     await a.close()
-    assert network.wire("a").node == "a"
+    assert network._wire("a").node == "a"
 
 
 async def test_a_peer_is_identified_by_its_listen_address(network: MemoryNetwork) -> None:
     echo = Echo()
-    a, b = network.wire("a"), network.wire("b")
+    a, b = network._wire("a"), network._wire("b")
     await b.listen("memory:b", echo.handlers)
     channel = a.connect("memory:b")
     await channel.request("echo", b"", timeout_s=20)

@@ -173,7 +173,7 @@ class Record:
 
 def after_power_loss(steps: Sequence[Step], folder: Path, seed: int) -> None:
     """Write into `folder` what is left of the files if the power failed after the last of `steps`."""
-    disk = Disk(Tape(seed).stream("power"))
+    disk = Disk(Tape(seed)._stream("power"))
     for step in steps:
         if step.kind == "note":
             continue

@@ -97,7 +97,7 @@ async def test_bad_events_become_dead_letters_and_aborted_ones_are_skipped(clust
         ):  # A marker is no lag.
             await asyncio.sleep(0.1)
         assert [each.value for each in events] == [Click("kept")]
-        dead = clicks.dead_letters.binding()
+        dead = clicks.dead_letters._binding()
         while len(letters := [each.record for each in (await dead.log.read(dead.name, 0, 0)).records]) < 3:
             await asyncio.sleep(0.1)
         assert letters[0].value == b"no json"
@@ -155,7 +155,7 @@ async def test_added_partitions_are_consumed(cluster: lab.Cluster, monkeypatch: 
     events = collect(numbers)
     async with (
         Cluster(app, nodes=2, lease_s=60, brokers=True),
-        numbers.binding().tail.reader("latest") as reader,
+        numbers._binding().tail.reader("latest") as reader,
     ):
         await asyncio.wrap_future(owner.admin.create_partitions([NewPartitions(owner.name, 3)])[owner.name])
         await until(lambda: numbers.partitions == 3)

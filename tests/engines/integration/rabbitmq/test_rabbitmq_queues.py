@@ -215,7 +215,7 @@ async def test_bad_messages_do_not_hold_up_the_others(owner: Owner) -> None:
     async with Cluster(app, nodes=1, brokers=True):
         event = await seen.get()
         assert (event.value, event.attempt) == (Job(1), 2)
-        dead = jobs.dead_letters.binding()
+        dead = jobs.dead_letters._binding()
         while len(letters := (await dead.log.read(dead.name, 0, 0)).records) < 2:
             await asyncio.sleep(0.02)
         assert {each.record.value for each in letters} == {b"no json", b'{"number": 0}'}

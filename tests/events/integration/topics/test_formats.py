@@ -150,24 +150,24 @@ def avro_record(fields: list[Any], name: str = "Order") -> str:
 async def test_avro_has_the_bytes_of_the_plain_client(registry: Registry, client: Any) -> None:
     theirs = written(AvroSerializer(client, avro_record(FIELDS)), asdict(ORDER))
     topic = topic_of(Order, Avro(registry.url))
-    assert await topic.decoded(theirs) == ORDER
-    assert (await when_ready(topic.outgoing, ORDER)).value == theirs.value
+    assert await topic._decoded(theirs) == ORDER
+    assert (await when_ready(topic._outgoing, ORDER)).value == theirs.value
     in_header = written(AvroSerializer(client, avro_record(FIELDS), conf=IN_HEADER), asdict(ORDER))
     assert in_header.headers
-    assert await topic.decoded(in_header) == ORDER
+    assert await topic._decoded(in_header) == ORDER
     registry.failure = 503  # Schemas are cached.
-    assert topic.decode(topic.outgoing(ORDER)) == ORDER
+    assert topic._decode(topic._outgoing(ORDER)) == ORDER
 
 
 async def test_avro_registers_a_schema_and_reads_other_versions(registry: Registry, client: Any) -> None:
     topic = topic_of(Order, Avro(registry.url, schema=avro_record(FIELDS)))
-    ours = await when_ready(topic.outgoing, ORDER)
+    ours = await when_ready(topic._outgoing, ORDER)
     assert AvroDeserializer(client)(ours.value, context()) == asdict(ORDER)
-    assert await topic_of(Numbered, Avro(registry.url)).decoded(ours) == Numbered(ORDER.number)
+    assert await topic_of(Numbered, Avro(registry.url))._decoded(ours) == Numbered(ORDER.number)
     older = written(AvroSerializer(client, avro_record(FIELDS[:3])), asdict(ORDER))
-    assert await topic.decoded(older) == Order(ORDER.number, ORDER.placed, ORDER.price)
+    assert await topic._decoded(older) == Order(ORDER.number, ORDER.placed, ORDER.price)
     with pytest.raises(InvalidArgument, match="does not match the schema 'orders-value'"):
-        await when_ready(topic_of(Order, Avro(registry.url)).outgoing, ORDER)  # It would lose fields.
+        await when_ready(topic_of(Order, Avro(registry.url))._outgoing, ORDER)  # It would lose fields.
 
 
 async def test_avro_follows_references(registry: Registry, client: Any) -> None:
@@ -176,8 +176,8 @@ async def test_avro_follows_references(registry: Registry, client: Any) -> None:
     schema = plain.Schema(avro_record([{"name": "line", "type": "Line"}]), references=references)
     theirs = written(AvroSerializer(client, schema), {"line": {"number": 7}})
     topic = topic_of(dict[str, Numbered], Avro(registry.url))
-    assert await topic.decoded(theirs) == {"line": Numbered(7)}
-    assert (await when_ready(topic.outgoing, {"line": Numbered(7)})).value == theirs.value
+    assert await topic._decoded(theirs) == {"line": Numbered(7)}
+    assert (await when_ready(topic._outgoing, {"line": Numbered(7)})).value == theirs.value
 
 
 @dataclass(frozen=True)
@@ -197,14 +197,14 @@ async def test_avro_tells_records_with_equal_fields_apart(
     types = {"acme.Numbered": Numbered, "acme.Refund": Refund}
     topic = topic_of(Numbered | Refund, Avro(registry.url, types, subject=subject))
     for event in (Numbered(1), Refund(1)):
-        record = await when_ready(topic.outgoing, event)
-        assert await topic.decoded(record) == event
+        record = await when_ready(topic._outgoing, event)
+        assert await topic._decoded(record) == event
         assert AvroDeserializer(client)(record.value, context()) == {"number": 1}
     other = written(AvroSerializer(client, avro_record(FIELDS[:1], "acme.Other")), {"number": 1})
-    assert await when_ready(topic.unlisted_type, other) == "acme.Other"
+    assert await when_ready(topic._unlisted_type, other) == "acme.Other"
     single = topic_of(Refund, Avro(registry.url, schema=avro_record(FIELDS[:1], "acme.Refund")))
     with pytest.raises(InvalidArgument, match=r"got 'acme\.Other'"):
-        await single.decoded(other)
+        await single._decoded(other)
 
 
 async def test_a_cluster_asks_no_registry(registry: Registry) -> None:
@@ -218,16 +218,16 @@ async def test_a_cluster_asks_no_registry(registry: Registry) -> None:
 
 async def test_registry_and_configuration_errors_are_not_blamed_on_the_event(registry: Registry) -> None:
     with pytest.raises(InvalidConfiguration, match="Subject not found"):
-        await when_ready(topic_of(Order, Avro(registry.url)).outgoing, ORDER)
+        await when_ready(topic_of(Order, Avro(registry.url))._outgoing, ORDER)
     topic = topic_of(Order, Avro(registry.url, schema=avro_record(FIELDS)))
-    good = await when_ready(topic.outgoing, ORDER)
+    good = await when_ready(topic._outgoing, ORDER)
     bad = {b"{}": "id of a schema", b"\0\0\0\0\7": "Schema not found", good.value[:9]: "not valid Avro"}
     for value, message in bad.items():
         with pytest.raises(InvalidArgument, match=message):
-            await topic.decoded(Record(value))
+            await topic._decoded(Record(value))
     for url in (registry.url.replace("secret", "wrong"), "http://ann:wrong@127.0.0.1:1"):
         with pytest.raises(Unavailable, match="schema registry") as raised:
-            await topic_of(Order, Avro(url)).decoded(good)
+            await topic_of(Order, Avro(url))._decoded(good)
         assert "wrong" not in str(raised.value)
 
 
@@ -282,12 +282,12 @@ async def test_protobuf_has_the_bytes_of_the_plain_client(
     for event, message in ((ORDER, order), (Numbered(0), generated.Invoice.Line())):
         topic = topic_of(type(event), Protobuf(registry.url, type(message)))
         theirs = written(ProtobufSerializer(type(message), client), message)
-        assert await topic.decoded(theirs) == event
-        assert (await when_ready(topic.outgoing, event)).value == theirs.value
+        assert await topic._decoded(theirs) == event
+        assert (await when_ready(topic._outgoing, event)).value == theirs.value
         in_header = written(ProtobufSerializer(type(message), client, IN_HEADER), message)
-        assert await topic.decoded(in_header) == event
+        assert await topic._decoded(in_header) == event
     with pytest.raises(InvalidArgument, match=r"got 'formats\.Order'"):
-        await topic.decoded(written(ProtobufSerializer(generated.Order, client), order))
+        await topic._decoded(written(ProtobufSerializer(generated.Order, client), order))
 
 
 @pytest.mark.parametrize("returns_source", [False, True])
@@ -300,17 +300,17 @@ async def test_protobuf_carries_a_union(
         registry.schemas[-1]["schema"] = "// message Old {\n" + PROTO
     messages = {generated.Order: Refund, generated.Invoice.Line: Numbered}
     topic = topic_of(Refund | Numbered, Protobuf(registry.url, messages))
-    assert await topic.decoded(line) == Numbered(1)
-    assert (await when_ready(topic.outgoing, Numbered(1))).value == line.value
-    assert await topic.decoded(await when_ready(topic.outgoing, Refund(1))) == Refund(1)
-    assert topic.unlisted_type(head) == "formats.Invoice.Head"
+    assert await topic._decoded(line) == Numbered(1)
+    assert (await when_ready(topic._outgoing, Numbered(1))).value == line.value
+    assert await topic._decoded(await when_ready(topic._outgoing, Refund(1))) == Refund(1)
+    assert topic._unlisted_type(head) == "formats.Invoice.Head"
 
 
 async def test_protobuf_registers_a_file_with_its_imports(
     registry: Registry, client: Any, generated: Any
 ) -> None:
     topic = topic_of(Order, Protobuf(registry.url, generated.Order, register=True))
-    ours = await when_ready(topic.outgoing, ORDER)
+    ours = await when_ready(topic._outgoing, ORDER)
     assert [each["subject"] for each in registry.schemas] == ["formats_tax.proto", "orders-value"]
     read = ProtobufDeserializer(generated.Order, schema_registry_client=client)
     assert read(ours.value, context()).number == ORDER.number
@@ -327,11 +327,11 @@ async def test_protobuf_registers_a_file_with_its_imports(
 def test_cloudevents_have_the_headers_of_their_broker(scheme: str, name: str, source: str) -> None:
     topic = topic_of(Numbered, CloudEvents("/café", "placed"), scheme)
     topic.format.adapt(find_engine(topic.at))
-    record = topic.outgoing(Numbered(1))
+    record = topic._outgoing(Numbered(1))
     assert (name, source) in record.headers
-    assert topic.decode(record) == topic.dead_letters.decode(record) == Numbered(1)
+    assert topic._decode(record) == topic.dead_letters._decode(record) == Numbered(1)
     with pytest.raises(InvalidArgument, match="not a CloudEvent"):
-        topic.decode(Record(record.value))
+        topic._decode(Record(record.value))
 
 
 def test_impossible_formats_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ async def test_counts_and_readers_agree() -> None:
         seen.append(number)
 
     async with Cluster(app, nodes=1, lease_s=60) as cluster:
-        runtime, publisher = cluster.nodes[0].runtime, numbers.binding()
+        runtime, publisher = cluster.nodes[0].runtime, numbers._binding()
         before = await facts_of(runtime, numbers)
         for batch in ([0], [1, 2, 3], [4]):
             await numbers.publish_many(batch)

@@ -27,7 +27,7 @@ TWICE = Retry(attempts=2)
 def memory_used(cluster: FaultyCluster) -> float:
     """Return how full the memory for events is in the first node's consumers: 1 at its limit."""
     (ratios,) = (
-        each for each in cluster.nodes[0].metrics.collect() if each.name == "coterie_saturation_ratio"
+        each for each in cluster.nodes[0]._metrics.collect() if each.name == "coterie_saturation_ratio"
     )
     return max(each.value for each in ratios.samples if each.labels[0] == "consumer")
 

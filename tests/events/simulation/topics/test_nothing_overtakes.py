@@ -155,7 +155,7 @@ async def test_a_group_that_began_at_the_latest_gets_all_of_an_added_partition()
 async def restore(cluster: FaultyCluster, topic: Topic[int], kept: int, new: range) -> None:
     """Let the engine lose all but its first events and get others, without an error that would tell."""
     del cluster.log._partition("post.numbers", 0).records[kept:]
-    await cluster.log.append("post.numbers", 0, [Record(topic.codec.encode(each)) for each in new])
+    await cluster.log.append("post.numbers", 0, [Record(topic._codec.encode(each)) for each in new])
 
 
 async def replace_the_stream(*, running: bool, kept: int, new: int = 20) -> None:

@@ -38,7 +38,7 @@ async def resuming(world: World) -> None:
             with suppress(CoterieError, TimeoutError):
                 async with (
                     asyncio.timeout(random.expovariate(0.5)),
-                    posts.binding().tail.reader(positions) as reader,
+                    posts._binding().tail.reader(positions) as reader,
                 ):
                     while True:
                         event = await reader.next()
@@ -50,7 +50,7 @@ async def resuming(world: World) -> None:
 
     async def clients() -> None:
         # The idle reader keeps the cache alive.
-        async with connected(engine, app), asyncio.timeout(600), posts.binding().tail.reader("latest"):
+        async with connected(engine, app), asyncio.timeout(600), posts._binding().tail.reader("latest"):
             await asyncio.gather(*map(publish, KEYS), *map(read, (0.1, 0.1, 10.0)))
 
     await engine.start()

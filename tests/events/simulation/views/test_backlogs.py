@@ -276,7 +276,7 @@ async def test_a_table_can_lose_a_key_and_keeps_nothing_of_it() -> None:
             await orders.publish(str(number))
             await asyncio.sleep(1)
         await until(lambda: met == [("0", "low"), ("1", "high"), ("2", None)])
-        assert not [each async for each in join.tables.cells.scan()]
+        assert not [each async for each in join._tables.cells.scan()]
 
 
 @virtual
@@ -477,7 +477,7 @@ async def test_a_failing_inline_callback_holds_up_only_its_key(window: Any) -> N
             if turn == 20:
                 down.clear()
         assert await reports.get("bad") == await reports.get("good") == [*range(1, 41)]
-        assert not [each async for each in app.declared(View)["counts"].tables.calls.scan()]
+        assert not [each async for each in app.declared(View)["counts"]._tables.calls.scan()]
 
 
 @pytest.mark.slow

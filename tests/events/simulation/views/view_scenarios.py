@@ -274,6 +274,7 @@ async def dying(world: World) -> int:
         assert await app.declared(StrongMap)["calls"].get("all") == [21, 32]
         assert [item.value async for item in app.declared(StrongMap)["totals"].scan()] == [31, 32, 33]
         assert {
-            int(item.key.partition("/")[0]) async for item in app.declared(View)["totals"].tables.cells.scan()
+            int(item.key.partition("/")[0])
+            async for item in app.declared(View)["totals"]._tables.cells.scan()
         } == {2, 3}
     return commits

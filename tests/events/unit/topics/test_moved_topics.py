@@ -66,7 +66,7 @@ async def node(engine: Engine, app: App = app) -> AsyncIterator[Node]:
             entropy=SystemEntropy(),
             store=store,
             log=await serve_moved_log(engine.log, store, app.name),
-            wire=MemoryNetwork().wire("shop"),
+            wire=MemoryNetwork()._wire("shop"),
             engines=(engine,),
         ),
     )

@@ -60,7 +60,7 @@ def test_a_programming_error_is_refused_before_it_fails_an_event(message: str) -
     ],
 )
 def test_a_default_is_not_replaced_by_a_transaction(handler: Any, takes: bool) -> None:
-    assert bool(Topic(App("shop"), "a", int).subscribe(group="a")(handler).transaction) == takes
+    assert bool(Topic(App("shop"), "a", int).subscribe(group="a")(handler)._transaction) == takes
 
 
 @pytest.mark.parametrize("options", [{"id": 0}, {"id": 7}, {"after_s": timedelta(1)}])

@@ -172,7 +172,7 @@ async def test_a_stuck_event_shows_in_lag_age_rates_and_metrics() -> None:
 
         def samples(unit: str) -> Any:
             return next(
-                each.samples for each in node.metrics.collect() if each.name == f"coterie_group_lag_{unit}"
+                each.samples for each in node._metrics.collect() if each.name == f"coterie_group_lag_{unit}"
             )
 
         await until(lambda: samples("events"))

@@ -65,7 +65,9 @@ def work(met: Callable[[dict[str, int]], bool], dead: int = 0) -> None:
                 await asyncio.sleep(0.01)
             while any([await each.lag() for each in app.declared(Subscription).values()]):
                 await asyncio.sleep(0.05)
-            async with app.declared(Topic)["posts"].dead_letters.binding().tail.reader("earliest") as letters:
+            async with (
+                app.declared(Topic)["posts"].dead_letters._binding().tail.reader("earliest") as letters
+            ):
                 for _ in range(dead):
                     await letters.next()
 

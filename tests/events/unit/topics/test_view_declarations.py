@@ -49,7 +49,7 @@ def test_an_invalid_view_declaration_is_refused(declare: Callable[[], object], m
 
 
 def test_a_join_refuses_more_events_than_it_may_buffer() -> None:
-    join, cell = joining(Sliding(5, most=1)).declared(View)["pairs"].operator, Cell()
+    join, cell = joining(Sliding(5, most=1)).declared(View)["pairs"]._operator, Cell()
     join.add(cell, [Input(0, "k", 0, 0, "k")], 0)
     with pytest.raises(CoterieError, match="already holds 1 events"):
         join.add(cell, [Input(0, "k", 0, 0, "k")], 0)

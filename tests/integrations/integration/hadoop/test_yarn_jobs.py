@@ -44,7 +44,7 @@ async def until(ask: Callable[[], Awaitable[Any] | object]) -> Any:
 
 
 async def is_on(run: Any, node: asyncio.subprocess.Process) -> bool:
-    return (await run_job.runs().read(f"run_job/{run.id}")).ownership.node == str(node.pid)
+    return (await run_job._definition.runs().read(f"run_job/{run.id}")).ownership.node == str(node.pid)
 
 
 class Stage:

@@ -76,7 +76,7 @@ async def running(app: App, data: Path, ledgers: tuple[str, ...] = ()) -> AsyncI
     )
     node = Node(app, config)
     await asyncio.create_task(node.start())
-    token = CURRENT.set(node.call)
+    token = CURRENT.set(node._call)
     try:
         yield node
     finally:

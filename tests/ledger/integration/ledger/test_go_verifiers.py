@@ -81,10 +81,10 @@ async def test_torchwood_verifies_the_tiles_entries_and_receipts_of_a_node(tmp_p
         assert [b64decode(answer.value[at]) for at in receipts] == expected
 
         for key in ("entries/3", "tiles/0/3"):
-            stored = await it.ledger.storage.parts.get(key, b"")
-            await it.ledger.storage.parts.put(key, bytes(32) + stored[32:])
+            stored = await it.ledger._storage.parts.get(key, b"")
+            await it.ledger._storage.parts.put(key, bytes(32) + stored[32:])
             assert (await asyncio.to_thread(ask_go, [question]))[0].refusal
-            await it.ledger.storage.parts.put(key, stored)
+            await it.ledger._storage.parts.put(key, stored)
 
     question = {"ask": "receipt", "policy": it.policy}
     asked = [question | {"data": each.data, "proof": each.proof.encode()} for each in receipts.values()]

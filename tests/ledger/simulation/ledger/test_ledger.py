@@ -146,8 +146,8 @@ async def test_no_event_is_left_out_or_encoded_again(tmp_path: Path) -> None:
     it = shop(tmp_path, id=lambda sale: sale.id if sale.cents else 1 / 0)
     newer = msgspec.msgpack.encode({"id": "newer", "cents": 1, "tip": 5})
     async with Cluster(it.app, nodes=1):
-        await it.sales.binding().publish(LogRecord(b"\xc1 no sale"))
-        await it.sales.binding().publish(LogRecord(newer))
+        await it.sales._binding().publish(LogRecord(b"\xc1 no sale"))
+        await it.sales._binding().publish(LogRecord(newer))
         await it.sales.publish_many(
             [Sale("raises", 0), *(Sale(str(n), note="x" * 200_000) for n in range(7))]
         )
@@ -174,7 +174,7 @@ async def test_retention_waits_for_the_ledger(tmp_path: Path) -> None:
 
 
 async def tamper(it: Shop, attack: str) -> None:
-    storage = it.ledger.storage
+    storage = it.ledger._storage
     last, records = await storage.page_at(7)
     if attack in {"edit", "rename", "remove"}:
         changes = {"edit": {"data": b"less"}, "rename": {"extra": records[7].extra + b"0"}}.get(attack)
@@ -293,7 +293,7 @@ async def test_a_forged_tile_is_not_signed(tmp_path: Path) -> None:
     it = shop(tmp_path, id=by_id)
     async with Cluster(it.app):
         await sell(it, 0, 255)
-        parts, honest = it.ledger.storage.parts, await it.ledger.storage.parts.get("tiles/0/0")
+        parts, honest = it.ledger._storage.parts, await it.ledger._storage.parts.get("tiles/0/0")
         await parts.put_many({"tiles/0/0": honest + bytes(32), "tiles/1/0": b"x" * 32})
         await parts.put("head", msgspec.msgpack.encode([256, 255, 0.0]))
         await asyncio.sleep(5)

@@ -189,11 +189,11 @@ class Sample:
 
     def asgi(self, config: GatewayConfig | None = None) -> Gateway:
         """Return a gateway for another server to run."""
-        return self.node.open_gateway(config or GatewayConfig())
+        return self.node._open_gateway(config or GatewayConfig())
 
     def server(self, config: GatewayConfig) -> HttpServer:
         """Return the node's own kind of server. The test starts and closes it."""
-        return HttpServer(self.node.open_gateway(config, mounted=False), config)
+        return HttpServer(self.node._open_gateway(config, mounted=False), config)
 
 
 @contextlib.asynccontextmanager

@@ -42,5 +42,5 @@ async def protects(cluster: Cluster, token: str | list[str], key: str = "key") -
 
 
 def caller(cluster: Cluster) -> AbstractAsyncContextManager[Connection]:
-    ports = replace(cluster.nodes[0].runtime.ports, wire=cluster.network.wire("caller"))
+    ports = replace(cluster.nodes[0].runtime.ports, wire=cluster.network._wire("caller"))
     return connect(app, config=NodeConfig(), ports=ports)

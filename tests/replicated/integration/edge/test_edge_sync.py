@@ -61,7 +61,7 @@ async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
         with pytest.raises(InvalidArgument, match="does not sync 'b/secret'"):
             await on(edge, counts.get("b/secret"))
         records = FileJournal(edge_directory("halls", edge.config), lambda: None).read()
-        stored = b"".join(c.app.payload_hook.decode(record) for _, record in records)
+        stored = b"".join(c.app._payload_hook.decode(record) for _, record in records)
         assert (b"a/1" in stored, b"secret" in stored) == (True, False)
         (listed,) = await edges(c.nodes[0].runtime)
         assert (listed.name, listed.connected, listed.sync) == ("a", True, ["counts=a/"])
@@ -388,7 +388,7 @@ async def test_a_clock_a_year_ahead_does_not_win() -> None:
         await edge_of(edge).sync()
         await edge_of(edge).sleep()
         for node, ahead_s in ((edge, 365 * 86400), (c.nodes[0], 5)):
-            with patch.object(type(node.clock), "time", return_value=time.time() + ahead_s):
+            with patch.object(type(node._clock), "time", return_value=time.time() + ahead_s):
                 await on(node, modes.put("k", node.name, durable=node is not edge))
         await resync(edge)
         assert (await modes.get("k")).value == c.nodes[0].name

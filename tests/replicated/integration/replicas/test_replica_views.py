@@ -64,7 +64,7 @@ def block(node: Node) -> Any:
 
 
 async def on(node: Node, work: Awaitable[object]) -> None:
-    token = CURRENT.set(node.call)
+    token = CURRENT.set(node._call)
     await work
     CURRENT.reset(token)
 
@@ -81,7 +81,7 @@ def metric(node: Node, name: str, *labels: str) -> float:
 @asynccontextmanager
 async def outside(shop: Shop) -> AsyncIterator[Any]:
     """An operator's shell, which reaches both sides of a partition."""
-    ports = msgspec.structs.replace(shop.nodes[0].runtime.ports, wire=shop.network.wire("operator"))
+    ports = msgspec.structs.replace(shop.nodes[0].runtime.ports, wire=shop.network._wire("operator"))
     async with connect(app, ports=ports) as connection:
         yield connection.runtime
 
@@ -101,7 +101,7 @@ async def test_a_partition_shows_from_inside_and_outside_until_it_heals() -> Non
         assert [each.node for each in of(inside, "carts").copies] == ["shop-1"]
         assert [metric(node, "undelivered_changes", "carts") for node in (a, b)] == [0, 3]
         assert metric(b, "lag_seconds", "carts") > 0
-        assert b.facts().blocks["replication"]["warning"] == "the link to the Log is cut"
+        assert b._facts().blocks["replication"]["warning"] == "the link to the Log is cut"
         async with outside(shop) as runtime:
             both = await replication(runtime)
             assert (both.healthy, both.summary) == (False, "shop-2 cannot reach the engine.")

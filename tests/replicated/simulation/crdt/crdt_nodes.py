@@ -58,7 +58,7 @@ class Nodes(Cluster):
 
     def on(self, index: int) -> Any:
         """Return the map, and let its next operations run on a node."""
-        CURRENT.set(self.nodes[index].call)
+        CURRENT.set(self.nodes[index]._call)
         return self.maps[self.nodes[index].app]
 
     def block(self, index: int) -> Any:
@@ -79,7 +79,7 @@ class Nodes(Cluster):
         clock = WrongClock()
         clock.ahead_s = self.ahead_s
         ports = msgspec.structs.replace(
-            self.nodes[0].runtime.ports, wire=self.network.wire("caller"), clock=clock
+            self.nodes[0].runtime.ports, wire=self.network._wire("caller"), clock=clock
         )
         return connect(self.app, config=NodeConfig(), ports=ports)
 

@@ -128,7 +128,7 @@ async def settle(world: World, oracle: Oracle) -> None:
 
 
 async def storm(world: World) -> None:
-    oracle, dice = Oracle(), world.tape.stream("edges")
+    oracle, dice = Oracle(), world.tape._stream("edges")
     if dice.chance(0.5):  # Uploads and downloads in many parts, and edges that accept a stale node at once.
         copy.BATCH_BYTES = feeds.BATCH_BYTES = 100
         client.PATIENCE_S = 0

@@ -30,7 +30,7 @@ from coterie.replicated.merged.state.replica import Replica
 
 
 def adding(element: str) -> Mutator:
-    return lambda entries, dot: carts.kind.update(entries, lambda cart: cart.add(element), dot, 0)
+    return lambda entries, dot: carts._kind.update(entries, lambda cart: cart.add(element), dot, 0)
 
 
 @simulated
@@ -273,7 +273,7 @@ async def recover(found: dict[str, set[str]]) -> None:
     await storage.logs["carts"].write("a", adding("after"))
     await storage.close()
     view = (await opened()).logs["carts"].view
-    found.update({key: set(carts.kind.view(view.get(key))) for key in "ab"}, seen=set(map(str, view.seen)))
+    found.update({key: set(carts._kind.view(view.get(key))) for key in "ab"}, seen=set(map(str, view.seen)))
 
 
 def fail_from(disk: Any, step: int, patch: pytest.MonkeyPatch) -> None:

@@ -178,7 +178,7 @@ async def test_responses_need_revalidation_when_certificates_identify_users(tmp_
 
 async def test_responses_of_a_mounted_gateway_need_revalidation() -> None:
     async with served() as (node, _):
-        transport = httpx.ASGITransport(node.open_gateway(GatewayConfig()))
+        transport = httpx.ASGITransport(node._open_gateway(GatewayConfig()))
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as web:
             got = await web.get("/Shop/price?sku=tea", headers={"x-api-key": "checked by middleware"})
             assert (got.json(), got.headers["cache-control"]) == (400, "private, no-cache")

@@ -133,7 +133,7 @@ async def client(cluster: Cluster, who: str = "") -> Client:
         kind, _, name = who.partition(":")
         headers["Authorization"] = f"Bearer {await ApiKeys(node.runtime).create(Principal(kind, name), 900)}"
     node.runtime.config = node.config.with_settings(ServiceSettings(workflows=SERVED))
-    gateway = node.open_gateway(GatewayConfig(api_keys=True))
+    gateway = node._open_gateway(GatewayConfig(api_keys=True))
     transport = httpx.ASGITransport(gateway)
     return Client(httpx.AsyncClient(transport=transport, base_url="http://localhost", headers=headers))
 

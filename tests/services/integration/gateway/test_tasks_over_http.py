@@ -38,7 +38,7 @@ class WebShop(Shop):
     async def running(self) -> AsyncIterator[None]:
         async with super().running():
             self.keys = ApiKeys(self.node.runtime)
-            transport = httpx.ASGITransport(self.node.open_gateway(GatewayConfig(api_keys=True)))
+            transport = httpx.ASGITransport(self.node._open_gateway(GatewayConfig(api_keys=True)))
             async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as self.web:
                 yield
 

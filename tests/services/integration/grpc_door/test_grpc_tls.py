@@ -61,5 +61,5 @@ async def test_a_certificate_names_the_caller_and_is_rotated(
         shutil.copytree(tmp_path / "theirs", tmp_path / "ours", dirs_exist_ok=True)
         reload()
         assert await ask("Shop/Who", *new) == "cert:localhost"
-        monkeypatch.setattr(type(client.node.clock), "time", lambda _: time.time() + 8 * 86400)
+        monkeypatch.setattr(type(client.node._clock), "time", lambda _: time.time() + 8 * 86400)
         assert "expired" in await ask("Shop/Who", *new)

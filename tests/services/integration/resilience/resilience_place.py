@@ -20,7 +20,7 @@ __all__ = ["calling", "counted", "eventually", "samples", "waiting"]
 @asynccontextmanager
 async def calling(app: App, cluster: Cluster) -> AsyncIterator[Connection]:
     """Let the handles of `app` work as in `app.connect()`."""
-    wire = cluster.network.wire("caller")
+    wire = cluster.network._wire("caller")
     ports = replace(cluster.nodes[0].runtime.ports, wire=wire)
     config = NodeConfig(lease_s=1.0)
     try:

@@ -155,7 +155,7 @@ async def test_a_rate_limit_declared_in_an_app_is_enforced() -> None:
         RateLimit(app, "api", rate=1)
     async with Cluster(app, nodes=2) as cluster:
         for node in cluster.nodes:
-            CURRENT.set(node.call)
+            CURRENT.set(node._call)
             await limit.acquire("ada")
         with pytest.raises(InvalidArgument, match="1 to 3 units, not 4"):
             await limit.acquire("ada", units=4)

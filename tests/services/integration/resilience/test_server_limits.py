@@ -115,7 +115,7 @@ async def test_without_a_queue_no_call_waits() -> None:
         with pytest.raises(Overloaded, match="1 calls under way and 0 waiting"):
             await work.usual("second")
         node = cluster.nodes[0]
-        shown = {family.name: family.samples for family in node.metrics.collect()}
+        shown = {family.name: family.samples for family in node._metrics.collect()}
         assert [each.value for each in shown["coterie_service_limit"]] == [1]
         assert [each.value for each in shown["coterie_service_waiting"]] == [0]
         assert [each.labels for each in shown["coterie_policy_events_total"]] == [("Work.usual", "shed")]

@@ -80,7 +80,7 @@ class Place:
         await self._stop_caller()
         app = self.app()
         client: S = services.client(app, service(app)(_class_that_makes(instance)))
-        self._lead_to((await self._start(CALLER)).call)
+        self._lead_to((await self._start(CALLER))._call)
         return client
 
     async def host(self, instance: object, *, node: str, impostor: Handlers | None = None) -> None:
@@ -171,7 +171,7 @@ class Place:
             staying.result()
 
     def _open_wire(self, name: str) -> Wire:
-        wire: Wire = TcpWire(entropy=self._entropy) if self.kind == "tcp" else self._network.wire(name)
+        wire: Wire = TcpWire(entropy=self._entropy) if self.kind == "tcp" else self._network._wire(name)
         self._resources.push_async_callback(wire.close)
         return wire
 

@@ -303,7 +303,7 @@ async def test_an_unknown_method_is_not_found_with_a_suggestion(far: Place, chan
     ]:
         with pytest.raises(Failure) as caught:
             await channel.request(target, body, timeout_s=20)
-        error = far.app().errors.from_failure(caught.value)
+        error = far.app()._errors.from_failure(caught.value)
         assert isinstance(error, NotFound)
         assert hint in str(error)
         with pytest.raises(Failure, match="has no method"):
@@ -326,7 +326,7 @@ async def test_a_body_that_is_no_list_of_arguments_is_an_invalid_argument(
 ) -> None:
     with pytest.raises(Failure) as caught:
         await channel.request("Faulty.fail(kind)", body, timeout_s=20)
-    assert isinstance(far.app().errors.from_failure(caught.value), InvalidArgument)
+    assert isinstance(far.app()._errors.from_failure(caught.value), InvalidArgument)
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\xff\xff", b"\x91\xa3bug\x00"])

@@ -139,7 +139,7 @@ async def charge_despite(number: int, fault: Fault) -> int:
         with idempotency_key("order-7"):
             return await answer(bank.teller.charge("ada", 100))
 
-    async with Bank() as bank, bank.caller(wire=bank.network.wire("caller")):
+    async with Bank() as bank, bank.caller(wire=bank.network._wire("caller")):
         bank.at_commit(number, lambda: fault)
         first = asyncio.ensure_future(charge())
         await asyncio.sleep(0.5)

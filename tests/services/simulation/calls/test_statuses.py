@@ -88,7 +88,7 @@ async def test_no_error_invites_a_retry_unless_nothing_has_happened(path: str) -
         try:
             await fail(given["name"], Outcome(given["outcome"]), given["pays"])
         except Exception as error:
-            if problem_of(error, app.errors) is not None:
+            if problem_of(error, app._errors) is not None:
                 raise
             await send({"type": "http.response.start", "status": 500, "headers": []})
             await send({"type": "http.response.body", "body": b'{"status":500}'})

@@ -53,8 +53,8 @@ async def test_calls_are_seen_with_their_outcome() -> None:
         ("serve", "Shop.list", "ok"),
     }
     served = next(each for each in seen.ended_ if each.kind == "serve")
-    assert served.call is not None
-    assert served.call.node == "shop-1"
+    assert served._call is not None
+    assert served._call.node == "shop-1"
     assert served.deadline is not None
     assert served.duration_s >= 0
     assert len(seen.began_) == len(seen.ended_)
@@ -84,4 +84,4 @@ async def test_a_call_in_process_is_counted() -> None:
     async with Cluster(app, nodes=1) as cluster:
         for _ in range(3):
             await shop.buy("tea")
-        assert cluster.nodes[0].facts().calls == 3
+        assert cluster.nodes[0]._facts().calls == 3

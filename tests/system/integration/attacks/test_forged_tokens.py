@@ -211,7 +211,7 @@ def test_https_and_client_certificates_work(
             node._http.listeners[0]._https.reload()
             assert await buy(theirs.client_context()) == 200
             assert (await web.post("/Shop/buy")).status_code == 200  # On the connection from before.
-            monkeypatch.setattr(type(node.clock), "time", lambda _: time.time() + 8 * 86400)
+            monkeypatch.setattr(type(node._clock), "time", lambda _: time.time() + 8 * 86400)
             assert "expired" in (await web.post("/Shop/buy")).json()["detail"]
 
     run(attack())

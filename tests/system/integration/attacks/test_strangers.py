@@ -180,7 +180,7 @@ class Street:
 async def test_an_error_reveals_the_same_whichever_node_has_raised_it() -> None:
     async with Cluster(doors, nodes=2) as cluster:
         for node in cluster.nodes:
-            transport = httpx.ASGITransport(node.open_gateway(GatewayConfig()))
+            transport = httpx.ASGITransport(node._open_gateway(GatewayConfig()))
             async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as web:
                 problem = (await web.post("/Street/knock", json={"door": "a"})).json()
                 assert (problem["detail"], problem["hint"]) == ("we are closed on Sundays", "come on Monday")

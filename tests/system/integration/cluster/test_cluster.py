@@ -54,7 +54,7 @@ class World:
         self.where: Any = services.client(app, Where)
 
     async def ports(self, cluster: Cluster, name: str) -> Any:
-        return replace(cluster.nodes[0].runtime.ports, wire=cluster.network.wire(name))
+        return replace(cluster.nodes[0].runtime.ports, wire=cluster.network._wire(name))
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ async def test_handles_work_inside_the_cluster(world: World) -> None:
         assert await world.where.count("a") == 1
         assert await world.counts.get("a") == 1
     assert world.entered == ["in", "out"]
-    assert not world.app.presence.is_at_hand()
+    assert not world.app._presence.is_at_hand()
 
 
 async def test_a_caller_reaches_all_nodes(world: World, cluster: Cluster) -> None:
@@ -144,14 +144,14 @@ async def test_a_cluster_that_does_not_start_leaves_nothing_behind() -> None:
     with pytest.raises(RuntimeError, match="the third one"):
         await Cluster(app, nodes=3).__aenter__()
     assert len(left) == 2
-    assert not app.presence.is_at_hand()
+    assert not app._presence.is_at_hand()
     with pytest.raises(InvalidConfiguration, match="at least one node"):
         Cluster(app, nodes=0)
 
 
 async def test_a_dead_node_leaves_every_view(world: World, cluster: Cluster) -> None:
     await cluster.kill(0)
-    await eventually(lambda: all(node.facts().members == 2 for node in cluster.nodes))
+    await eventually(lambda: all(node._facts().members == 2 for node in cluster.nodes))
 
 
 async def test_a_draining_node_finishes_and_takes_nothing_new(world: World, cluster: Cluster) -> None:

@@ -43,7 +43,7 @@ class Place:
 
     def ports(self, name: str, key: str = "") -> Ports:
         entropy, config = SystemEntropy(), WireConfig(cluster_key=key)
-        wire: Any = TcpWire(entropy=entropy, config=config) if self._tcp else self.network.wire(name)
+        wire: Any = TcpWire(entropy=entropy, config=config) if self._tcp else self.network._wire(name)
         self._stack.push_async_callback(wire.close)
         return Ports(
             clock=SystemClock(),
@@ -77,7 +77,7 @@ class Place:
 
     def suspects(self, name: str) -> dict[str, str]:
         """Return what a node says of others, by their ids."""
-        gossip = self.nodes[name].facts().detection
+        gossip = self.nodes[name]._facts().detection
         assert gossip is not None
         return gossip.suspects
 

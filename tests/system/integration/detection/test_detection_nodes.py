@@ -32,7 +32,7 @@ def suspected(runtime: Runtime) -> set[str]:
 
 def samples(place: Place, name: str) -> dict[tuple[str, ...], Any]:
     """Return what the node "a" has counted under a name."""
-    (family,) = [family for family in place.nodes["a"].metrics.collect() if family.name == name]
+    (family,) = [family for family in place.nodes["a"]._metrics.collect() if family.name == name]
     return {sample.labels: sample.value for sample in family.samples}
 
 
@@ -43,7 +43,7 @@ async def test_a_silent_node_is_suspected_by_all_and_stays_a_member(tcp: bool) -
         silent = await place.silence("b")
         await eventually(lambda: all(silent.id in place.suspects(name) for name in "ac"))
         await eventually(lambda: all(suspected(place.nodes[name].runtime) == {silent.id} for name in "ac"))
-        assert all(place.nodes[name].facts().members == 3 for name in "ac"), "that is for the Store to say"
+        assert all(place.nodes[name]._facts().members == 3 for name in "ac"), "that is for the Store to say"
 
 
 @wires()
@@ -51,7 +51,7 @@ async def test_a_crashed_node_is_evicted_and_a_caller_forgets_it(tcp: bool) -> N
     async with open_place("a", "b", "c", tcp=tcp) as place, place.calling() as connection:
         await eventually(lambda: len(endpoints(connection.runtime)) == 3)
         # Only a connection that was open can break.
-        await eventually(lambda: place.nodes["a"].id in place.nodes["b"].facts().detection.loads)
+        await eventually(lambda: place.nodes["a"].id in place.nodes["b"]._facts().detection.loads)
         place.network.kill("b")
         await place.nodes.pop("b").crash()
         await eventually(lambda: len(endpoints(connection.runtime)) == 2)
@@ -126,19 +126,19 @@ async def test_a_node_that_is_no_member_any_more_is_still_seen() -> None:
         await membership.close()  # It does not see itself gone, as if the store were out of reach.
         assert membership.me is not None
         await place.nodes["a"].runtime.block(MembershipBlock).membership.evict(membership.me)
-        await eventually(lambda: place.nodes["a"].facts().members == 2)
+        await eventually(lambda: place.nodes["a"]._facts().members == 2)
         detector = place.nodes["a"].runtime.block(DetectionBlock).detector
         assert detector is not None
         seen = detector.gossip.statistics.probes
         await eventually(lambda: detector.gossip.statistics.probes > seen + 10)
         expected = {node.id: f"b at {node.wire_address}"}
-        await eventually(lambda: place.nodes["a"].facts().detection.strangers == expected)  # type: ignore[union-attr]
+        await eventually(lambda: place.nodes["a"]._facts().detection.strangers == expected)  # type: ignore[union-attr]
 
 
 async def test_failure_detection_can_be_turned_off() -> None:
     async with open_place() as place:
         node = await place.add("quiet", gossip_s=0)
-        assert node.facts().detection is None
+        assert node._facts().detection is None
         async with place.calling():
             assert await place.where.here() == "quiet"
 
@@ -150,8 +150,8 @@ async def test_status_and_metrics_show_failure_detection() -> None:
         wanted = {("heartbeat", "out"), ("heartbeat", "in"), ("ping", "out"), ("ack", "in")}
         await eventually(lambda: wanted <= samples(place, "coterie_detection_messages_total").keys())
         await eventually(lambda: samples(place, "coterie_detection_suspects") == {(): 1})
-        await eventually(lambda: place.nodes["a"].facts().detection.loads)  # type: ignore[union-attr]
-        gossip = place.nodes["a"].facts().detection
+        await eventually(lambda: place.nodes["a"]._facts().detection.loads)  # type: ignore[union-attr]
+        gossip = place.nodes["a"]._facts().detection
         assert gossip is not None
         assert set(gossip.loads) >= {place.nodes["b"].id}
 

@@ -95,7 +95,7 @@ async def running(folder: Path, program: App = app, **settings: Any) -> AsyncIte
 
 
 def value(node: Node, name: str, *labels: str) -> Any:
-    [family] = [each for each in node.metrics.collect() if each.name == f"coterie_{name}"]
+    [family] = [each for each in node._metrics.collect() if each.name == f"coterie_{name}"]
     return {each.labels: each.value for each in family.samples}.get(labels)
 
 

@@ -142,7 +142,7 @@ async def test_a_block_reports_its_own_kind_of_work() -> None:
     async with Cluster(office, nodes=1) as cluster:
         [node] = cluster.nodes
         assert (value(node, "pages_total", "upper"), value(node, "page_errors_total", "upper")) == (4, 1)
-        assert not [each for each in node.metrics.collect() if each.name == "coterie_calls_total"]
+        assert not [each for each in node._metrics.collect() if each.name == "coterie_calls_total"]
         while not (await top(node.runtime)).nodes:  # The node has yet to see its own membership.
             await asyncio.sleep(0.02)
         now, past = await top(node.runtime), await history(node.runtime)

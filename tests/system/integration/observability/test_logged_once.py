@@ -140,7 +140,7 @@ async def test_an_error_of_background_work_is_logged_once(
 async def test_errors_are_grouped_across_nodes() -> None:
     async with Cluster(app, nodes=3, lease_s=60) as cluster:
         for index in (0, 1, 1):
-            CURRENT.set(cluster.nodes[index].call)
+            CURRENT.set(cluster.nodes[index]._call)
             await call("plain")
         await asyncio.to_thread(logging.getLogger("shop").error, "the program's own line")
         await cluster.kill(2)

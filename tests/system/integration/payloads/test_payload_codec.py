@@ -469,7 +469,7 @@ def test_declarations_that_cannot_work_with_a_codec_are_refused() -> None:
 
 def test_an_external_topic_is_not_encoded() -> None:
     clicks = Topic(App("shop", payload_codec=Encrypting()), "clicks", str, at="kafka://broker:9092/clicks")
-    assert clicks.outgoing("home").value == b'"home"'
+    assert clicks._outgoing("home").value == b'"home"'
 
 
 @pytest.mark.slow

@@ -83,7 +83,7 @@ async def test_the_autoscaler_scales_the_nodes_by_a_metric_that_shows_their_back
             while not samples.get((queue,)):
                 await asyncio.sleep(0.05)
                 samples = {
-                    s.labels: s.value for f in node.metrics.collect() if f.name == metric for s in f.samples
+                    s.labels: s.value for f in node._metrics.collect() if f.name == metric for s in f.samples
                 }
         finally:
             may_end.set()

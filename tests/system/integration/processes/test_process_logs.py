@@ -47,7 +47,7 @@ def test_a_500_can_be_traced_to_its_traceback(start: Callable[..., Coterie], tmp
     while not (ready := re.search(r"ready +(\S+)", up.wait_line("shop-1"))):
         pass
     healthy = command("doctor", "shop.py", folder=tmp_path)
-    assert (healthy.returncode, healthy.stdout) == (0, "Nothing needs you. 1 node answered.\n")
+    assert (healthy.returncode, healthy.stdout) == (0, "Nothing needs your attention. 1 node answered.\n")
 
     request = buy(ready[1]).json()["instance"].rpartition(":")[2]
     line = json.loads(up.wait_line("{"))

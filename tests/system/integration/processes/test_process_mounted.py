@@ -110,7 +110,7 @@ async def test_without_the_middleware_an_endpoint_finds_the_node_while_it_runs()
 
     async with client(api) as http, program.app.asgi().lifespan():
         assert (await in_a_fresh_context(lambda: http.get("/own"))).json() == 0
-        assert len(program.app.presence.running) == 1, "the endpoint has opened no connection"
+        assert len(program.app._presence.running) == 1, "the endpoint has opened no connection"
 
 
 @pytest.mark.slow
@@ -260,7 +260,7 @@ async def test_without_a_node_a_call_from_a_script_raises_unavailable(tmp_path: 
         with pytest.raises(Unavailable, match="no live node offers the service Work"):
             await program.work.count("k")
         assert await program.counts.get("k") is None  # State needs no node.
-    assert not program.app.presence.is_at_hand()
+    assert not program.app._presence.is_at_hand()
 
 
 async def test_connect_accepts_an_engine_url(tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 
 
 async def warning(node: Node, text: str) -> None:
-    while text not in node.facts().blocks["tls"].get("warning", ""):
+    while text not in node._facts().blocks["tls"].get("warning", ""):
         await asyncio.sleep(0.05)
 
 
@@ -74,7 +74,7 @@ async def test_a_node_warns_of_an_old_certificate_until_it_gets_a_new_one(site: 
         findings = (await doctor(caller.runtime)).findings
     assert ("certificate", ("old",)) in [(each.check, each.subjects) for each in findings]
     site.issue("old")
-    while "warning" in node.facts().blocks["tls"]:
+    while "warning" in node._facts().blocks["tls"]:
         await asyncio.sleep(0.05)
 
 

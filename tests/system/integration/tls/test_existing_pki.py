@@ -67,11 +67,11 @@ async def test_an_intermediate_is_replaced_without_the_root_s_key(tmp_path: Path
         node = Node(app, host(tmp_path, "one", "old"))
         await asyncio.create_task(node.start())
         stack.push_async_callback(node.close)
-        assert "the intermediate old expires first" in node.facts().blocks["tls"]["warning"]
+        assert "the intermediate old expires first" in node._facts().blocks["tls"]["warning"]
         async with app.connect(config=host(tmp_path, "two", "new")):
             assert await shop.ping() == "pong"
             host(tmp_path, "one", "new")
-            while "warning" in node.facts().blocks["tls"]:
+            while "warning" in node._facts().blocks["tls"]:
                 assert await shop.ping() == "pong"
                 await asyncio.sleep(0.05)
 

@@ -263,11 +263,11 @@ class _Network(MemoryNetwork):
     def __init__(self, cluster: TrialCluster) -> None:
         super().__init__()
         self._cluster = cluster
-        self._stray = super().wire("stray")
+        self._stray = super()._wire("stray")
         """Carries late messages, which outlive their senders."""
 
-    def wire(self, node: str, app: str = "") -> Any:
-        wire = super().wire(node, app)
+    def _wire(self, node: str, app: str = "") -> Any:
+        wire = super()._wire(node, app)
         connect = wire.connect
 
         def connect_faulty(address: str) -> Any:

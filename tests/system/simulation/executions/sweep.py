@@ -122,7 +122,7 @@ def _run(case: Case, plans: list[tuple[tuple[Fault, ...], int]]) -> list[Finding
 @asynccontextmanager
 async def _outside(stage: Stage, cluster: TrialCluster) -> AsyncIterator[Runtime]:
     """Connect as a program that is no node, so that it outlives them all."""
-    ports = replace(cluster.nodes[0].runtime.ports, store=cluster.store, wire=cluster.network.wire("client"))
+    ports = replace(cluster.nodes[0].runtime.ports, store=cluster.store, wire=cluster.network._wire("client"))
     async with connect(stage.app, ports=ports) as connection:
         yield connection.runtime
 

@@ -129,7 +129,7 @@ def wait_after_crash_s(kind: str, seed: int) -> float:
 
 
 def own(cluster: FaultyCluster) -> dict[str, object]:
-    return {"wire": cluster.network.wire("caller"), "store": cluster.store}
+    return {"wire": cluster.network._wire("caller"), "store": cluster.store}
 
 
 @pytest.mark.slow

@@ -23,5 +23,5 @@ async def served() -> AsyncIterator[tuple[str, Accounts]]:
 def outside(served: tuple[str, Accounts], monkeypatch: pytest.MonkeyPatch) -> Accounts:
     url, found = served
     for database in (bank, vault):
-        monkeypatch.setenv(database.variable, at(url, database.name))
+        monkeypatch.setenv(database._variable, at(url, database.name))
     return found

@@ -108,8 +108,8 @@ async def own(server: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Sho
     await execute(server, f"CREATE DATABASE {name}")
     sql = await asyncpg.connect(url := at(server, name))
     await sql.execute("CREATE TABLE sales (number int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
-    monkeypatch.setenv(shop.variable, url)
-    monkeypatch.setenv(other.variable, server)
+    monkeypatch.setenv(shop._variable, url)
+    monkeypatch.setenv(other._variable, server)
     yield Shop(url, sql)
     await sql.close()
 
@@ -215,7 +215,7 @@ class Wire:
 
         async with await asyncio.start_server(accept, "127.0.0.1", 0) as listener:
             port = listener.sockets[0].getsockname()[1]
-            monkeypatch.setenv(shop.variable, f"postgresql://postgres@127.0.0.1:{port}{self._target.path}")
+            monkeypatch.setenv(shop._variable, f"postgresql://postgres@127.0.0.1:{port}{self._target.path}")
             try:
                 yield self
             finally:
@@ -323,7 +323,7 @@ async def test_a_one_phase_commit_works_with_another_user_role_and_search_path(
         CREATE SCHEMA coterie AUTHORIZATION engine; GRANT INSERT ON sales TO tenant;
         CREATE FUNCTION public.nextval(regclass) RETURNS bigint LANGUAGE sql AS 'SELECT 1 / 0'
     """)
-    monkeypatch.setenv(shop.variable, own.url.replace("postgres@127.0.0.1", "clerk@localhost"))
+    monkeypatch.setenv(shop._variable, own.url.replace("postgres@127.0.0.1", "clerk@localhost"))
     async with Cluster(app, nodes=1, engine=own.url.replace("postgres@", "engine@"), lease_s=30):
         with pytest.raises(InvalidConfiguration, match="let clerk write in the schema coterie: GRANT"):
             await sell()
@@ -364,7 +364,7 @@ async def test_a_copy_of_the_database_counts_as_another_database(
     await own.sql.close()
     name = urlsplit(own.url).path[1:]
     await execute(server, f"CREATE DATABASE copy TEMPLATE {name}")
-    monkeypatch.setenv(shop.variable, at(server, "copy"))
+    monkeypatch.setenv(shop._variable, at(server, "copy"))
     async with own.cluster():
         with pytest.raises(InvalidConfiguration, match="max_prepared_transactions is 0"):
             await sell()
@@ -394,6 +394,6 @@ async def test_the_engine_and_the_database_may_be_behind_a_pooler(
     async with Pooler(Address("127.0.0.1", urlsplit(server).port or 0)) as pooler:
         url = f"postgresql://postgres@{pooler.address}/coterie"
         for database in (shop, other):
-            monkeypatch.setenv(database.variable, url)
+            monkeypatch.setenv(database._variable, url)
         async with Cluster(app, nodes=1, engine=url, lease_s=30):
             assert [await sell(), await sell(), await checkout()] == [1, 2, 3]

@@ -108,7 +108,7 @@ async def test_a_conflict_in_the_store_or_the_database_retries_the_transaction(o
 async def test_more_transactions_than_connections_wait_for_a_while(
     outside: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(bank.variable, f"{at(outside.url, 'bank')}?timeout_s=0.5")
+    monkeypatch.setenv(bank._variable, f"{at(outside.url, 'bank')}?timeout_s=0.5")
     async with Cluster(app, nodes=1):
         go_on = asyncio.Event()
 
@@ -130,7 +130,7 @@ async def test_a_pooler_may_give_each_transaction_another_connection(
     host, _, port = outside.url.partition("@")[2].partition("/")[0].partition(":")
     async with Pooler(Address(host, int(port))) as pooler:
         url = f"postgresql://postgres@{pooler.address}/coterie"
-        monkeypatch.setenv(bank.variable, url)
+        monkeypatch.setenv(bank._variable, url)
         async with Cluster(app, nodes=1):
 
             async def count(account: SqlConnection) -> None:
@@ -206,7 +206,7 @@ async def test_a_database_that_dies_after_the_decision_commits_when_it_is_back(
 ) -> None:
     async with lab.start("postgres", settings={"max_prepared_transactions": "5"}) as server:
         for database in (bank, vault):
-            monkeypatch.setenv(database.variable, f"{at(server.url, database.name)}?timeout_s=1")
+            monkeypatch.setenv(database._variable, f"{at(server.url, database.name)}?timeout_s=1")
         end, deadly = PostgresParticipant.end, asyncio.Event()
 
         async def killed_before(*arguments: Any, **named: Any) -> bool | None:
@@ -246,12 +246,12 @@ async def test_a_server_that_cannot_prepare_or_is_unreachable_is_reported(
     async def pay(txn: Transaction) -> None:
         await (await till.connection(txn)).execute("CREATE TABLE paid ()")
 
-    monkeypatch.delenv(till.variable, raising=False)
+    monkeypatch.delenv(till._variable, raising=False)
     with pytest.raises(InvalidConfiguration, match=r"has no URL.*COTERIE_DATABASE_TILL"):
         async with Cluster(other, nodes=1):
             pass
     async with lab.start("postgres", user="ann", password="secret") as server:
-        monkeypatch.setenv(till.variable, server.url)
+        monkeypatch.setenv(till._variable, server.url)
         async with Cluster(other, nodes=1):
             with pytest.raises(InvalidConfiguration, match="max_prepared_transactions is 0") as refused:
                 await pay()

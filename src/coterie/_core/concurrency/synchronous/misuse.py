@@ -59,7 +59,7 @@ def require_event_loop(method: F, presence: Presence | None = None) -> F:
 
     @wraps(method)
     def checked(self: _Handle, /, *args: Any, **kwargs: Any) -> Any:
-        if not has_loop() and not _awaits_or_hands_over(sys._getframe(1).f_code):  # noqa: SLF001 - the caller
+        if not has_loop() and not _awaits_or_hands_over(sys._getframe(1).f_code):
             call = "" if method.__name__ == "__call__" else f".{method.__name__}"
             name = getattr(self, "name", None)
             name = name if isinstance(name, str) else "handle"

@@ -138,8 +138,8 @@ class Presence:
 
     def adopt(self, handle: T) -> T:
         """Bind the `.sync` of `handle`, if it has one, to this app, and return `handle`."""
-        if isinstance(getattr(type(handle), "presence", None), Presence):
-            vars(handle)["presence"] = self
+        if isinstance(getattr(type(handle), "_presence", None), Presence):
+            vars(handle)["_presence"] = self
         return handle
 
     def join(self) -> None:

@@ -20,7 +20,7 @@ from coterie._core.runs.journal import ordered_records, read_detail
 from coterie._core.runs.keys import RunKeys
 from coterie._core.runs.payloads import Payloads
 from coterie._core.runs.state import RunRecord, Status, Wait
-from coterie._core.tasks.workflow import Workflow
+from coterie._core.tasks.workflow import declared_workflows
 
 from ..editor import Editor
 
@@ -34,7 +34,7 @@ _REASON = (
 
 async def park_if_error_escapes(editor: Editor, payloads: Payloads, run: RunRecord) -> RunRecord:
     """Return the run, parked if its journal has a `RemoteError` and its replay now ends with an error."""
-    workflow = editor.app.declared(Workflow).get(run.workflow)
+    workflow = declared_workflows(editor.app).get(run.workflow)
     if workflow is None or not workflow.has_body or not run.progress.began:
         return run
     if run.status not in {Status.QUEUED, Status.WAITING} or run.is_being_undone:
@@ -45,7 +45,7 @@ async def park_if_error_escapes(editor: Editor, payloads: Payloads, run: RunReco
         return run
     arguments = await payloads.read(run.request.arguments)
     try:
-        replayer = dry_replayer(workflow, editor.app.errors, run, arguments, records)
+        replayer = dry_replayer(workflow, editor.app._errors, run, arguments, records)
     except InvalidArgument:  # The arguments no longer fit, which a node reports by itself.
         return run
     with closing(replayer.body) as body:

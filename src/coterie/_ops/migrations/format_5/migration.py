@@ -12,7 +12,7 @@ from coterie._core.runs.payloads import Payloads
 from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.state import RunRecord, Status, encode
 from coterie._core.system import SystemClock
-from coterie._core.tasks.workflow import Workflow
+from coterie._core.tasks.workflow import declared_workflows
 
 from ..editor import Editor
 from .caught_errors import park_if_error_escapes
@@ -53,10 +53,10 @@ class Converter:
         self.parked = 0
         self._editor = editor
         self._keys = RunKeys(editor.app.name)
-        self._tasks = {name for name, each in editor.app.declared(Workflow).items() if not each.has_body}
+        self._tasks = {name for name, each in declared_workflows(editor.app).items() if not each.has_body}
 
     def _payloads(self, path: str) -> Payloads:
-        return Payloads(self._editor.store, self._keys, path, self._editor.app.payload_hook, None)
+        return Payloads(self._editor.store, self._keys, path, self._editor.app._payload_hook, None)
 
     async def run(self, entry: Entry) -> Commit | None:
         if not is_run_key(entry.key):
@@ -109,7 +109,7 @@ class Converter:
 
     async def revocation(self, entry: Entry) -> Commit:
         """A revocation now has a time. The present covers all messages that are waiting."""
-        value = self._editor.app.payload_hook.encode(encode(SystemClock().time()))
+        value = self._editor.app._payload_hook.encode(encode(SystemClock().time()))
         return _moved(entry, with_deadline(value, deadline_of(entry)))
 
     async def revocation_timer(self, entry: Entry) -> Commit:

@@ -51,7 +51,7 @@ def admit(runtime: Runtime, action: str, target: str) -> None:
         return
     reason = runtime.app.authorizer.admit(who, action, target)
     if reason:
-        raise runtime.app.authorizer.denial(runtime.audit, who, action, target, reason)
+        raise runtime.app.authorizer._denial(runtime.audit, who, action, target, reason)
 
 
 def check_kind(name: str, ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:

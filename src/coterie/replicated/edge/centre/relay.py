@@ -64,12 +64,12 @@ async def write(mapping: StrongMap[Any], request: StrongWrite) -> int:
     if request.expect and deadline_of(await binding.store.get(stored)):
         raise Unsupported(f"an edge node cannot update {key!r}, because it has a time to live")
     entry = Entry(stored, request.value, 0)
-    _screen(mapping.codec, mapping.payload_of(entry))
-    return await mapping.put(key, mapping.decode(entry), expect=request.expect)
+    _screen(mapping._codec, mapping._payload_of(entry))
+    return await mapping.put(key, mapping._decode(entry), expect=request.expect)
 
 
 def _screen(codec: Codec[Any], data: bytes) -> None:
     try:
-        codec.screen.msgpack(data)
+        codec._screen.msgpack(data)
     except UNREADABLE as error:
         raise InvalidArgument(f"the centre refused a value: {error}") from None

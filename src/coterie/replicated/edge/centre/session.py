@@ -143,7 +143,7 @@ class EdgeSession:
         """Convert an error for sending to the edge, without tracebacks or messages that may hold secrets."""
         if self._throttle is not None:
             self._throttle.charge(_FRAME_S)
-        failure = self._runtime.app.errors.to_failure(error)
+        failure = self._runtime.app._errors.to_failure(error)
         if failure.code == RemoteError.code:
             return Failure(failure.code, "an internal error of the centre; its log has the details")
         instead = withheld(error)
@@ -236,7 +236,7 @@ class EdgeSession:
             admit(runtime, "read", name)
             for prefix in wanted.prefixes:
                 runtime.operations.authorize("read", name, "", partial(dict, prefix=prefix))
-            check_kind(name, mapping.kind.description, wanted.kind)
+            check_kind(name, mapping._kind.description, wanted.kind)
             feeds = centre.feeds(name)
             generation, count = feeds.horizon()
             edge_generation, edge_count = wanted.horizon
@@ -297,7 +297,7 @@ class EdgeSession:
         hint = f"the key is {patch.key!r}; fix the cause, {_DISCARD}"
         try:
             self._runtime.operations.authorize("write", mapping.name, patch.key)
-            check_value(mapping.kind, patch.key, patch, feed.log.get(stored))
+            check_value(mapping._kind, patch.key, patch, feed.log.get(stored))
         except PermissionDenied as error:
             raise PermissionDenied(error.message, hint=hint) from None
         except CorruptData as error:

@@ -154,7 +154,7 @@ class CentreStore(CentreOnly):
         wait_s = engine_timeout_s()
         try:
             async with asyncio.timeout(wait_s):
-                return await self._edge.connection().ask(request, tp)
+                return await self._edge._current_connection().ask(request, tp)
         except TimeoutError:
             outcome = Outcome.UNKNOWN if isinstance(request, StrongWrite) else Outcome.NOT_APPLIED
             raise Unavailable(f"the centre did not respond within {wait_s:.3g} s", outcome=outcome) from None

@@ -83,7 +83,7 @@ class EdgeBlock(Block):
             )
         self._route_calls()
         self._background.every("maintaining the edge's files", 5, self.disk.storage.maintain)
-        await self.edge.start()
+        await self.edge._start()
 
     def _refuse_the_rest(self) -> None:
         app = self.runtime.app
@@ -101,7 +101,7 @@ class EdgeBlock(Block):
         runtime = self.runtime
         catalog = services_of(self.runtime.app)
         local = set(runtime.config.of(EdgeSettings).local_services.replace(",", " ").split())
-        actors = [each.service for each in runtime.app.declared(ActorSpec).values()]
+        actors = [each._service for each in runtime.app.declared(ActorSpec).values()]
         services = catalog.services.keys() - {each.name for each in actors}
         unknown = local - services
         if unknown:
@@ -119,7 +119,7 @@ class EdgeBlock(Block):
 
     async def run(self) -> None:
         for schedule in self.runtime.app.declared(Schedule).values():
-            is_for_the_centre = schedule.starts_runs or isinstance(schedule.function, Transactional)
+            is_for_the_centre = schedule._starts_runs or isinstance(schedule.function, Transactional)
             if not is_for_the_centre:
                 run_locally(schedule, self.runtime, self._ticking)
 
@@ -129,7 +129,7 @@ class EdgeBlock(Block):
     async def leave(self) -> None:
         await self._ticking.stop()
         if self._opened:
-            await self.edge.stop()
+            await self.edge._stop()
 
     async def close(self) -> None:
         await self._ticking.stop()

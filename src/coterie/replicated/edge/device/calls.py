@@ -83,7 +83,7 @@ class CentreRoute(CentreOnly):
             hint = "try again later; or run the service on the edge, with --local-services"
             raise Failure(error.code, error.message, hint=hint, outcome=error.outcome, refused=True) from None
         if response.status != HTTPStatus.OK:
-            raise _error_of(response, self._runtime.app.errors)
+            raise _error_of(response, self._runtime.app._errors)
         try:
             return result_of(method, response.body)
         except InvalidArgument as error:
@@ -92,7 +92,7 @@ class CentreRoute(CentreOnly):
     async def _post(self, request: Request) -> Response:
         from .http import Gateways  # aiohttp takes long to load.
 
-        link = self._edge.connection()
+        link = self._edge._current_connection()
         if self._gateways is None:
             self._gateways = Gateways(self._runtime.config.of(EdgeSettings))
         timeout_s = max(

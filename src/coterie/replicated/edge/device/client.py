@@ -80,7 +80,7 @@ def this_edge() -> Edge | None:
 
 def edge_of(node: Node) -> Edge:
     """Return the `Edge` of a running node. Raises `LookupError` if the node is not an edge node."""
-    edge = node.call.bindings.get(Edge)
+    edge = node._call.bindings.get(Edge)
     if edge is None:
         raise LookupError(f"{node.name} is not an edge node")
     return edge
@@ -90,7 +90,9 @@ class Edge:
     """An edge node's link to the centre. Applications get it from `this_edge()`, and tests from `edge_of`."""
 
     def __init__(self, runtime: Runtime, disk: EdgeDisk) -> None:
+        """Only Coterie calls this constructor."""
         self.name: str = runtime.config.name or socket.gethostname()[:64]
+        """The name by which the centre knows this edge."""
         self.prefixes: Mapping[str, tuple[str, ...]] = {
             name: each.subscribed for name, each in disk.copies.items()
         }
@@ -170,12 +172,12 @@ class Edge:
 
     # The methods below are called by the node, not by user code.
 
-    async def start(self) -> None:
+    async def _start(self) -> None:
         """Connect, and wait briefly for the first sync, so that the application starts with fresh values."""
         self.wake()
         await self._wait_until(lambda: bool(self._finished or self._failures), _START_S)
 
-    async def stop(self) -> None:
+    async def _stop(self) -> None:
         """Upload pending changes, and park the writer id so that the next start can reuse it.
 
         An offline edge does neither.
@@ -186,10 +188,10 @@ class Edge:
                 await self.sync(timeout_s=3)
                 if self._disk.has_written:
                     park = Park(self._disk.writer, self._runtime.ports.entropy.secret(16))
-                    await self.connection().ask(park, bool)
+                    await self._current_connection().ask(park, bool)
                     await self._disk.park(park)
 
-    def connection(self) -> CentreConnection:
+    def _current_connection(self) -> CentreConnection:
         """Return the connection to the centre. Raises `Unavailable` while the edge is offline."""
         if self._connection is None:
             if self._problem:
@@ -269,7 +271,7 @@ class Edge:
             copy.centre = VersionVector()
             horizon = copy.scope.horizon if now < self._give_up_at else (0, 0)
             maps[name] = SubscribedMap(
-                copy.scope.prefixes, declared[name].kind.description, copy.unknown_writers(), horizon
+                copy.scope.prefixes, declared[name]._kind.description, copy.unknown_writers(), horizon
             )
         try:
             welcome = await connection.ask(EdgeHello(self._runtime.app.name, self.name, maps), EdgeWelcome)

@@ -34,7 +34,7 @@ class EdgeDisk:
         directory = edge_directory(runtime.app.name, runtime.config)
         self.clock: CheckedClock = CheckedClock(ports.clock)
         self.storage: Storage[Durable] = Storage(
-            directory, maps, runtime.app.payload_hook, ports.entropy, Durable
+            directory, maps, runtime.app._payload_hook, ports.entropy, Durable
         )
         self.copies: dict[str, Copy] = {}
         self.writer: int = FIRST_WRITER + self.storage.new_writer()

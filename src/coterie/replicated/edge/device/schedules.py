@@ -38,12 +38,12 @@ class _LocalSchedule(Schedule):
     """Calls a scheduled function at most once for each tick, in a task of `background`."""
 
     def __init__(self, schedule: Schedule, runtime: Runtime, background: Background) -> None:
-        super().__init__(schedule.name, schedule.function, schedule.timing, schedule.policy)
+        super().__init__(schedule.name, schedule.function, schedule._timing, schedule.policy)
         self._runtime = runtime
         self._background = background
         self._running: dict[float, asyncio.Task[None]] = {}
 
-    async def draft_tick(self, draft: Draft, tick: float) -> TickRecord:
+    async def _draft_tick(self, draft: Draft, tick: float) -> TickRecord:
         def begin() -> None:
             self._running[tick] = self._background.run(f"a tick of {self.name!r}", partial(self._call, tick))
 
@@ -53,7 +53,7 @@ class _LocalSchedule(Schedule):
     async def _call(self, tick: float) -> None:
         CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
         try:
-            await self.run(Tick(self.name, tick))
+            await self._run(Tick(self.name, tick))
         except (Exception, SystemExit, asyncio.CancelledError):
             if is_cancelled():
                 raise
@@ -61,11 +61,11 @@ class _LocalSchedule(Schedule):
         finally:
             del self._running[tick]
 
-    async def refreshed(self, record: ScheduleRecord) -> ScheduleRecord:
+    async def _refreshed(self, record: ScheduleRecord) -> ScheduleRecord:
         """Drop the finished ticks from a schedule's record, because an edge keeps no history."""
         return replace(record, runs=tuple(run for run in record.runs if run.tick in self._running))
 
-    async def wait_for(self, run: TickRecord) -> None:
+    async def _wait_for(self, run: TickRecord) -> None:
         task = self._running.get(run.tick)
         if task is not None:
             await asyncio.wait([task])

@@ -72,12 +72,14 @@ class MergedBinding:
 
     async def read(self, mapping: MapSpec[Any], key: str, *, fresh: bool) -> CrdtEntries:
         """Return the entries of a key."""
-        return await self._run(mapping, lambda source: source.read(mapping.log, key, fresh=fresh), reads=True)
+        return await self._run(
+            mapping, lambda source: source.read(mapping._log, key, fresh=fresh), reads=True
+        )
 
     async def write(self, mapping: MapSpec[Any], key: str, mutate: Mutator, *, durable: bool) -> Written:
         """Apply `mutate` to a key. With `durable`, wait until the engine has the change."""
         return await self._run(
-            mapping, lambda source: source.write(mapping.log, key, mutate, durable=durable), reads=False
+            mapping, lambda source: source.write(mapping._log, key, mutate, durable=durable), reads=False
         )
 
     async def write_once(
@@ -94,15 +96,15 @@ class MergedBinding:
 
         async def write(source: Source) -> CrdtEntries:
             if fresh and not execution.is_replaying:
-                await source.read(mapping.log, key, fresh=True)
-            return await self._outboxes[mapping.log].write(execution, update, key, mutate)
+                await source.read(mapping._log, key, fresh=True)
+            return await self._outboxes[mapping._log].write(execution, update, key, mutate)
 
         return await self._run(mapping, write, reads=False)
 
     async def scan(self, mapping: MapSpec[Any], prefix: str, *, fresh: bool) -> AsyncGenerator[Row, None]:
         """Yield the keys that start with `prefix`, in order."""
         source = await self._choose(mapping, fresh=fresh)
-        async with aclosing(source.scan(mapping.log, prefix)) as rows:
+        async with aclosing(source.scan(mapping._log, prefix)) as rows:
             async for row in rows:
                 yield row
 
@@ -114,8 +116,8 @@ class MergedBinding:
         source = await self._choose(mapping, fresh=False)
         watcher = self._runtime.ports.entropy.identifier()
         try:
-            await source.subscribe(watcher, mapping.log, prefix)
-            async with aclosing(source.scan(mapping.log, prefix)) as existing:
+            await source.subscribe(watcher, mapping._log, prefix)
+            async with aclosing(source.scan(mapping._log, prefix)) as existing:
                 async for row in existing:
                     yield row
             yield None
@@ -127,7 +129,7 @@ class MergedBinding:
 
     async def _choose(self, mapping: MapSpec[Any], *, fresh: bool) -> Source:
         async def probe(source: Source) -> Source:
-            await source.read(mapping.log, "", fresh=fresh)
+            await source.read(mapping._log, "", fresh=fresh)
             return source
 
         return await self._run(mapping, probe, reads=True)
@@ -148,7 +150,7 @@ class MergedBinding:
 
     async def _on_a_node(self, mapping: MapSpec[Any], work: Callable[[Source], Awaitable[T]]) -> T:
         problems = list[Unavailable]()
-        for node in self._nodes(mapping.log):
+        for node in self._nodes(mapping._log):
             try:
                 await self._check_type(mapping, node)
                 return await work(self._remote(node))
@@ -178,7 +180,7 @@ class MergedBinding:
             except Unavailable as error:
                 error.outcome = Outcome.NOT_APPLIED
                 raise
-            reason = mismatch(shape_of(mapping.kind), theirs)
+            reason = mismatch(shape_of(mapping._kind), theirs)
             if reason:
                 raise incompatible(mapping.name, f"the node {node.name}", reason)
             self._checked.add(mapping.name)

@@ -76,7 +76,7 @@ class CausalAccess(MergedBinding):
 
     def after(self, needs: Dependencies) -> MergedBinding:
         operation = copy.copy(self)
-        operation._needs = needs  # noqa: SLF001 - it is of this class
+        operation._needs = needs
         return operation
 
     async def watch(self, mapping: MapSpec[Any], prefix: str) -> AsyncGenerator[Row | None, None]:

@@ -41,21 +41,21 @@ class MergedMap(MapSpec[M], Synchronous):
     """
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.name!r}, {self.kind.name})"
+        return f"{type(self).__name__}({self.name!r}, {self._kind.name})"
 
     @property
-    def description(self) -> str:
+    def _description(self) -> str:
         """The consistency level, as shown by `coterie maps list`."""
         return self.consistency
 
     async def _read(self, access: MergedBinding, stored: str, *, fresh: bool) -> CrdtEntries:
         with access.operations.begin("get", self.name, stored):
-            return self.visible(await access.read(self, stored, fresh=fresh), access.clock.now())
+            return self._visible(await access.read(self, stored, fresh=fresh), access.clock.now())
 
     def _edit_digest(self, edit: Callable[[M], object] | None, before: CrdtEntries) -> bytes:
         """Return a digest of the change that `edit` makes. It depends on neither the node nor the time."""
         try:
-            delta = None if edit is None else self.kind.update(before, edit, NO_DOT, 0.0)[0]
+            delta = None if edit is None else self._kind.update(before, edit, NO_DOT, 0.0)[0]
         except Exception:  # noqa: BLE001 - the program's own function, which may need a value
             delta = None
         changes = None if delta is None else delta.changes
@@ -70,7 +70,7 @@ class MergedMap(MapSpec[M], Synchronous):
         if edit is None or (self.ttl_s and has_expired(entries, now_s)):
             erase(draft)
         if edit is not None:
-            self.kind.edit(draft, edit)
+            self._kind.edit(draft, edit)
             # Without a TTL, drop any deadline that another version of the application has set.
             if not self.ttl_s:
                 drop_deadline(draft)
@@ -91,7 +91,7 @@ class MergedMap(MapSpec[M], Synchronous):
         call = current()
         changed = False
         if isinstance(current_scope(), NoEffects):
-            raise self.no_transactions()
+            raise self._no_transactions()
         execution = recording()
         if execution is not None and not once:
             await keep_reads(execution)
@@ -125,7 +125,7 @@ class MergedMap(MapSpec[M], Synchronous):
         """Yield the stored keys above `after` that start with `prefix` and have a value."""
         async with aclosing(access.scan(self, prefix, fresh=fresh)) as rows:
             async for stored, entries in rows:
-                if stored > after and not is_absent(self.visible(entries, access.clock.now())):
+                if stored > after and not is_absent(self._visible(entries, access.clock.now())):
                     yield stored, entries
 
     async def _watch(
@@ -143,8 +143,11 @@ class MergedMap(MapSpec[M], Synchronous):
                         changed = [row] if row else [(key, EMPTY) for key in unseen]
                         for stored, entries in changed:
                             unseen.pop(stored, None)
-                            if _differs(known, stored, self.visible(entries, access.clock.now())) and initial:
-                                value = self.kind.view(entries) if stored in known else None
+                            if (
+                                _differs(known, stored, self._visible(entries, access.clock.now()))
+                                and initial
+                            ):
+                                value = self._kind.view(entries) if stored in known else None
                                 yield stored[len(base) :], value
                         if row is None:
                             initial = True

@@ -233,7 +233,7 @@ class Compactor:
     async def _keep_compacting(self) -> NoReturn:
         while True:
             await self._save_snapshot()
-            if any(leaves_garbage(each.kind) for each in self._maps):
+            if any(leaves_garbage(each._kind) for each in self._maps):
                 await self._collect_garbage()
             await asyncio.sleep(COMPACT_EVERY_S)
 

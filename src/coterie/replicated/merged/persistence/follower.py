@@ -52,11 +52,11 @@ class ReplicaFollower:
         ports = runtime.ports
         app = runtime.app.name
         self.replica: Replica = replica
-        self.codec: RecordCodec = RecordCodec(replica.name, runtime.app.payload_hook, ports.entropy)
+        self.codec: RecordCodec = RecordCodec(replica.name, runtime.app._payload_hook, ports.entropy)
         self.log: Log = log
         self.topic: str = topic_of(app, replica.name)
         self.snapshots: Snapshots = Snapshots(
-            ports.store, prefix_of(app, replica.name), runtime.app.payload_hook, ports.entropy
+            ports.store, prefix_of(app, replica.name), runtime.app._payload_hook, ports.entropy
         )
         self.problem: str = ""
         """The error of the last attempt to sync with the engine, or empty if the attempt succeeded."""

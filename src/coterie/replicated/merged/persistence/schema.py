@@ -46,7 +46,7 @@ def check_against_disk(mapping: MapSpec[Any], remembered: bytes, directory: obje
     """
     theirs = _read_declared(remembered)
     _check_consistency(mapping.name, mapping.consistency, theirs)
-    reason = mismatch(shape_of(mapping.kind), theirs.shape)
+    reason = mismatch(shape_of(mapping._kind), theirs.shape)
     if reason:
         raise incompatible(mapping.name, f"the data in {directory}", reason)
 
@@ -63,7 +63,7 @@ async def check_declaration(
     table = Table(store, declarations_prefix(runtime.app.name), _Declared, "the declaration of a map")
     while True:
         row = await table.get(name)
-        ours = _Declared(consistency, shape_of(mapping.kind))
+        ours = _Declared(consistency, shape_of(mapping._kind))
         if row is None:
             if (await store.scan(entries_prefix(runtime.app.name, name), limit=1)).entries:
                 raise wrong_map_kind_error(name, consistency, "strong")

@@ -91,7 +91,7 @@ async def _call(program: CliProgram, method: MethodSpec, arguments: object, time
 
 def _as_declared(app: App, error: Exception) -> DeclaredFailure | None:
     """Convert one of the app's declared errors into a CLI error. Return None for any other error."""
-    found = app.errors.find(error)
+    found = app._errors.find(error)
     if found is None:
         return None
     if isinstance(error, CoterieError):

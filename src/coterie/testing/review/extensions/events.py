@@ -22,7 +22,7 @@ class _Events(Support):
 
     def parts(self, program: ReviewedProgram) -> Iterator[DeclaredPart]:
         for name, group in program.app.declared(Subscription).items():
-            given = (None, Transaction) if group.transaction else ()
+            given = (None, Transaction) if group._transaction else ()
             yield Part("handler", name, group.timeout_s, group.repeatable), group.handler, given
 
     def has_topics(self, app: App) -> bool:
@@ -51,8 +51,8 @@ def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationC
     if before.path != after.path or before.scheme.rstrip("s") != after.scheme.rstrip("s"):  # s: with TLS
         reason = "it has moved, and the offsets of its groups belong to the old place: declare a new topic"
         yield DeclarationChange(Compatibility.BREAKS, what, reason)
-    elif old.declared_partitions != new.declared_partitions and not new.at:
-        most = max(old.declared_partitions, new.declared_partitions)
+    elif old._declared_partitions != new._declared_partitions and not new.at:
+        most = max(old._declared_partitions, new._declared_partitions)
         yield DeclarationChange(
             Compatibility.COMPATIBLE, what, f"it will have {most} partitions: their number can only grow"
         )
@@ -65,7 +65,7 @@ def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationC
         yield DeclarationChange(
             Compatibility.BREAKS, what, f"its stored events have the format {was}: declare a new topic"
         )
-    if old.has_keys != new.has_keys:
+    if old._has_keys != new._has_keys:
         reason = "only one version gives its events keys: those of the other are handled in any order"
         yield DeclarationChange(Compatibility.COMPATIBLE, what, reason)
     if old.retention_s != new.retention_s:
@@ -76,19 +76,19 @@ def _topic(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationC
 
 def _event_types(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[DeclarationChange]:
     further = "; old handlers do not see new fields"
-    before = old.format.types.codecs if isinstance(old.format, TypedFormat) else {"": old.codec}
-    after = new.format.types.codecs if isinstance(new.format, TypedFormat) else {"": new.codec}
+    before = old.format._types.codecs if isinstance(old.format, TypedFormat) else {"": old._codec}
+    after = new.format._types.codecs if isinstance(new.format, TypedFormat) else {"": new._codec}
     if "" in before or "" in after:  # One version does not name its types.
-        yield from changes_of_type(what, old.codec.info, new.codec.info, further)
+        yield from changes_of_type(what, old._codec.info, new._codec.info, further)
         return
     for name in sorted(before.keys() & after.keys()):
         yield from changes_of_type(what, before[name].info, after[name].info, further)
     for name in sorted(after.keys() - before.keys()):
-        fate = "skip" if old.skips_types else "cannot decode"
+        fate = "skip" if old._skips_types else "cannot decode"
         reason = f"old nodes {fate} the added type {name!r}: finish this release before anybody publishes it"
         yield DeclarationChange(Compatibility.TWO_STEPS, what, reason)
     for name in sorted(before.keys() - after.keys()):
-        if new.skips_types:
+        if new._skips_types:
             yield DeclarationChange(Compatibility.COMPATIBLE, what, f"new nodes skip the type {name!r}")
         else:
             yield DeclarationChange(Compatibility.BREAKS, what, f"new nodes cannot decode the type {name!r}")
@@ -97,7 +97,7 @@ def _event_types(what: str, old: Topic[Any], new: Topic[Any]) -> Iterator[Declar
 def _groups(old: App, new: App) -> Iterator[DeclarationChange]:
     of_views: set[str] = set()
     for view in (*old.declared(View).values(), *new.declared(View).values()):
-        of_views.update(each.name for each in view.subscriptions)
+        of_views.update(each.name for each in view._subscriptions)
     for name in (old.declared(Subscription).keys() | new.declared(Subscription).keys()) - of_views:
         before = old.declared(Subscription).get(name)
         after = new.declared(Subscription).get(name)
@@ -105,7 +105,7 @@ def _groups(old: App, new: App) -> Iterator[DeclarationChange]:
             reason = "it was removed: once the last old node has stopped, nobody handles its events"
         elif before is None:
             reason = f"it is new and starts at {after.start}: if you renamed a group, its progress is lost"
-        elif (before.ordered, before.transaction is None) != (after.ordered, after.transaction is None):
+        elif (before.ordered, before._transaction is None) != (after.ordered, after._transaction is None):
             reason = "it is ordered, or has a transaction, in one version only: expect the weaker promise"
         elif before.start != after.start:
             reason = "changing start= does not move a group that has run: use `coterie topics replay`"
@@ -119,17 +119,17 @@ def _views(old: App, new: App) -> Iterator[DeclarationChange]:
         before = old.declared(View)[name]
         after = new.declared(View)[name]
         what = f"the view {name!r}"
-        read = [each.topic.name for each in before.subscriptions]
-        reads = [each.topic.name for each in after.subscriptions]
-        was = before.operator.window and before.operator.window.shape
-        now = after.operator.window and after.operator.window.shape
+        read = [each.topic.name for each in before._subscriptions]
+        reads = [each.topic.name for each in after._subscriptions]
+        was = before._operator.window and before._operator.window._shape
+        now = after._operator.window and after._operator.window._shape
         if read != reads:
             yield DeclarationChange(
                 Compatibility.BREAKS, what, "it reads other topics: declare a new view next to it"
             )
-        elif before.operator.kind != after.operator.kind:
+        elif before._operator.kind != after._operator.kind:
             yield DeclarationChange(
-                Compatibility.BREAKS, what, f"it was {before.operator.kind}: give it another name"
+                Compatibility.BREAKS, what, f"it was {before._operator.kind}: give it another name"
             )
         elif before.version != after.version:
             reason = f"version {after.version} is rebuilt, and refuses to start if it lacks events for that"

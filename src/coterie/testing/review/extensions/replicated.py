@@ -33,19 +33,19 @@ class _Replicated(Support):
             what = f"the map {name!r}"
             a = before[name]
             b = after[name]
-            if a.log != b.log or type(a) is not type(b):
+            if a._log != b._log or type(a) is not type(b):
                 yield DeclarationChange(
                     Compatibility.BREAKS, what, "its consistency has changed: use a new name"
                 )
                 continue
-            reason = mismatch(shape_of(b.kind), shape_of(a.kind))
+            reason = mismatch(shape_of(b._kind), shape_of(a._kind))
             if reason:
                 yield DeclarationChange(
                     Compatibility.BREAKS, what, f"new nodes will not start on its data: {reason}"
                 )
             else:
-                for path in sorted(a.kind.codecs.keys() & b.kind.codecs.keys()):
-                    yield from changes_of_type(what, a.kind.codecs[path].info, b.kind.codecs[path].info)
+                for path in sorted(a._kind.codecs.keys() & b._kind.codecs.keys()):
+                    yield from changes_of_type(what, a._kind.codecs[path].info, b._kind.codecs[path].info)
 
 
 SUPPORT = _Replicated()

@@ -64,7 +64,7 @@ class Drivers:
             self._database.places[here.stack.address] = own_place()
             plain = params._replace(ssl=None, sslmode=type(params.sslmode).disable, password=None)
             connection = await original(**options | {"addr": ADDRESS, "params": plain})
-            sock = here.descriptors.open[connection._transport.get_extra_info("socket").fileno()]  # noqa: SLF001 - no other way
+            sock = here.descriptors.open[connection._transport.get_extra_info("socket").fileno()]
             send = sock.send
 
             def noting(*args: Any) -> int:

@@ -21,12 +21,12 @@ async def create_schema(app: App, url: str) -> None:
 
     `url` leads to the simulated database, as the program's own connections do.
     """
-    check_engine = app.presence.check_engine
-    app.presence.check_engine = _refuse_engine  # Otherwise Django's `migrate` would prepare an engine.
+    check_engine = app._presence.check_engine
+    app._presence.check_engine = _refuse_engine  # Otherwise Django's `migrate` would prepare an engine.
     try:
         await _create_tables(app, url)
     finally:
-        app.presence.check_engine = check_engine
+        app._presence.check_engine = check_engine
 
 
 def _refuse_engine() -> None:
@@ -42,7 +42,7 @@ async def _create_tables(app: App, url: str) -> None:
     else:
         await asyncio.to_thread(create, url)
     for tables in app.declared(BaseTables).values():
-        connector = tables.connector
+        connector = tables._connector
         if connector.is_async:
             await connector.bridged(connector.create_tables)
         else:

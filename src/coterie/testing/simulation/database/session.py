@@ -78,7 +78,7 @@ class SimulatedSession:
         self._reply([key if each.kind == b"K" else each for each in backend.greeting])
         if not backend.is_ready:  # The server has rejected the connection.
             return
-        backend.run_sql(f"SELECT setseed({self._context.world.tape.stream('sql/random').uniform(0, 1)})")
+        backend.run_sql(f"SELECT setseed({self._context.world.tape._stream('sql/random').uniform(0, 1)})")
         self._read_timeouts()
         try:
             while backend.is_open:
@@ -203,7 +203,7 @@ class SimulatedSession:
 
     def _latency_s(self) -> float:
         """Draw the simulated duration of a statement. A few are slow, so that transactions overlap."""
-        stream = self._context.world.tape.stream(f"sql/latency/{self._host}")
+        stream = self._context.world.tape._stream(f"sql/latency/{self._host}")
         return stream.spread(0.005, 0.3, calm=0.005) if stream.chance(0.1) else 0.0002
 
     async def _run(self, request: list[PostgresMessage]) -> list[PostgresMessage]:

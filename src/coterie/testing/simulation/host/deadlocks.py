@@ -29,19 +29,19 @@ def waiting_for(here: Environment, waiter: object, lock: object) -> Generator[No
 
     Only the program's own waits count. Libraries also use locks as signals, which anybody may release.
     """
-    caller = sys._getframe(3)  # noqa: SLF001 - it has called `acquire`, or is the lock's own method
+    caller = sys._getframe(3)
     if any(each is not None and is_own(each.f_code.co_filename) for each in (caller, caller.f_back)):
-        here.lock_waits[waiter] = LockWait(lock, own_place(caller), here.loop.time())
+        here._lock_waits[waiter] = LockWait(lock, own_place(caller), here.loop.time())
     try:
         yield
     finally:
-        here.lock_waits.pop(waiter, None)
+        here._lock_waits.pop(waiter, None)
 
 
 def find_deadlock(here: Environment) -> list[str]:
     """Return the source locations of lock waits that form a cycle, or whose lock holder has ended."""
     before_s = here.loop.time() - _MIN_WAIT_S
-    waits = {who: each for who, each in here.lock_waits.items() if each.since_s < before_s}
+    waits = {who: each for who, each in here._lock_waits.items() if each.since_s < before_s}
     for first in waits:
         chain: list[object] = []
         holder = first

@@ -128,6 +128,7 @@ class Environment:
     """
 
     def __init__(self, descriptors: Descriptors, stack: Stack, name: str, number: int) -> None:
+        """Only Coterie calls this constructor."""
         self.descriptors = descriptors
         self.fabric: Fabric = descriptors.fabric
         self.stack = stack
@@ -139,7 +140,7 @@ class Environment:
         """A number that is unique among the environments of all simulations in this interpreter."""
         self.unobserved_futures: dict[Future[Any], None] = {}
         """The thread pool futures whose result the program has never retrieved, watched or cancelled."""
-        self.lock_waits: dict[object, LockWait] = {}
+        self._lock_waits: dict[object, LockWait] = {}
         """The current waits for locks, by waiting thread or task."""
         self.executors: dict[object, Any] = {}
         """This process's thread pools, by the shared pool that each replaces. None is the loop's default."""
@@ -147,7 +148,7 @@ class Environment:
         self.files: Files | None = None
         self.signals: dict[int, object] = {}
         """The handler of each signal: a function, or an event loop callback with its arguments."""
-        self.random: random.Random = random.Random(self.fabric.tape.stream(f"entropy/{name}").seed())  # noqa: S311 - repeatable is the point
+        self.random: random.Random = random.Random(self.fabric.tape._stream(f"entropy/{name}").seed())  # noqa: S311 - repeatable is the point
 
     def entropy(self, size: int) -> bytes:
         """Return `size` seeded random bytes, in place of `os.urandom`."""

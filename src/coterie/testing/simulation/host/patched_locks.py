@@ -147,7 +147,7 @@ class RLock(SimulatedLock):
         return call
 
 
-class _SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # noqa: SLF001 - the one made of locks
+class _SimpleQueue(queue._PySimpleQueue):  # type: ignore[name-defined, misc]
     """Replaces `queue.SimpleQueue`, and marks a waiting thread as idle. Thread pools wait for work here."""
 
     def get(self, block: bool = True, timeout: float | None = None) -> object:

@@ -58,7 +58,7 @@ def _kill(here: Process, pid: int, number: int) -> None:
 def _exit(here: Process, status: int) -> None:
     if status:
         here.error = SystemExit(status)
-    here.end(ProcessState.ENDED)
+    here._end(ProcessState.ENDED)
     raise SystemExit
 
 

@@ -44,7 +44,7 @@ def _reads_ns(clock: Callable[[Environment], float]) -> Replacement:
 def _wall(here: Environment) -> float:
     """Return the host's wall-clock time, and record if code other than Coterie or `logging` has read it."""
     if not here.clock.was_read:
-        frame = sys._getframe(1)  # noqa: SLF001 - documented
+        frame = sys._getframe(1)
         while (module := frame.f_globals.get("__name__", "")).startswith(__package__) and frame.f_back:
             frame = frame.f_back
         here.clock.was_read = not module.startswith(("coterie.", "logging"))

@@ -43,15 +43,15 @@ def current_environment() -> Environment | None:
 @contextmanager
 def outside() -> Generator[None, None, None]:
     """Let the code of the block see the real machine."""
-    loop = asyncio._get_running_loop()  # noqa: SLF001
-    asyncio._set_running_loop(None)  # noqa: SLF001
+    loop = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
     thread = THREADS.pop(get_ident(), None)
     try:
         yield
     finally:
         if thread is not None:
             THREADS[get_ident()] = thread
-        asyncio._set_running_loop(loop)  # noqa: SLF001
+        asyncio._set_running_loop(loop)
 
 
 def refused(what: str, hint: str) -> Replacement:

@@ -47,6 +47,7 @@ class Process(Environment):
     """
 
     def __init__(self, host: Host, number: int, main: Main, args: tuple[object, ...]) -> None:
+        """Only Coterie calls this constructor."""
         super().__init__(host.loop.descriptors, host.stack, f"{host.name}/{number}", number)
         self.clock: HostClock = host.clock
         self.files: Files | None = Files(host.disk, host.clock.wall)
@@ -89,7 +90,7 @@ class Process(Environment):
         except BaseException as error:  # noqa: BLE001 - `World.check_processes` raises it
             self.error = error
         await self._cancel_the_rest()
-        self.end(ProcessState.ENDED)
+        self._end(ProcessState.ENDED)
 
     async def _cancel_the_rest(self) -> None:
         own = asyncio.current_task()
@@ -106,7 +107,7 @@ class Process(Environment):
         """Return the tasks of this process that have not ended."""
         return [task for task in pending_tasks(self.host.loop) if getattr(task, "scope", None) is self.scope]
 
-    def end(self, state: ProcessState) -> None:
+    def _end(self, state: ProcessState) -> None:
         """End the process; nothing of it runs from here on. Idempotent."""
         if not self.alive:
             return
@@ -189,7 +190,7 @@ class Process(Environment):
         if number == signal.SIGCONT:
             self.resume()
         if number == signal.SIGKILL or (handler is signal.SIG_DFL and number not in _HARMLESS):
-            self.end(ProcessState.KILLED)
+            self._end(ProcessState.KILLED)
         elif handler is signal.default_int_handler and self._task is not None:
             self._later(self._task.cancel)
         elif isinstance(handler, tuple):
@@ -223,10 +224,11 @@ class Host:
     """A machine: its name, its clocks, its disk, its place in the network, and its processes."""
 
     def __init__(self, loop: SimulationLoop, name: str, number: int) -> None:
+        """Only Coterie calls this constructor."""
         self.loop = loop
         self.name = name
         self.stack: Stack = loop.fabric.attach(name, number)
-        self.disk: Disk = Disk(loop.tape.stream(f"disk/{name}"))
+        self.disk: Disk = Disk(loop.tape._stream(f"disk/{name}"))
         self.clock: HostClock = HostClock(loop)
         self.processes: list[Process] = []
         self.modules: dict[str, ModuleType] = {}
@@ -252,5 +254,5 @@ class Host:
 
 def freeze(task: asyncio.Task[Any]) -> None:
     """Stop `task` where it is, without running its `finally` blocks."""
-    task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 - asyncio's own way to say so
+    task._log_destroy_pending = False  # type: ignore[attr-defined]
     leak(task)

@@ -231,7 +231,7 @@ def _on_signal(_signal: int, info: ctypes._Pointer[ctypes.c_int], context: int) 
     at, size = {_MACHINE.connect: arguments[:2], _MACHINE.sendto: arguments[3:]}.get(number, (0, 0))
     server = _server(ctypes.string_at(at, size % 2**32)) if at else "a real server"
     # A thread of C code has no frames. The first thread waits for it, or has at least started it.
-    frame = sys._getframe().f_back or next(reversed(sys._current_frames().values()))  # noqa: SLF001
+    frame = sys._getframe().f_back or next(reversed(sys._current_frames().values()))
     if server is None or any(service in server for service in _LOOKUPS):
         return
     if server.endswith(":53"):

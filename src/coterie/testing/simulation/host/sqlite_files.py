@@ -286,7 +286,7 @@ class _Session:
         """Sleep before a statement so that other threads can interleave, unless we hold the write lock."""
         thread = running_thread()
         if thread and not self._written and not verb.startswith(("PRAGMA", "ROLLBACK")):
-            stream = self.here.fabric.tape.stream(f"sql/latency/{self.here.hostname}")
+            stream = self.here.fabric.tape._stream(f"sql/latency/{self.here.hostname}")
             thread.wait(stream.spread(0.005, 0.3, calm=0.005) if stream.chance(0.1) else 0.0002)
 
     def _when_unlocked(self, sql: str, act: Callable[[], T], *, may_wait: bool) -> T:

@@ -47,7 +47,7 @@ def running_loop() -> Any:
         thread = THREADS.get(get_ident())
         if thread is not None:
             return thread.loop
-    loop = asyncio._get_running_loop()  # noqa: SLF001 - quicker than the function that raises
+    loop = asyncio._get_running_loop()
     return loop.outer if type(loop) is DeterministicLoop else loop  # A workflow's body belongs to its host.
 
 

@@ -55,7 +55,7 @@ class Fabric:
         pair = (source.name, target.name)
         found = self._links.get(pair)
         if found is None:
-            stream = self.tape.stream(f"link/{source.name}>{target.name}")
+            stream = self.tape._stream(f"link/{source.name}>{target.name}")
             found = self._links[pair] = NetworkLink(*pair, self.conditions, stream)
             self._refresh(found)
         return found

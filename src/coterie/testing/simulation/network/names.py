@@ -74,5 +74,5 @@ async def lookup(
         if source.name in fabric.without_dns:
             await asyncio.sleep(_TIMEOUT_S)
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
-        await asyncio.sleep(fabric.tape.stream(f"dns/{source.name}").uniform(*_LOOKUP_S))
+        await asyncio.sleep(fabric.tape._stream(f"dns/{source.name}").uniform(*_LOOKUP_S))
     return lookup_now(fabric, source, host, port, family=family, kind=kind, flags=flags)

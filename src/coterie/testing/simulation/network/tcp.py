@@ -8,8 +8,6 @@ peer of a machine without power sees nothing.
 Events of the network run in the scope of the world. `on_readable` and `on_writable` tell the socket.
 """
 
-# ruff: noqa: SLF001 - the two ends of a connection are one mechanism
-
 from __future__ import annotations
 
 import errno

@@ -56,7 +56,7 @@ class WorkloadClient:
             tape = stage.world.tape
             for number in self._run_numbers:
                 # Each run has its own seed, so that it does not change when shrinking removes other runs.
-                seed = tape.stream(f"pause/{self.name}/{number}").fraction()
+                seed = tape._stream(f"pause/{self.name}/{number}").fraction()
                 if seed is not None:
                     random.seed(f"{stage.workload_seed}/{seed}")
                     now_s = stage.world.time
@@ -67,7 +67,7 @@ class WorkloadClient:
                 await stage.jump_gate.passed()
                 if self._stopping:
                     return
-                if tape.stream(f"run/{self.name}/{number}").fraction() is None:
+                if tape._stream(f"run/{self.name}/{number}").fraction() is None:
                     await asyncio.sleep(_SKIPPED_RUN_S)
                 else:
                     await self._run_once(declared)

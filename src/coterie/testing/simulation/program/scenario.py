@@ -100,7 +100,7 @@ def _import_program(trial: Trial) -> App:
     with installed():  # A function that a shared module keeps, as in `default=time.time`, must be simulated.
         app = find_app(trial.app)
         for each in (app, *app.state(SimulationDeclarations).other_apps.values()):
-            each.presence.load()
+            each._presence.load()
         if django_project.is_set_up():
             django_project.prepare()
         else:
@@ -164,7 +164,7 @@ async def _run_fault_phase(stage: Stage, clients: list[WorkloadClient], observer
     for second in range(math.ceil(trial.duration_s)):
         if _has_failed(stage, clients, observer):
             break
-        if world.tape.stream(f"second/{second}").fraction() is None:
+        if world.tape._stream(f"second/{second}").fraction() is None:
             break  # Shrinking has ended the fault phase here.
         await asyncio.sleep(min(1.0, trial.duration_s - second))
     if upgrading is not None:

@@ -87,7 +87,7 @@ class Stage:
         world = self.world
         self.apps: list[Stage] = []
         """The stages of all simulated apps, beginning with the one that has the workloads."""
-        self.workload_seed: int = world.tape.stream("workload").seed()
+        self.workload_seed: int = world.tape._stream("workload").seed()
         self.gate: Gate = Gate()
         """Closed during an invariant check, to hold back the clients' next requests."""
         self.jump_gate: Gate = Gate()
@@ -120,7 +120,7 @@ class Stage:
     @property
     def changes(self) -> int:
         """A number that rises with each commit to the maps, or to the own database, of any app."""
-        count = sum(stage._changes.count for stage in self.apps) + self.world.sqlite.changes  # noqa: SLF001
+        count = sum(stage._changes.count for stage in self.apps) + self.world.sqlite.changes
         if self.database:
             count += self.database.changes
         return count
@@ -248,7 +248,7 @@ def plugins_for(trial: Trial, app: App) -> list[type[Plugin]]:
             plugins.append(import_module(trial.checks).PLUGIN)
         except (ImportError, AttributeError) as error:
             raise InvalidConfiguration(f"the checks {trial.checks!r} cannot be loaded: {error}") from error
-    if trial.edges and not any(extension.works_offline for extension in app.extensions):
+    if trial.edges and not any(extension.works_offline for extension in app._extensions):
         raise InvalidConfiguration(
             f"the app {app.name!r} has no eventual or causal map that edges could sync"
         )

@@ -27,7 +27,7 @@ class LaggingRows:
         self._replicas = [defaultdict[str, _Cells](dict) for _ in range(3)]
 
     def _choose(self, key: str) -> list[_Cells]:
-        first = self._world.tape.stream(self._label).below(3)
+        first = self._world.tape._stream(self._label).below(3)
         return [self._replicas[(first + step) % 3][key] for step in range(3)]
 
     async def read(self, key: str, *, quorum: bool) -> list[Row]:
@@ -43,7 +43,7 @@ class LaggingRows:
         cells = [(row[:2], (row[2], False, row[3])) for row in added]
         cells += [(row[:2], (row[2], True, b"")) for row in removed]
         loop = self._world.loop
-        stream = self._world.tape.stream(self._label)
+        stream = self._world.tape._stream(self._label)
         for rank, replica in enumerate(self._choose(key)):
             if rank < (2 if quorum else 1):
                 _merge(replica, cells)

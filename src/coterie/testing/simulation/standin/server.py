@@ -72,7 +72,7 @@ class StandInServer:
         self._leaderless_until_s = 0.0
         self._losing: tuple[Stream, float] | None = None
         self._history = _History(self)
-        world.engine_faults[name] = self._fault
+        world._engine_faults[name] = self._fault
 
     async def start(self) -> None:
         """Run the engine on its host."""
@@ -139,7 +139,7 @@ class StandInServer:
             self.lose_leader(outage_s)
             return Injected(f"{self.name} loses its leader, and has a new one after {outage_s:.2f} s")
         share = stream.uniform(0.1, 0.9)
-        self._losing = (self.world.tape.stream(f"engine/{self.name}"), share)
+        self._losing = (self.world.tape._stream(f"engine/{self.name}"), share)
 
         def undo() -> None:
             self._losing = None

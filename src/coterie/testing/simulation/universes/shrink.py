@@ -165,7 +165,7 @@ def _remove_first_runs(search: _Search) -> None:
         edits = best.edits.calm([*before[:-kept], *aimed])
         for label in aimed:
             site, _, number = label.rpartition("/")
-            stream = Tape(best.seed, best.edits).stream(label)
+            stream = Tape(best.seed, best.edits)._stream(label)
             draws = {index: stream.fraction() for index in range(_DRAWS_OF_A_FAULT)}
             edits = edits.with_edit(f"{site}/{int(number) - visits[site]}", Edit(None, draws))
         if search.attempt(edits):

@@ -199,7 +199,7 @@ def result_of_hang(world: World, request: UniverseRequest, frame: FrameType | No
     """Return the result of a hung universe, with its current stack and the places where its tasks wait."""
     thread = world.loop.has_turn
     if thread is not None:
-        frame = sys._current_frames().get(thread.ident, frame)  # noqa: SLF001 - the way to a thread's line
+        frame = sys._current_frames().get(thread.ident, frame)
     stack = "".join(traceback.format_stack(frame))
     own = without_simulator(stack).rstrip()
     place = own.splitlines()[-2].strip() if 'File "' in own else "an unknown place"

@@ -97,7 +97,7 @@ class ExceptionChecker(Observer):
     def learn(self, app: App) -> None:
         """Treat the error classes that `app` declares as expected."""
         classes = (
-            *(cls for _, cls, _ in app.errors.declared()),
+            *(cls for _, cls, _ in app._errors.declared()),
             *app.state(SimulationDeclarations).expected_errors,
         )
         self._declared.update((cls.__module__, cls.__qualname__) for cls in classes)

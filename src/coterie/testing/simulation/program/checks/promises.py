@@ -62,7 +62,7 @@ class PromiseChecker:
     async def main(self) -> None:
         """Run the periodic checks until `finish` is called, and then the final ones."""
         stage = self._stage
-        every_s = stage.world.tape.stream("swarm/looks").choose(_EVERY_S)
+        every_s = stage.world.tape._stream("swarm/looks").choose(_EVERY_S)
         async with AsyncExitStack() as stack:
             connections = await self._connect(stack)
             app = connections[-1].app

@@ -51,7 +51,7 @@ class ReplicaLedger(WriteObserver):
         self._nodes: dict[str, ReplicationBlock] = {}
         self._pasts: dict[object, CausalPast] = {}
         self._writes = 0
-        world.replace_disk = self._replace_disk
+        world._replace_disk = self._replace_disk
 
     def block(self) -> type[Block]:
         """Return a node component that reports its host's operations on eventual and causal maps here."""
@@ -147,7 +147,7 @@ class ReplicaLedger(WriteObserver):
             acknowledged = [each for each in key_history.writes.values() if each.acknowledged]
             declared = {host: block.maps[name] for host, block in nodes.items() if name in block.maps}
             for host, mapping in declared.items():
-                follower = nodes[host].followers.get(mapping.log)
+                follower = nodes[host].followers.get(mapping._log)
                 if follower is not None:
                     entries = follower.replica.view.get(key)
                     read = self.history.begin(host, "read", key)

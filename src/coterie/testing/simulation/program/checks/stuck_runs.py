@@ -17,7 +17,7 @@ from coterie._core.runs.history import read_history
 from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import PENDING, RunRecord, Status
 from coterie._core.tasks.recovery import retry
-from coterie._core.tasks.workflow import Workflow
+from coterie._core.tasks.workflow import declared_workflows
 from coterie.errors import CoterieError
 
 from ...universes.universe import Violation
@@ -80,7 +80,7 @@ async def _why_stuck(app: App, runs: Runs, run: RunRecord) -> ProgramFailure | N
     problem = run.outcome.error
     if run.status is not Status.PARKED:
         run, records = await read_history(runs, run.path)
-        problem = replay(app.declared(Workflow), app.errors, run, records).problem
+        problem = replay(declared_workflows(app), app._errors, run, records).problem
     if not problem:
         return None
     sentence = f"the run {run.path}, which began on {run.title}, cannot continue: {problem}"

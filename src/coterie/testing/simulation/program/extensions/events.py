@@ -158,13 +158,13 @@ class _EventObserver(Observer):
             noted = ledger.history.begin(self._host, "publish", name)
             self._in_flight[operation] = published = Published(noted, subject.records, "direct")
             # Events with an id, a delay or an execution are recorded when they reach an outbox.
-            if not (subject.id or subject.after_s or (operation.call and operation.call.execution)):
+            if not (subject.id or subject.after_s or (operation._call and operation._call.execution)):
                 ledger.published[name].append(published)
 
     def progress(self, operation: Operation, detail: Any) -> None:
         handling = _HANDLING.get()
         if handling and (
-            operation is handling or operation.subject is handling.subject.subscription.transaction
+            operation is handling or operation.subject is handling.subject.subscription._transaction
         ):
             self._ledger.mark(detail, self._host, handling.subject)
 
@@ -182,7 +182,7 @@ class _EventObserver(Observer):
         if isinstance(evidence, Published):
             if subject.id and (name, subject.id) not in ledger.ids:  # Acknowledged, and not stored.
                 ledger.published[name].append(evidence)
-        elif subject.subscription.transaction is None:
+        elif subject.subscription._transaction is None:
             ledger.effects[name].append(evidence)
 
 

@@ -24,7 +24,7 @@ class _Replicated(Plugin):
         super().__init__(stage)
         self._replicas: ReplicaLedger | None = None
         self._edges: Edges | None = None
-        if ReplicationBlock in stage.app.extensions:  # An app with only large maps has no replicas.
+        if ReplicationBlock in stage.app._extensions:  # An app with only large maps has no replicas.
             self._replicas = ReplicaLedger(stage.world, stage.history, stage.trial.settle_s)
             if stage.trial.edges:
                 self._edges = Edges(stage.engine, stage.trial, stage.app, self._replicas, stage.parts)

@@ -58,12 +58,12 @@ class FaultInjector:
         self._visited_s: dict[str, float] = {}
         self._weights: dict[str, int] = {}
         self._targets: set[str] = set()
-        settings = world.tape.stream("swarm/aim")
+        settings = world.tape._stream("swarm/aim")
         self._every_s = settings.choose((2.0, 1.0, 0.5))
         """A lower bound on the mean time between two faults."""
         self._target_fraction = settings.choose((1.0, 0.5, 0.3))
         """The fraction of sites that get faults. Many bugs appear only if everything else succeeds."""
-        delays = world.tape.stream("collide/delays")
+        delays = world.tape._stream("collide/delays")
         self._delay_probability = delays.choose((0.0, 0.05, 0.2, 0.5))
         self._longest_delay_s = delays.choose((0.005, 0.05, 0.5))
 
@@ -91,12 +91,12 @@ class FaultInjector:
         unvisited_s = now_s - self._visited_s.get(site, self._began_s)
         self._visited_s[site] = now_s
         self._visits[site] += 1
-        if self._visits[site] == 1 and self._world.tape.stream(f"swarm/aim/{site}").chance(
+        if self._visits[site] == 1 and self._world.tape._stream(f"swarm/aim/{site}").chance(
             self._target_fraction
         ):
             self._targets.add(site)
         label = f"aim/{site}/{self._visits[site]}"
-        stream = self._world.tape.stream(label)
+        stream = self._world.tape._stream(label)
         every_s = self._every_s * max(1, len(self._targets))
         if now_s < self._down_until_s:
             every_s *= _RARER_WHILE_DOWN
@@ -116,7 +116,7 @@ class FaultInjector:
     def _weight(self, action: str) -> int:
         """Return a fault's relative frequency. It varies by seed, because one fault can mask another."""
         if action not in self._weights:
-            self._weights[action] = self._world.tape.stream(f"swarm/aim/{action}").choose((1, 1, 10))
+            self._weights[action] = self._world.tape._stream(f"swarm/aim/{action}").choose((1, 1, 10))
         return self._weights[action]
 
     def delay_s(self, host: str) -> float:
@@ -124,7 +124,7 @@ class FaultInjector:
 
         A few such delays at random places find most races (PCT: Burckhardt et al., 2010).
         """
-        stream = self._world.tape.stream(f"collide/delays/{host}")
+        stream = self._world.tape._stream(f"collide/delays/{host}")
         if self._storm is None or not stream.chance(self._delay_probability):
             return 0.0
         return stream.spread(self._longest_delay_s / 10, self._longest_delay_s)

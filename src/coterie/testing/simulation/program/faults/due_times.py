@@ -50,7 +50,7 @@ class DueTimes:
         timers = self._timers()
         self._long = {each for each, in_s in timers.items() if in_s > HOUR_S or each in self._long}
         times = [
-            schedule.timing.next_after(self._now)
+            schedule._timing.next_after(self._now)
             for _, schedule, _ in self._schedules()
             if not self._is_frequent(schedule)
         ]
@@ -65,7 +65,7 @@ class DueTimes:
         found = [*self.stops(), *(in_s for in_s in self._timers().values() if in_s > _POLLS_S)]
         found += [at - self._now for _, at in self._keys()]
         found += [
-            schedule.timing.next_after(self._now + 60) - self._now
+            schedule._timing.next_after(self._now + 60) - self._now
             for _, schedule, _ in self._schedules()
             if _gap_s(schedule) > 60
         ]
@@ -123,14 +123,14 @@ class DueTimes:
             name = unquoted(change.key.split("/")[2])
             stored = app.declared(Schedules).get(name)
             if record.definition and stored:
-                yield change.key, StoredSchedule(stored.workflow, "id", record.definition), record
+                yield change.key, StoredSchedule(stored._workflow, "id", record.definition), record
             elif name in app.declared(Schedule):
                 yield change.key, app.declared(Schedule)[name], record
 
 
 def _gap_s(schedule: Schedule) -> float:
     """Return the mean time between a schedule's ticks, on a day on which it runs."""
-    timing = schedule.timing
+    timing = schedule._timing
     if isinstance(timing, Cron):
         return DAY_S / len(timing.sets[0]) / len(timing.sets[1])
     return timing.seconds if isinstance(timing, Every) else DAY_S

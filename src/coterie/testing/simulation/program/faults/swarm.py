@@ -35,13 +35,13 @@ def with_length(trial: Trial, app: App, tape: Tape) -> Trial:
     runs_per_s = sum(
         each.clients / max(each.pause_s, 0.01) for each in app.state(SimulationDeclarations).workloads
     )
-    length_s = tape.stream("swarm/length").choose(_RUNS) / runs_per_s
+    length_s = tape._stream("swarm/length").choose(_RUNS) / runs_per_s
     return replace(trial, duration_s=min(max(length_s, _SHORTEST_S), trial.duration_s))
 
 
 def with_lease(trial: Trial, tape: Tape) -> Trial:
     """Return `trial` with the default lease in some simulations. Work then needs longer to settle."""
-    if not tape.stream("swarm/lease").chance(_DEFAULT_LEASE_CHANCE):
+    if not tape._stream("swarm/lease").chance(_DEFAULT_LEASE_CHANCE):
         return trial
     return replace(trial, lease_s=DEFAULT_LEASE_S, settle_s=trial.settle_s + 2 * DEFAULT_LEASE_S)
 
@@ -50,7 +50,7 @@ def faults_of(trial: Trial, tape: Tape) -> tuple[tuple[str, ...], int]:
     """Return the fault classes of one simulation, and the factor by which its fault rate is multiplied."""
     if trial.faults is not None:
         return trial.faults, trial.intensity
-    stream = tape.stream("swarm/sort")
+    stream = tape._stream("swarm/sort")
     aims, storms = stream.choose(((True, False), (True, False), (True, True), (True, True), (False, True)))
     faults = tuple(swarm(tape)) if storms else ()
     if aims:
@@ -62,7 +62,7 @@ class ClientRhythm:
     """In most simulations, aligns the starts of workload runs to a common period, to provoke races."""
 
     def __init__(self, tape: Tape) -> None:
-        stream = tape.stream("collide/beat")
+        stream = tape._stream("collide/beat")
         self._pauses = stream.choose((0.0, 0.5, 1.0, 2.0))
         """The approximate period between aligned starts, in mean client pauses. 0 disables alignment."""
         self._scatter_s = stream.choose((0.0, 0.001, 0.005, 0.03))

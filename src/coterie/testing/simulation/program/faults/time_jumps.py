@@ -62,7 +62,7 @@ class TimeJumps:
     def __init__(self, stage: Stage) -> None:
         faults = stage.trial.faults
         if faults is None:
-            self._is_on = stage.world.tape.stream(f"swarm/{TIME}").chance(0.5)
+            self._is_on = stage.world.tape._stream(f"swarm/{TIME}").chance(0.5)
         else:
             self._is_on = TIME in faults
         self._stage = stage
@@ -77,10 +77,10 @@ class TimeJumps:
         if not self._is_on:
             yield
             return
-        stream = self._world.tape.stream("date")
+        stream = self._world.tape._stream("date")
         if stream.chance(0.9):
             apps = (stage.app for stage in self._stage.apps)
-            timings = (schedule.timing for app in apps for schedule in app.declared(Schedule).values())
+            timings = (schedule._timing for app in apps for schedule in app.declared(Schedule).values())
             zones = sorted({each.zone for each in timings if isinstance(each, Cron)} - {"UTC"})
             self._world.loop.epoch_s = _draw_date(stream, zones)
             self._storm.note("date", TIME, f"it is {self._date()}", 0.0)
@@ -113,7 +113,7 @@ class TimeJumps:
         """Make a random number of time jumps. `is_at_work` returns whether a workload is executing."""
         stage = self._stage
         world = self._world
-        last_event = world.loop.events + world.tape.stream("jumps").spread(
+        last_event = world.loop.events + world.tape._stream("jumps").spread(
             *_EVENT_BUDGET, calm=_EVENT_BUDGET[1]
         )
 
@@ -126,7 +126,7 @@ class TimeJumps:
 
         for number in range(self.most()):
             label = f"jump/{number}"
-            stream = world.tape.stream(label)
+            stream = world.tape._stream(label)
             if stream.chance(0.6 if number else 1.0):
                 if not await ready_to_hop():
                     break
@@ -147,7 +147,7 @@ class TimeJumps:
         for each in self._due_times:
             each.is_far = end_s > began_s + 10 * DAY_S
         share = stream.choose((0.0, 0.1, 0.5))
-        skipped = ", ".join(sorted({schedule.label for schedule in self._due(DueTimes.frequent)}))
+        skipped = ", ".join(sorted({schedule._label for schedule in self._due(DueTimes.frequent)}))
         self._storm.note(label, TIME, "time passes", 0.0)
         while world.time < end_s and await ready_to_hop():
             left_s = end_s - world.time

@@ -25,7 +25,7 @@ def begin_with_old(stage: Stage, clients: list[str]) -> None:
 async def upgrade(stage: Stage) -> None:
     """Restart the nodes one by one with the new version. Some are rolled back and upgraded again."""
     trial = stage.trial
-    draw = stage.world.tape.stream("upgrade")
+    draw = stage.world.tape._stream("upgrade")
     members = stage.world.members
     assert members is not None  # noqa: S101 - the scenario has made them
     steps: list[tuple[str, tuple[str, ...]]] = []

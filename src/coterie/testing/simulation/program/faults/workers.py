@@ -54,11 +54,11 @@ class _SimulatedWorkers(Workers):
         worker.signals[signal.SIGTERM] = signal.SIG_IGN  # It is in a session of its own.
         lives_s = None
         if fault is not None and fault.action == _DURING:
-            lives_s = self._world.tape.stream(fault.label).spread(0.0001, 1.0)
+            lives_s = self._world.tape._stream(fault.label).spread(0.0001, 1.0)
         try:
             await asyncio.wait([worker.ended], timeout=lives_s)
         finally:
-            worker.end(ProcessState.KILLED)
+            worker._end(ProcessState.KILLED)
         if fault is not None or not replies:
             raise RemoteError(f"the worker process of {name} died", outcome=Outcome.UNKNOWN)
         return replies[0]

@@ -16,7 +16,7 @@ from coterie._core.locks.leaders import LeaderFunction
 from coterie._core.node import App
 from coterie._core.schedules import Schedule
 from coterie._core.tasks.steps import step
-from coterie._core.tasks.workflow import Workflow
+from coterie._core.tasks.workflow import Workflow, declared_workflows
 
 __all__ = ["PARTS", "Coverage", "parts_of"]
 
@@ -53,9 +53,9 @@ class Coverage(Observer):
 
 def parts_of(app: App) -> list[str]:
     """Return the names of an app's schedules, tasks, workflows, steps and leaders, such as `undo refund`."""
-    workflows = [each for each in app.declared(Workflow).values() if not each.is_built_in]
-    modules = dict.fromkeys(sys.modules.get(each.__module__) for each in workflows)
-    parts = [f"schedule {name}" for name, each in app.declared(Schedule).items() if not each.starts_runs]
+    workflows = [each for each in declared_workflows(app).values() if not each.is_built_in]
+    modules = dict.fromkeys(sys.modules.get(each.function.__module__) for each in workflows)
+    parts = [f"schedule {name}" for name, each in app.declared(Schedule).items() if not each._starts_runs]
     for workflow in workflows:
         if workflow.kind == "task":
             parts.append(f"task {workflow.base}")

@@ -95,10 +95,10 @@ class _Acquisitions(_Recorder):
         self._history.ok(noted, lease.token)
         fence = lease.fences[0].name if lease.fences else None
         given = LockAcquisition(noted, lease.token, spec.mode is Mode.SHARED, spec.places, fence)
-        self._holders.add(given, f"{lease.key.rpartition('/')[0]}/")
+        self._holders.add(given, f"{lease._key.rpartition('/')[0]}/")
         self._history.add(given, self._history.acquired)
         if not self._history.full:
-            self._history.fences.update(zip(lease.checks, lease.fences, strict=False))
+            self._history.fences.update(zip(lease._checks, lease.fences, strict=False))
 
 
 class _Executions(_Recorder):
@@ -106,7 +106,7 @@ class _Executions(_Recorder):
 
     def record_start(self, operation: Operation) -> RecordedOperation:
         ran = self._history.begin(self._host, "run", operation.name, operation.subject)
-        who = None if operation.call is None else operation.call.principal
+        who = None if operation._call is None else operation._call.principal
         self._history.under(operation.name, operation.subject, who).runs.append(ran)
         return ran
 
