@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from coterie import App
-from coterie.events import Topic
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +10,8 @@ from typing import get_type_hints
 import griffe
 import pytest
 
+from coterie import App
+from coterie.events import Topic
 from coterie.testing.sync_types import BlockingCluster
 from coterie.types import BlockingHandle
 

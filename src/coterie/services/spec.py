@@ -511,7 +511,7 @@ def _parameters(where: str, function: Callable[..., object], hints: dict[str, An
     for parameter in declared[1:]:
         if parameter.kind not in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}:
             raise InvalidConfiguration(
-                f"{where}: the variadic parameter {parameter} is not supported; name each parameter"
+                f"{where}: the parameter {parameter} cannot be *args, **kwargs or positional-only"
             )
         if parameter.name not in hints:
             raise InvalidConfiguration(f"{where}: the parameter {parameter.name!r} has no type annotation")

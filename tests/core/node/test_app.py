@@ -41,7 +41,7 @@ def test_leaders_and_transactions_must_be_async_and_take_their_first_argument() 
         (app.transactional, "transaction"),
     )
     for declare, what in declared:
-        with pytest.raises(InvalidConfiguration, match=f"{what}.* must be an `async def` function, not "):
+        with pytest.raises(InvalidConfiguration, match=f"{what}.* must be an `async def` function, got "):
             declare(plain)  # type: ignore[operator]
     for declare, first in ((app.leader("x"), "lease"), (app.transactional, "txn")):
         with pytest.raises(InvalidConfiguration, match=rf"must take its {first} .*async def bare\({first}, "):

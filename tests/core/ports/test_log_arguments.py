@@ -25,7 +25,7 @@ def test_valid_records_are_accepted() -> None:
     [
         ([], InvalidArgument, "at least one"),
         ([Record(b"")] * 4, TooLarge, "at most 3 records"),
-        ([Record("text")], InvalidArgument, "must be bytes, not str"),  # type: ignore[arg-type]
+        ([Record("text")], InvalidArgument, "must be bytes, got str"),  # type: ignore[arg-type]
         ([Record(b"x" * 11)], TooLarge, "11 bytes; the limit is 10"),
         ([Record(b"x" * 8, "ké")], TooLarge, "11 bytes"),
         ([Record(b"x" * 8, "", (("a", "é"),))], TooLarge, "11 bytes"),

@@ -30,20 +30,20 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"last_s": 0}, "last_s must be above 0 and at most 3600 seconds, not 0"),
-        ({"first_s": 3}, "first_s must be between 0 and last_s (2), not 3"),
-        ({"keep_s": 0.5}, "keep_s must be between 1 and 2,592,000 seconds (30 days), or 0, not 0.5"),
-        ({"last_s": "2"}, "last_s must be a number, not '2' (it must be above 0 and at most 3600 seconds)"),
-        ({"share": True}, "share must be a number, not True (it must be between 0 and 1)"),
-        ({"share": math.inf}, "share must be a finite number, not inf (it must be between 0 and 1)"),
+        ({"last_s": 0}, "last_s must be above 0 and at most 3600 seconds, got 0"),
+        ({"first_s": 3}, "first_s must be between 0 and last_s (2), got 3"),
+        ({"keep_s": 0.5}, "keep_s must be between 1 and 2,592,000 seconds (30 days), or 0, got 0.5"),
+        ({"last_s": "2"}, "last_s must be a number, got '2' (it must be above 0 and at most 3600 seconds)"),
+        ({"share": True}, "share must be a number, got True (it must be between 0 and 1)"),
+        ({"share": math.inf}, "share must be a finite number, got inf (it must be between 0 and 1)"),
         (
             {"patience_s": math.nan},
-            "patience_s must be a finite number, not nan (it must be above 0 seconds)",
+            "patience_s must be a finite number, got nan (it must be above 0 seconds)",
         ),
-        ({"tries": 1.5}, "tries must be a whole number, not 1.5 (it must be at least 1)"),
-        ({"tries": None}, "tries must be a whole number, not None (it must be at least 1)"),
-        ({"mode": "saef"}, "mode must be fast or safe, not 'saef' (did you mean 'safe'?)"),
-        ({"prefix": "a\n"}, "prefix must be lower-case letters, not 'a\\n'"),
+        ({"tries": 1.5}, "tries must be a whole number, got 1.5 (it must be at least 1)"),
+        ({"tries": None}, "tries must be a whole number, got None (it must be at least 1)"),
+        ({"mode": "saef"}, "mode must be fast or safe, got 'saef' (did you mean 'safe'?)"),
+        ({"prefix": "a\n"}, "prefix must be lower-case letters, got 'a\\n'"),
     ],
 )
 def test_an_out_of_range_setting_is_explained(given: dict[str, Any], message: str) -> None:

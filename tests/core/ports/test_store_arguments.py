@@ -67,7 +67,7 @@ def test_valid_commits_are_accepted(commit: Commit) -> None:
     ("commit", "error", "message"),
     [
         (Commit((Put("", b""),)), InvalidArgument, "non-empty"),
-        (Commit((Put("a", "text"),)), InvalidArgument, "must be bytes, not str"),  # type: ignore[arg-type]
+        (Commit((Put("a", "text"),)), InvalidArgument, "must be bytes, got str"),  # type: ignore[arg-type]
         (Commit((Put("a", b"x" * 9),)), TooLarge, "9 bytes; the limit is 8"),
         (Commit((Put("a", b""), Put("a", b""))), InvalidArgument, "twice"),
         (Commit((Put("a", b""),), ("a",)), InvalidArgument, "twice"),

@@ -231,10 +231,10 @@ def test_an_export_has_decoded_values_and_needs_no_payload_codec(tmp_path: Path)
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("[]", "holds no recorded runs"),
+        ("[]", "does not contain recorded runs"),
         ('{"coterie_runs": 3, "app": "shop", "runs": []}', "another version of Coterie"),
         ('{"coterie_runs": 2, "app": "bank", "runs": []}', "runs of the app 'bank', not of 'shop'"),
-        ('{"coterie_runs": 2, "app": "shop", "runs": []}', "has no runs, so it proves nothing"),
+        ('{"coterie_runs": 2, "app": "shop", "runs": []}', "has no runs to check"),
     ],
 )
 def test_an_export_that_proves_nothing_is_refused(text: str, says: str, tmp_path: Path) -> None:

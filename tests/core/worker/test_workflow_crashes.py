@@ -157,7 +157,7 @@ async def test_a_run_gets_its_signals_in_order_whichever_write_the_node_dies_at(
 
 @virtual
 async def test_a_run_that_waits_for_a_signal_that_nobody_sends_is_an_error() -> None:
-    with pytest.raises(InvalidArgument, match="waits for the signal 'answered', and nobody sends it"):
+    with pytest.raises(InvalidArgument, match="waits for the signal 'answered', which is never sent"):
         await run_workflow(app, patient, signals=[(answered, True)])
 
 
@@ -165,6 +165,6 @@ async def test_a_run_that_waits_for_a_signal_that_nobody_sends_is_an_error() -> 
 async def test_without_the_journal_effects_happen_twice() -> None:
     with (
         without("journal"),
-        pytest.raises(AssertionError, match="flight does something else if its node dies"),
+        pytest.raises(AssertionError, match="flight behaves differently if its node dies"),
     ):
         await run_workflow(app, flight)

@@ -255,7 +255,7 @@ async def test_a_retried_run_waits_for_a_slot_again() -> None:
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ({"concurrency": 0}, "between 1 and 10,000 runs at once, not 0"),
+        ({"concurrency": 0}, "between 1 and 10,000 runs at once, got 0"),
         ({"per_key": 0}, "per_key of the queue"),
         ({"concurrency": 1.5}, "not 1.5"),
         ({"per_s": 0}, "per_s of the queue .* starts per second"),

@@ -119,7 +119,7 @@ async def test_a_run_stays_with_its_version_and_its_patches() -> None:
 @virtual
 async def test_invalid_versions_and_patches_are_refused() -> None:
     app = App("sense")
-    with pytest.raises(InvalidConfiguration, match="between 1 and 1,000,000, not 0"):
+    with pytest.raises(InvalidConfiguration, match="between 1 and 1,000,000, got 0"):
         app.workflow(version=0)(say)
     with pytest.raises(InvalidConfiguration, match="tuple of names"):
         app.workflow(patches="polite")(say)  # type: ignore[arg-type]

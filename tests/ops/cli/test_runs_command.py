@@ -301,7 +301,7 @@ def test_exported_runs_are_replayed(run: Run) -> None:
     file = Path("runs.json")
     file.write_text(run("export", target))
     assert file.read_text() == run("export", target)
-    assert run("replay", target, "runs.json") == "2 of 2 recorded runs could continue this code.\n"
+    assert run("replay", target, "runs.json") == "2 of 2 recorded runs can continue with this code.\n"
     file.write_text(run("export", target, "buy/13"))
     (problem,) = run("replay", target, "runs.json", "--json", fails=1)["problems"].items()
     assert problem[0] == "buy/13"

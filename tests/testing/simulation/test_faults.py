@@ -63,7 +63,7 @@ def test_manual_link_settings_made_during_a_fault_outlast_the_fault() -> None:
 def test_a_storm_has_only_the_classes_that_it_is_given() -> None:
     async def main(world: World) -> None:
         await start(world, "a", "b")
-        with pytest.raises(InvalidArgument, match="no class of faults called 'kil'"):
+        with pytest.raises(InvalidArgument, match="unknown class of faults 'kil'"):
             async with world.storm(30.0, classes=["kil"], use_swarm=False):
                 pass
         async with world.storm(30.0, classes=(), use_swarm=False, most=40) as storm:

@@ -105,8 +105,8 @@ def test_in_a_storm_nodes_join_and_leave_and_in_the_end_all_is_as_before() -> No
 
     for seed in range(10):
         run(main, seed=seed)
-    assert "node-4 joins, and leaves after it" in said
-    assert "node-1 is told to leave, and joins again after it" in said
+    assert "node-4 joins, and leaves afterwards" in said
+    assert "node-1 is told to leave, and joins again afterwards" in said
 
 
 def test_other_faults_also_hit_nodes_that_have_joined() -> None:

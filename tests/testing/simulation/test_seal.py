@@ -109,7 +109,7 @@ def test_a_client_with_threads_of_its_own_is_refused(server: tuple[str, int]) ->
 def test_a_connection_that_the_test_has_opened_is_cut() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         with socket.create_connection(listening.getsockname()) as client:
-            assert_refused(forked(lambda: client.send(b"DELETE")), "from before the universe")
+            assert_refused(forked(lambda: client.send(b"DELETE")), "opened before the simulation")
             client.send(b"SELECT")
         with listening.accept()[0] as served:
             assert served.recv(100) == b"SELECT"
@@ -141,7 +141,9 @@ def test_probes_at_import_are_harmless_and_subprocesses_are_sealed(server: tuple
 
 def test_without_a_seal_known_clients_are_refused(server: tuple[str, int]) -> None:
     for driver in (psycopg, psycopg2):
-        with pytest.raises(Refused, match=rf"{driver.__name__} \(this process has no seal\).*test_seal.py"):
+        with pytest.raises(
+            Refused, match=rf"{driver.__name__} \(this process has no network sandbox\).*test_seal.py"
+        ):
             run(attempt(lambda: driver.connect(host=server[0], port=server[1])))  # type: ignore[arg-type]  # noqa: B023
 
 

@@ -198,7 +198,7 @@ def test_swarms_turn_about_half_of_the_classes_on() -> None:
     for name in CLASSES:
         assert 60 < sum(name in each for each in swarms) < 140
     assert swarm(Tape(0, Edits().calm(["*"]))) == ()
-    with pytest.raises(InvalidArgument, match="no class of faults called 'flood'"):
+    with pytest.raises(InvalidArgument, match="unknown class of faults 'flood'"):
         swarm(Tape(1), ["flood"])
 
 

@@ -469,11 +469,11 @@ def test_unknown_hosts_are_named() -> None:
     async def main(world: World) -> None:
         await world.start("a", serve_name)
         for act in (world.kill, world.restart, world.pause, world.crash, world.signal):
-            with pytest.raises(InvalidArgument, match="no host called 'b'; there are a"):
+            with pytest.raises(InvalidArgument, match="unknown host 'b'; the hosts are a"):
                 act("b")
-        with pytest.raises(InvalidArgument, match="no host called 'b'"):
+        with pytest.raises(InvalidArgument, match="unknown host 'b'"):
             world.partition({"a"}, {"b"})
-        with pytest.raises(InvalidArgument, match="cannot be called"):
+        with pytest.raises(InvalidArgument, match="invalid host name"):
             await world.start("world", serve_name)
         with pytest.raises(InvalidArgument, match="module:function"):
             await world.start("a", "nothing")

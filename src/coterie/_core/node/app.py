@@ -36,8 +36,11 @@ class App(
     """The declarations of one application, independent of where they run.
 
     The declarations are handles. In a process without a node of this app, their first use connects to the
-    configured engine. `payload_codec` transforms the data that the app stores, usually to encrypt it: see
-    `PayloadCodec`.
+    configured engine.
+
+    Args:
+        name: Identifies the app's data in its engine. Apps that share an engine need different names.
+        payload_codec: Transforms the data that the app stores, usually to encrypt it. See `PayloadCodec`.
     """
 
     @property

@@ -72,7 +72,7 @@ class TickTask(TaskDefinition[[float], None], StepKind):
         self._call = function
 
     def step_of(self, arguments: bytes) -> StepCall:
-        call = self.as_step(self, Arguments((), self._decode(arguments)))
+        call = self.as_step(cast("Callable[..., object]", self), Arguments((), self._decode(arguments)))
         call.is_on_the_loop = not runs_on_a_thread(self._call)
         return call
 

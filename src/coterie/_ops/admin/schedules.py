@@ -78,7 +78,7 @@ async def find_schedule(runtime: Runtime, name: str) -> Schedule:
     workflow, _, id_ = name.partition(":")
     if (stored := runtime.app.declared(Schedules).get(workflow)) is not None:
         if definition := await stored._definition_of(id_):
-            return StoredSchedule(stored._workflow, id_, definition)
+            return StoredSchedule(stored._target, id_, definition)
         raise NotFound(f"the {stored._workflow.kind} {workflow} has no schedule {id_!r}")
     near = most_similar(name, known)
     hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
@@ -103,7 +103,7 @@ async def _listed(runtime: Runtime) -> list[Schedule]:
         most = len(found) + _MAX_STORED
         async with aclosing(stored._records()) as records:
             while len(found) < most and (each := await anext(records, None)) is not None:
-                found.append(StoredSchedule(stored._workflow, each[0], each[1].definition))
+                found.append(StoredSchedule(stored._target, each[0], each[1].definition))
     return found
 
 

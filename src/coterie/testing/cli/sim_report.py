@@ -114,7 +114,7 @@ class TextReport:
         print_styled("Replay", "bold")
         print_styled(f"  {saved['replay']}", "cyan")
         if not finding.repeatable:
-            print_styled("A second run behaved differently: the program is not deterministic.", "red")
+            print_styled("A second run behaved differently: the program is not repeatable.", "red")
 
 
 class JsonReport:

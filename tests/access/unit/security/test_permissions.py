@@ -296,9 +296,9 @@ async def test_a_broken_safeguard_is_noticed(test: Any, safeguard: str) -> None:
 def test_a_rule_that_would_protect_nothing_is_refused() -> None:
     shop: Any = App("shop")
     stock = shop.map("stock", int)
-    with pytest.raises(InvalidConfiguration, match="takes the app first"):
+    with pytest.raises(InvalidConfiguration, match="must be the app"):
         restrict(stock, write=MEMBERS)
-    with pytest.raises(InvalidConfiguration, match="has got no map"):
+    with pytest.raises(InvalidConfiguration, match="at least one map"):
         restrict(shop, write=MEMBERS)
 
 

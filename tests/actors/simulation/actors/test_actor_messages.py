@@ -160,7 +160,7 @@ async def test_a_cycle_is_named_unless_it_ends_in_a_reentrant_method() -> None:
         assert await outcomes(c.pad(a).slow("y", 1), c.pad(a).peek()) == [None, ["x"]]
         with pytest.raises(InvalidArgument, match="must not change"):
             await c.pad(a).peek(change=True)
-        with pytest.raises(CallCycle, match="chain of 32"):
+        with pytest.raises(CallCycle, match="limit of 32 nested"):
             await c.pad(a).relay([str(n) for n in range(40)])
 
 
@@ -364,7 +364,7 @@ async def stream(self: Any) -> Any:
         (Actor[int], {"follow": stream}, {}, "is a stream"),
         (Actor[int], {"plain": lambda self: 1}, {}, "not `async def`"),
         (Actor[int], {"on_activate": lambda self: 1}, {}, "must be an `async def`"),
-        (Actor[int], {"__init__": lambda self, key: None}, {}, "without arguments"),
+        (Actor[int], {"__init__": lambda self, key: None}, {}, "must not require arguments"),
         (Actor[int], {}, {"idle": 1}, "no option 'idle'"),
         (Actor[int], {}, {"mailbox": 0}, "mailbox of an actor must be at least 1"),
     ],

@@ -99,7 +99,7 @@ async def test_a_killed_node_is_gone_both_ways_and_may_come_back(network: Memory
         with pytest.raises(Unavailable) as caught:
             await call
         assert caught.value.outcome is Outcome.UNKNOWN
-    with pytest.raises(Unavailable, match="nobody listens"):
+    with pytest.raises(Unavailable, match="no node is listening"):
         await a.connect("memory:b").request("echo", b"", timeout_s=20)
     again = network._wire("b")
     await again.listen("memory:b", echo.handlers)

@@ -48,7 +48,7 @@ def test_a_url_names_a_file(url: str, path: str, synchronous: str) -> None:
         ("sqlite:///:memory:", "use the engine memory:"),
         ("sqlite:///a.db?journal=off", "there are: synchronous"),
         ("sqlite:///a.db#part", "does not name a SQLite file"),
-        ("sqlite:///a.db?synchronous=off", "synchronous must be full or normal, not 'off'"),
+        ("sqlite:///a.db?synchronous=off", "synchronous must be full or normal, got 'off'"),
     ],
 )
 async def test_a_wrong_sqlite_url_is_refused_with_the_correct_form(url: str, said: str) -> None:

@@ -98,7 +98,7 @@ async def test_logins_tls_large_values_and_a_set_used_as_a_queue_work(
                 for start in range(0, 50_000, 5000):
                     await sets.put("queue", map(str, range(start, start + 5000)))
 
-            with pytest.raises(TooLarge, match="Go on under a new key"):
+            with pytest.raises(TooLarge, match="Continue under a new key"):
                 await queue()
             assert "soon be unreadable" in caplog.text
             await sets.put("another", ["x"])

@@ -45,7 +45,7 @@ async def test_the_url_configures_login_and_tls() -> None:
             "permission denied|user name",
         )
         await refused(cluster.url, Unavailable)
-        await refused(f"{cluster.url}?ca_file={made.ca}.missing", InvalidConfiguration, "cannot be read")
+        await refused(f"{cluster.url}?ca_file={made.ca}.missing", InvalidConfiguration, "cannot read")
 
 
 async def test_a_wrong_address_is_reported_immediately() -> None:

@@ -215,7 +215,7 @@ async def test_kafka_works_with_tls_logins_and_acls() -> None:
         assert values((await topic.read(0, 0, limit=9)).records) == [b"private"]
         with pytest.raises(PermissionDenied, match="authorization failed"):
             await topic.append(0, [Record(b"refused")])
-        with pytest.raises(PermissionDenied, match="right Read on the group"):
+        with pytest.raises(PermissionDenied, match="Read permission on the group"):
             await topic.group("pricing").join([topic.name], lambda _: asyncio.sleep(0))
         await clients.close()
         with pytest.raises(PermissionDenied, match="Authentication failed"):

@@ -47,21 +47,21 @@ async def test_each_missing_right_is_refused_by_name(kafka: SecuredKafka) -> Non
     orders = Topic(app, "orders", int, at=kafka.url("bob", "orders"))
     collect(orders, "billing")
     await kafka.add_user("bob")
-    with pytest.raises(PermissionDenied, match=r"topic 'orders'.*right Read"):
+    with pytest.raises(PermissionDenied, match=r"topic 'orders'.*Read permission"):
         await start(app)
     await kafka.allow("bob", "Describe", topic="orders")
-    with pytest.raises(PermissionDenied, match="right Read on the topic 'orders'"):
+    with pytest.raises(PermissionDenied, match="Read permission on the topic 'orders'"):
         await start(app)
     await kafka.allow("bob", "Read", topic="orders")
-    with pytest.raises(PermissionDenied, match="right Read on the group 'billing'"):
+    with pytest.raises(PermissionDenied, match="Read permission on the group 'billing'"):
         await start(app)
     await kafka.allow("bob", "Describe", group="billing")
     async with Cluster(app, nodes=1, lease_s=60, brokers=True) as nodes:
         runtime = nodes.nodes[0].runtime
-        await until(lambda: "right Read on the group" in str(runtime.failure))
+        await until(lambda: "Read permission on the group" in str(runtime.failure))
     await kafka.allow("bob", "Read", group="billing")
     async with Cluster(app, nodes=1, lease_s=60, brokers=True):
-        with pytest.raises(PermissionDenied, match="right Write on the topic 'orders'"):
+        with pytest.raises(PermissionDenied, match="Write permission on the topic 'orders'"):
             await orders.publish(1, id="through the outbox")
 
 

@@ -42,14 +42,14 @@ async def refusal_of(url: str, error: type[Exception]) -> str:
     ("url", "message"),
     [
         ("redis://a:1,b:2/0", "several servers"),
-        ("redis://host:six/0", "proper port"),
-        ("redis://host/zero", "proper port or database"),
-        ("redis:///0", "no host"),
+        ("redis://host:six/0", "invalid port"),
+        ("redis://host/zero", "invalid port or database"),
+        ("redis:///0", "must name a host"),
         ("redis://host/0?prefx=shop", "unknown option: prefx"),
         ("redis://host/0?prefix=%7Bshop%7D", "without braces"),
         ("redis://host/0#part", "not a Redis URL"),
-        ("redis://host/0?ca_file=ca.pem", "without TLS"),
-        ("rediss://host/0?cert_file=c.pem", "belong together"),
+        ("redis://host/0?ca_file=ca.pem", "does not use TLS"),
+        ("rediss://host/0?cert_file=c.pem", "set together"),
         ("rediss://host/0?ca_file=/nowhere/ca.pem", "cannot be read"),
     ],
 )
@@ -107,8 +107,8 @@ async def test_tls() -> None:
     [
         ({}, Durability.POWER_LOSS, "One primary"),
         ({"appendfsync": "everysec"}, Durability.NONE, "everysec"),
-        ({"appendfsync": "no"}, Durability.PROCESS_CRASH, "a power loss takes"),
-        ({"no-appendfsync-on-rewrite": "yes"}, Durability.PROCESS_CRASH, "a rewrite stops"),
+        ({"appendfsync": "no"}, Durability.PROCESS_CRASH, "lost in a power failure"),
+        ({"no-appendfsync-on-rewrite": "yes"}, Durability.PROCESS_CRASH, "during a rewrite"),
         ({"appendonly": "no"}, Durability.NONE, "appendonly is off"),
     ],
 )

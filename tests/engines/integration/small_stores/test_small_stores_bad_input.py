@@ -108,17 +108,17 @@ async def assert_all_is_denied(store: Store, *, reads: bool = True) -> None:
 @pytest.mark.parametrize(
     ("rest", "complaint"),
     [
-        ("", "names no members"),
-        (f"ann:{SECRET}@", "names no server"),
-        (f"ann:{SECRET}@host/shop", "names no members"),
-        (f"ann:{SECRET}@host:port", "not the address"),
-        (f"ann:{SECRET}@a..b", "not the address"),
+        ("", "must name at least one"),
+        (f"ann:{SECRET}@", "must name a server"),
+        (f"ann:{SECRET}@host/shop", "must name at least one"),
+        (f"ann:{SECRET}@host:port", "invalid server address"),
+        (f"ann:{SECRET}@a..b", "invalid server address"),
         (f"ann:{SECRET}@host:70000", "at most 65535"),
         (f"ann:{SECRET}/more@host", "cannot be read"),
         (f"ann:{SECRET}@host?prefx=shop", "prefx"),
         (f"ann:{SECRET}@host?prefix=a/b", "letters, digits and dashes"),
         (f"ann:{SECRET}@host?timeout_s=soon", "timeout_s"),
-        (f"ann:{SECRET}@host?cert_file=mine.pem", "belong together"),
+        (f"ann:{SECRET}@host?cert_file=mine.pem", "set together"),
         (f"ann:{SECRET}@host?ca_file=missing.pem", "cannot be read"),
     ],
 )
@@ -127,8 +127,8 @@ async def test_a_wrong_url_is_refused(name: str, rest: str, complaint: str) -> N
 
 
 async def test_incomplete_credentials_are_refused() -> None:
-    await refused(f"zookeeper://:{SECRET}@host", InvalidConfiguration, "has no user")
-    await refused(f"consul://{SECRET}@host", InvalidConfiguration, "a colon belongs before")
+    await refused(f"zookeeper://:{SECRET}@host", InvalidConfiguration, "but no user")
+    await refused(f"consul://{SECRET}@host", InvalidConfiguration, "must follow a colon")
 
 
 @pytest.mark.parametrize("name", SERVERS)

@@ -30,14 +30,14 @@ def test_a_url_names_spanner_or_an_emulator() -> None:
 @pytest.mark.parametrize(
     ("url", "complaint"),
     [
-        ("spanner://", "names no database"),
-        ("spanner://projects/p/instances/i", "names no database"),
+        ("spanner://", "must name a Spanner database"),
+        ("spanner://projects/p/instances/i", "must name a Spanner database"),
         (f"spanner://localhost:9010/{DATABASE}", "spanner-emulator://"),
-        (f"spanner://ann:hush@{DATABASE}", "no login"),
+        (f"spanner://ann:hush@{DATABASE}", "must not contain a login"),
         (f"spanner://{DATABASE}?prefix=a/b", "letters, digits and dashes"),
         (f"spanner://{DATABASE}?colour=red", "unknown option"),
-        (f"spanner-emulator:///{DATABASE}", "names no server"),
-        (f"spanner-emulator://a,b/{DATABASE}", "names no database"),
+        (f"spanner-emulator:///{DATABASE}", "must name a server"),
+        (f"spanner-emulator://a,b/{DATABASE}", "must name a Spanner database"),
     ],
 )
 def test_a_wrong_url_is_explained(url: str, complaint: str) -> None:

@@ -221,7 +221,7 @@ async def test_registry_and_configuration_errors_are_not_blamed_on_the_event(reg
         await when_ready(topic_of(Order, Avro(registry.url))._outgoing, ORDER)
     topic = topic_of(Order, Avro(registry.url, schema=avro_record(FIELDS)))
     good = await when_ready(topic._outgoing, ORDER)
-    bad = {b"{}": "id of a schema", b"\0\0\0\0\7": "Schema not found", good.value[:9]: "not valid Avro"}
+    bad = {b"{}": "schema id", b"\0\0\0\0\7": "Schema not found", good.value[:9]: "not valid Avro"}
     for value, message in bad.items():
         with pytest.raises(InvalidArgument, match=message):
             await topic._decoded(Record(value))

@@ -433,7 +433,7 @@ async def test_idle_partitions_cost_nothing() -> None:
     [
         ({"start": -1}, "an offset"),
         ({"start": "first"}, "earliest"),
-        ({"start": {1: 0}}, "partitions 0 to 0"),
+        ({"start": {1: 0}}, "between 0 and 0"),
         ({"timeout_s": 0}, "timeout_s"),
         ({"dead_letter": "failed"}, "cannot go to"),
         ({"dead_letter": Topic(App("post"), "words", str)}, "cannot go to"),

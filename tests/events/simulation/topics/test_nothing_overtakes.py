@@ -280,7 +280,7 @@ async def test_retention_waits_for_a_group_or_says_that_it_does_not(
         await numbers.publish_many(range(3))
         await asyncio.sleep(30)
         assert len((await cluster.log.read("post.numbers", 0, 0)).records) == 3 * waits
-        assert ("g/numbers has yet to handle about 3 events" in caplog.text) is not waits
+        assert ("g/numbers has not handled about 3 events" in caplog.text) is not waits
         mended.set()
         await asyncio.sleep(30)
         assert not (await cluster.log.read("post.numbers", 0, 0)).records

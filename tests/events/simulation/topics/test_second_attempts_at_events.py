@@ -49,7 +49,7 @@ async def test_a_handler_that_becomes_a_transaction_does_not_repeat_its_effect()
         await deploy(cluster, new)
         await asyncio.sleep(30)
         (error,) = await replay_letters(cluster, topic_now)
-        assert "takes a transaction now" in error
+        assert "now takes a transaction" in error
         assert await paid_now.get("ann") == 10
 
 

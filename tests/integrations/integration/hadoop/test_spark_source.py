@@ -165,20 +165,20 @@ def test_an_executor_with_another_engine_fails(
         sold.sync.publish(1)
     source = CoterieSource({"app": "warehouse:app", **what})
     reader = source.reader(source.schema())
-    with pytest.raises(InvalidConfiguration, match="does not know the engine"):
+    with pytest.raises(InvalidConfiguration, match="no engine is configured"):
         reader.partitions()
     monkeypatch.setenv("COTERIE_ENGINE", engine)
     partitions = reader.partitions()
     monkeypatch.setenv("COTERIE_ENGINE", f"{engine}2")
-    with pytest.raises(CorruptData, match="for the driver"):
+    with pytest.raises(CorruptData, match="on the driver"):
         [list(reader.read(each)) for each in partitions]
 
 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({}, "give app, and map or topic"),
-        ({"map": "numbers", "prefix": "a"}, "cannot work with the options"),
+        ({}, "set app, and map or topic"),
+        ({"map": "numbers", "prefix": "a"}, "invalid options"),
         ({"map": "likes"}, "declares no strong map 'likes'"),
         ({"map": "numbers", "rows": "0"}, "rows must be"),
     ],

@@ -186,7 +186,7 @@ async def bad_commands_are_explained(stage: Stage) -> None:
         await (await stage.begin(*stage.site.wordcount, TAGGED, "/nothing", "/unused")).result()
     with pytest.raises(JobFailed, match="not found"):
         await (await stage.begin("no-such-program", "{tags}")).result()
-    with pytest.raises(JobFailed, match="the command has failed after"):
+    with pytest.raises(JobFailed, match="the command failed after"):
         await (
             await stage.begin("sh", "-c", '"$@"; exit 1', "sh", *stage.site.wordcount, TAGGED, "/in", "/c")
         ).result()
@@ -214,8 +214,8 @@ async def test_yarn_jobs_run_once_and_are_killed_when_cancelled_or_orphaned(
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ([], "could not be found after a crash"),
-        (["--conf=spark.yarn.tags={tags}", "--deploy-mode", "client"], "would die with its node"),
+        ([], "find the job after a crash"),
+        (["--conf=spark.yarn.tags={tags}", "--deploy-mode", "client"], "dies with its node"),
     ],
 )
 async def test_a_command_that_could_not_outlast_a_crash_is_refused(options: list[str], said: str) -> None:

@@ -90,7 +90,7 @@ async def test_a_reorganisation_below_the_confirmations_stops_the_topic(
         await anvil.emit(1, tag=2)
         await anvil.mine(FINAL)
         for _ in range(2):  # Another node does not go on either.
-            await until(lambda: "replaced a block that was taken for final" in caplog.text)
+            await until(lambda: "replaced a block that was considered final" in caplog.text)
             assert any(each.levelname == "ERROR" for each in caplog.records)
             await cluster.stop(0)
             caplog.clear()

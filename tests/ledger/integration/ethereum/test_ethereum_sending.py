@@ -263,7 +263,7 @@ async def test_a_run_keeps_its_account_when_the_key_changes(anvil: Anvil) -> Non
         await until(anvil.pool)
         chain = anvil.chain(app := App("shop"), keys=(NEW_KEY,))
         await deploy(cluster, app)
-        with pytest.raises(Parked, match=f"lost the key of {ACCOUNT}"):
+        with pytest.raises(Parked, match=f"no longer has the key of {ACCOUNT}"):
             await chain.send.handle("first").result()  # When it raises its fee.
         chain = anvil.chain(app := App("shop"), keys=(NEW_KEY, KEY))
         await deploy(cluster, app)

@@ -142,7 +142,7 @@ async def test_a_restored_backup_raises_the_alarm_and_a_new_origin_continues(
         async with running(alone.app, backup):
             await sell(alone, 50, 50 + sold_meanwhile)
     async with running(it.app, backup):
-        with pytest.raises(CorruptData, match=f"another history.*has seen {why}"):
+        with pytest.raises(CorruptData, match=f"different history.*has seen {why}"):
             await it.ledger.prove(5 + sold_meanwhile, wait_s=120)
         assert (await it.ledger.status()).sealed == 5 + sold_meanwhile
 

@@ -200,8 +200,8 @@ async def tamper(it: Shop, attack: str) -> None:
         ("rename", "entry 7, the event '70', was changed"),
         ("remove", "entry 7 is gone, and was not erased"),
         ("entries/0", "entry 0, the event '0', was changed"),
-        ("tiles/0/0", "entry 0 does not have its hash"),
-        ("tiles/1/0", "tiles/1/0 does not have its hash"),
+        ("tiles/0/0", "entry 0 does not match its hash"),
+        ("tiles/1/0", "tiles/1/0 does not match its hash"),
         ("shadow", "stands among its records"),
         ("hide", "entry 7 is no longer found by its id"),
         ("redirect", "entry 7 is no longer found by its id"),
@@ -221,7 +221,7 @@ async def test_each_kind_of_tampering_is_detected_and_named(
         with pytest.raises(CorruptData) if attack in {"edit", "rename"} else suppress(CoterieError):
             verify_receipt(await it.ledger.prove("7"), it.policy)
         if attack == "redirect":
-            with pytest.raises(CorruptData, match="which has another"):
+            with pytest.raises(CorruptData, match="which has a different id"):
                 await it.ledger.erase("7", reason="it must not hit 8")
         await asyncio.sleep(400)
         assert "schedule_failed" in await findings(cluster)
@@ -359,7 +359,7 @@ async def test_an_id_that_is_no_unicode_is_refused(tmp_path: Path) -> None:
 
 
 def test_cloud_events_get_no_ledger(tmp_path: Path) -> None:
-    with pytest.raises(InvalidConfiguration, match="keeps no headers"):
+    with pytest.raises(InvalidConfiguration, match="does not store headers"):
         shop(tmp_path, topic={"format": CloudEvents("/shop", "sale")})
 
 
@@ -426,7 +426,7 @@ def test_two_ledgers_cannot_share_an_origin(tmp_path: Path) -> None:
 @virtual
 async def test_only_a_kept_checkpoint_reveals_a_new_tree(tmp_path: Path) -> None:
     kept: list[Any] = []
-    for expectation in (nullcontext(), pytest.raises(CorruptData, match="not those of a checkpoint")):
+    for expectation in (nullcontext(), pytest.raises(CorruptData, match="do not match a checkpoint")):
         it = shop(tmp_path, id=by_id)
         async with Cluster(it.app, nodes=1):
             await sell(it, 0, 3 + len(kept))
@@ -442,7 +442,7 @@ async def test_only_a_kept_checkpoint_reveals_a_new_tree(tmp_path: Path) -> None
         ({"partitions": 2}, {}, "partitions=1"),
         ({"at": "kafka://host/sales"}, {}, "external"),
         ({}, {"origin": "my shop"}, "without spaces"),
-        ({}, {"key_env": "PRIVATE+KEY+"}, "must say where the key is"),
+        ({}, {"key_env": "PRIVATE+KEY+"}, "must be the location of the key"),
         ({}, {"key_env": ""}, "exactly one of key_file and key_env"),
         ({}, {"key_file": "key"}, "exactly one of key_file and key_env"),
         ({}, {"id": "id"}, "must be a function"),
@@ -457,7 +457,7 @@ def test_a_wrong_declaration_is_refused(topic: Any, options: Any, complaint: str
 
 @pytest.mark.parametrize(
     ("file", "complaint"),
-    [("key", "is for other.example"), ("policy", "another key"), ("", "no private key")],
+    [("key", "is for other.example"), ("policy", "another key"), ("", "invalid private key")],
 )
 async def test_a_node_that_could_never_seal_does_not_start(tmp_path: Path, file: str, complaint: str) -> None:
     it, _ = shop(tmp_path), shop(tmp_path / "other", origin="other.example")

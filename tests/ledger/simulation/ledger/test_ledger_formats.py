@@ -84,18 +84,18 @@ def test_a_receipt_needs_its_data_its_ledger_and_a_quorum() -> None:
         (Receipt(b"data", good.proof.replace("index 1", "index 3")), "is not entry 3"),
         (Receipt(b"data", good.proof.replace("index 1", "index " + "1" * 5000)), "malformed"),
         (Receipt(b"data", good.proof + one.cosign("x") * 98), "malformed"),
-        (receipt(one), "no quorum"),
-        (receipt(one, one), "no quorum"),
-        (receipt(one, Witness(7)), "no quorum"),
-        (receipt(one, two, signer=Signer("other.example", bytes(32))), "is not one of"),
+        (receipt(one), "not a quorum"),
+        (receipt(one, one), "not a quorum"),
+        (receipt(one, Witness(7)), "not a quorum"),
+        (receipt(one, two, signer=Signer("other.example", bytes(32))), "does not belong to"),
         (receipt(one, two, signer=Signer(ORIGIN, b"x" * 32)), "another key"),
-        (receipt(one, two, label=b"erasure"), "is no event"),
+        (receipt(one, two, label=b"erasure"), "is not an event"),
     ]:
         with pytest.raises(CorruptData, match=complaint):
             verify_receipt(bad, POLICY)
     whole = len(receipt(one).proof)
     for length in range(len(good.proof)):
-        with pytest.raises(CorruptData, match="no quorum" if length == whole else None):
+        with pytest.raises(CorruptData, match="not a quorum" if length == whole else None):
             verify_receipt(Receipt(b"data", good.proof[:length]), POLICY)
 
 
@@ -107,13 +107,13 @@ def test_a_receipt_needs_its_data_its_ledger_and_a_quorum() -> None:
         ("quorum two", "line 4 .* no earlier line defines 'two'"),
         ("group all 3 witness0 witness1", "1 to 2 members"),
         ("group all 0 witness0 witness1", "1 to 2 members"),
-        ("group all 2 witness0 witness0", "stands twice"),
-        ("group all any witness0 none", "is `none`"),
+        ("group all 2 witness0 witness0", "member twice"),
+        ("group all any witness0 none", "list `none`"),
         ("group witness0 any witness1", "is taken"),
         (str(WITNESSES[0]).replace("witness witness0", "witness twin"), "would count twice"),
         (str(WITNESSES[2]).replace("http:", "ftp:"), "must begin with"),
         (f"witness self {SIGNER.verifier}", "a witness that makes cosignatures"),
-        (f"log {SIGNER.reveal()}", "no public Ed25519 key"),
+        (f"log {SIGNER.reveal()}", "not a public Ed25519 key"),
         ("witnesses 2", "write `log KEY`"),
     ],
 )

@@ -21,8 +21,10 @@ async def test_connections_beyond_the_limit_are_refused(wires: Wires) -> None:
     first, second, third = [await wires.raw() for _ in range(3)]
     for _ in range(3):
         raw = await wires.stranger()
-        assert await raw.rest() == [Reject("overloaded", "the listener has 3 connections, the most it may")]
-    with pytest.raises(Unavailable, match="the listener has 3 connections, the most it may") as caught:
+        assert await raw.rest() == [
+            Reject("overloaded", "the listener has reached its limit of 3 connections")
+        ]
+    with pytest.raises(Unavailable, match="the listener has reached its limit of 3 connections") as caught:
         await call(wires.channel())
     assert caught.value.outcome is Outcome.NOT_APPLIED
     for raw in (first, second, third):
@@ -38,7 +40,7 @@ async def test_concurrent_handshakes_are_limited_per_host(wires: Wires) -> None:
     known = await wires.raw()
     waiting = [await wires.stranger() for _ in range(3)]
     await eventually(lambda: len(wires.listener.connections) == 4)
-    why = "3 connections of your host are in their handshake, the most that may"
+    why = "your host has reached the limit of 3 concurrent handshakes"
     for _ in range(3):
         assert await (await wires.stranger()).rest() == [Reject("overloaded", why)]
     await known.send(Ping())

@@ -32,7 +32,7 @@ async def test_a_caller_with_the_right_cluster_key_is_accepted(wires: Wires) -> 
     ("listener", "caller", "says"),
     [
         (KEY, OTHER, "the peer does not know the cluster key"),
-        (KEY, "", "the peer demands a cluster key"),
+        (KEY, "", "the peer requires a cluster key"),
         ("", KEY, "the peer does not know the cluster key"),
     ],
     ids=["wrong", "missing", "not asked for"],
@@ -176,12 +176,12 @@ class Deaf:
 @pytest.mark.parametrize(
     ("answers", "close", "says"),
     [
-        ((), False, "no answer in time|no handshake"),
+        ((), False, "no response in time|no handshake"),
         ((), True, "closed|reset"),
         ((Welcome(7, b"n" * 16, b""),), False, "version 7"),
         ((Welcome(VERSION, b"", b""),), False, "nonce"),
         ((Reject("protocol_error", "version 1 is not spoken here"),), True, "version 1 is not spoken here"),
-        ((CallRequest(1, "echo", None, ONE),), False, "began with ReceivedRequest"),
+        ((CallRequest(1, "echo", None, ONE),), False, "must be a welcome, got ReceivedRequest"),
     ],
     ids=["silent", "closes", "version", "nonce", "reject", "request"],
 )

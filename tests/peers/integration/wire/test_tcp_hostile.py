@@ -108,8 +108,8 @@ async def test_a_message_before_the_hello_is_a_protocol_error(wires: Wires, good
         (Hello("coteriX", VERSION, b"n" * 16), "a connection begins with a hello"),
         (Hello(MAGIC, 2, b"n" * 16), "version 2 of the wire is not spoken here, only 1"),
         (Hello(MAGIC, 0, b"n" * 16), "version 0 of the wire is not spoken here, only 1"),
-        (Hello(MAGIC, VERSION, b"n" * 15), "a nonce has 16 bytes, not 15"),
-        (Hello(MAGIC, VERSION, b""), "a nonce has 16 bytes, not 0"),
+        (Hello(MAGIC, VERSION, b"n" * 15), "a nonce must have 16 bytes, got 15"),
+        (Hello(MAGIC, VERSION, b""), "a nonce must have 16 bytes, got 0"),
     ],
 )
 async def test_a_bad_hello_is_a_protocol_error(wires: Wires, good: Any, hello: Hello, why: str) -> None:
@@ -233,7 +233,7 @@ async def test_reusing_the_id_of_a_call_in_flight_is_a_protocol_error(wires: Wir
         for first in (CallRequest(1, "wait", None, ONE), CallRequest(1, "endless", None, ONE, None, 1)):
             raw = await wires.raw()
             await raw.send(first, second)
-            assert "the call 1 is under way already" in await reason(raw)
+            assert "the call 1 is already in flight" in await reason(raw)
 
 
 async def test_cancelling_a_finished_or_unknown_call_is_ignored(wires: Wires, good: Any) -> None:

@@ -170,7 +170,7 @@ async def test_replies_to_a_peer_that_never_reads_are_bounded(wires: Wires) -> N
     assert len(dropped) >= 15
     for answer in dropped:
         assert (answer.code, answer.outcome) == ("overloaded", "unknown")
-        assert "wait for the caller to read" in answer.message
+        assert "the caller has not read" in answer.message
     await raw.send(CallRequest(50, "echo", None, ONE))
     assert await raw.receive() == CallReply(50, ONE)
 
@@ -291,7 +291,7 @@ async def test_timed_out_calls_leak_nothing(wires: Wires) -> None:
 
 async def test_an_address_in_use(wires: Wires) -> None:
     listener = await wires.listen()
-    with pytest.raises(InvalidConfiguration, match="it is in use") as caught:
+    with pytest.raises(InvalidConfiguration, match="the address is in use") as caught:
         await wires.wire().listen(listener.address, wires.answers.handlers)
     assert "127.0.0.1:0" in str(caught.value)
 

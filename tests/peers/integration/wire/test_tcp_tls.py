@@ -77,7 +77,7 @@ async def test_certificates_are_derived_from_the_cluster_key(wires: Wires) -> No
 
 async def test_plaintext_callers_are_refused(wires: Wires, pki: Pki) -> None:
     await wires.listen(credentials=pki.host("server"))
-    with pytest.raises(PermissionDenied, match="demands mutual TLS"):
+    with pytest.raises(PermissionDenied, match="requires mutual TLS"):
         await call(wires.channel())
 
 

@@ -100,7 +100,7 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
     ),
     "forge a dot": ([hello(), upload(writer=VICTIM, spans={MINE: (0, 1)})], "has not written"),
     "leave a gap": ([hello(), SyncRequest("counts", {MINE: (5, 6)})], "gap"),
-    "store garbage": ([hello(), upload(content=b"\xc1")], "refuses a value"),
+    "store garbage": ([hello(), upload(content=b"\xc1")], "refused a value"),
     "store what nobody can delete": ([hello(), upload(path=b"z")], "unknown type"),
     "store what only just decodes": (
         [hello(), upload(path=b".x:m", content=b"\x91" * 800 + b"\1")],
@@ -340,7 +340,7 @@ async def test_an_edge_that_reads_nothing_holds_little_memory() -> None:
         assert (len(page.entries), page.more) == (1, True)
         with patch.object(EdgeSession, "_sync", lambda *_: asyncio.Event().wait()):
             calls = [asyncio.create_task(Invoke(SYNC, b"").send(eve)) for _ in range(40)]
-            with pytest.raises(Overloaded, match="calls under way"):
+            with pytest.raises(Overloaded, match="calls in flight"):
                 await calls[-1]
             await cancel_and_wait(calls)
 

@@ -114,7 +114,7 @@ async def test_a_slow_call_delays_nothing_and_outcomes_are_true() -> None:
                 await slow
             await edge_of(edge).sleep()
             for _ in range(50):  # Enough to open a circuit breaker.
-                with pytest.raises(Unavailable, match="this edge is offline") as offline:
+                with pytest.raises(Unavailable, match="the edge is offline") as offline:
                     await office.where()
             assert (cut.value.outcome, offline.value.outcome) == (Outcome.UNKNOWN, Outcome.NOT_APPLIED)
             await c.restart(node)

@@ -356,7 +356,7 @@ async def test_strong_maps_work_through_the_centre_and_refuse_without_it() -> No
                 with pytest.raises(Unsupported, match=r"an edge node|this node cannot use ttl_s"):
                     await work
             await edge_of(edge).sleep()
-            with pytest.raises(Unavailable, match="this edge is offline") as refused:
+            with pytest.raises(Unavailable, match="the edge is offline") as refused:
                 await stock.put("x", 1)
         assert refused.value.outcome is Outcome.NOT_APPLIED
 

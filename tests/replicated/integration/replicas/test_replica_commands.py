@@ -107,7 +107,7 @@ def stop(*nodes: subprocess.Popen[bytes]) -> None:
 
 
 def test_entries_are_read_written_and_watched(shell: Shell) -> None:
-    assert "No node answers" in shell("maps copies")
+    assert "No node responded" in shell("maps copies")
     shell.node("a")
     shell("maps put", "carts", "ada", '["tea"]')
     assert shell("maps get", "carts", "ada") == '["tea"]\n'

@@ -232,7 +232,7 @@ async def test_durable_writes_through_a_node_that_lags_stick(site: Site, through
 @simulated
 async def test_durable_and_fresh_fail_with_the_true_outcome_without_the_engine(site: Site) -> None:
     await site.start("ab")
-    with pytest.raises(Unavailable, match="needs the engine") as late:
+    with pytest.raises(Unavailable, match="requires the engine") as late:
         await site.on(
             "a", carts.update("ann", lambda cart: (cart.add("late"), site.world.partition("a")), durable=True)
         )
@@ -379,7 +379,7 @@ async def test_queues_watches_and_tails_are_bounded(site: Site, monkeypatch: pyt
         patch.setattr(replica, "MAX_UNDELIVERED_BYTES", 100)
         cuts = site.world.partition("a", ["engine"])
         await site.on("a", add("large", "x" * 100))
-        with pytest.raises(Overloaded, match="wait for the engine"):
+        with pytest.raises(Overloaded, match="waiting for the engine"):
             await site.on("a", add("large", "more"))
         site.world.heal(cuts)
         await asyncio.sleep(8)

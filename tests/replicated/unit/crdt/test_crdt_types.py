@@ -120,7 +120,7 @@ async def _asynchronous(_: object) -> None: ...
         (Flag, lambda f: not f.on, "did not change its draft"),
         (Register[list[int]], lambda _: [], "did not change its draft"),
         (Register[Any], lambda r: r.set({Frozen(): 1}), "hashable"),
-        (PNCounter, lambda c: c.add(0.5), "adds integers"),
+        (PNCounter, lambda c: c.add(0.5), "must be an integer"),
         (PNCounter, lambda c: c.add(2**63), "64 bits"),
         (PNCounter, lambda _: PNCounter(), "cannot create"),
         (AddWinsSet[str], lambda s: s | {"a"}, "did not change its draft"),
@@ -140,7 +140,7 @@ def test_a_wrong_edit_is_refused(tp: Any, fn: Any, message: str | None) -> None:
     ("tp", "message"),
     [
         (int, "cannot merge"),
-        (AddWinsSet, "does not say what it holds"),
+        (AddWinsSet, "requires a type argument"),
         (Register[PNCounter], "do not merge"),
         (Record, "no fields"),
         (Loop, "contains itself"),

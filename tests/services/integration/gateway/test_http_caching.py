@@ -324,7 +324,7 @@ async def takes_anything(self: object, what: Any) -> None: ...
     ("function", "reason"),
     [
         (stream, "is a stream"),
-        (keeps, "keeps its replies"),
+        (keeps, "stores its replies"),
         (takes_a_list, "cannot hold `skus"),
         (takes_an_object, "cannot hold `where"),
         (takes_anything, "cannot hold `what"),

@@ -227,12 +227,12 @@ async def test_a_client_has_a_rate_and_a_limit_of_its_own(faults: Faults) -> Non
         faults.slow = {"1"}
         first = asyncio.ensure_future(work.once())
         await eventually(lambda: faults.calls["1"] == 1)
-        with pytest.raises(Overloaded, match="Work has 1 calls under way") as full:
+        with pytest.raises(Overloaded, match="Work has 1 calls in flight") as full:
             await work.again()
         assert full.value.outcome is Outcome.NOT_APPLIED
         faults.release.set()
         assert await first == await work.once() == "1"
-        with pytest.raises(RateLimited, match="the rate of Work is used up") as limited:
+        with pytest.raises(RateLimited, match="the rate limit of Work was exceeded") as limited:
             await work.once()
         assert 50 < (limited.value.retry_after_s or 0) <= 60
         assert await free.once() == "1"

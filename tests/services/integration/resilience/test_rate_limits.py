@@ -109,7 +109,7 @@ async def test_a_refusal_says_when_to_retry() -> None:
     clock = Clock()
     node = a_node(await a_store(), clock)
     await admitted(node, "ada", 20)
-    with pytest.raises(RateLimited, match="the rate limit 'api' is used up for 'ada'") as caught:
+    with pytest.raises(RateLimited, match="the rate limit 'api' was exceeded for 'ada'") as caught:
         await node.acquire("ada", 1)
     assert caught.value.retry_after_s == pytest.approx(0.1, rel=0.01)
     assert caught.value.outcome is Outcome.NOT_APPLIED
@@ -136,7 +136,7 @@ async def test_a_rate_limit_fails_open_or_closed_without_the_store() -> None:
     away: Any = Away(await a_store())
     opened, closed = a_node(away, Clock()), a_node(away, Clock(), when_unsure="closed")
     assert await admitted(opened, "ada", 100) == 100
-    with pytest.raises(Unavailable, match="nobody can tell") as caught:
+    with pytest.raises(Unavailable, match="cannot check") as caught:
         await closed.acquire("ada", 1)
     assert caught.value.outcome is Outcome.NOT_APPLIED
     assert (opened.unsure, closed.unsure) == (100, 1)
@@ -157,7 +157,7 @@ async def test_a_rate_limit_declared_in_an_app_is_enforced() -> None:
         for node in cluster.nodes:
             CURRENT.set(node._call)
             await limit.acquire("ada")
-        with pytest.raises(InvalidArgument, match="1 to 3 units, not 4"):
+        with pytest.raises(InvalidArgument, match="between 1 and 3, got 4"):
             await limit.acquire("ada", units=4)
         with pytest.raises(NotRunning, match="not declared"):
             await RateLimit(App("other"), "other", rate=1).acquire()

@@ -72,7 +72,7 @@ async def test_a_call_that_waits_too_long_is_rejected_as_not_applied() -> None:
     async with Cluster(app, nodes=1) as cluster, calling(app, cluster):
         first = asyncio.ensure_future(work.usual("first"))
         await eventually(lambda: site.order)
-        with pytest.raises(Overloaded, match=r"Work on shop-1 has 1 calls under way") as caught:
+        with pytest.raises(Overloaded, match=r"Work on shop-1 has 1 calls in flight") as caught:
             await work.usual("second")
         assert caught.value.outcome is Outcome.NOT_APPLIED
         assert caught.value.retry_after_s
@@ -112,7 +112,7 @@ async def test_without_a_queue_no_call_waits() -> None:
     async with Cluster(app, nodes=1) as cluster, calling(app, cluster):
         first = asyncio.ensure_future(work.usual("first"))
         await eventually(lambda: site.order)
-        with pytest.raises(Overloaded, match="1 calls under way and 0 waiting"):
+        with pytest.raises(Overloaded, match="1 calls in flight and 0 waiting"):
             await work.usual("second")
         node = cluster.nodes[0]
         shown = {family.name: family.samples for family in node._metrics.collect()}
@@ -126,5 +126,5 @@ async def test_without_a_queue_no_call_waits() -> None:
 
 
 def test_only_the_four_priorities_are_accepted() -> None:
-    with pytest.raises(InvalidConfiguration, match="0, 1, 2 or 3, not 4"):
+    with pytest.raises(InvalidConfiguration, match="0, 1, 2 or 3, got 4"):
         priority(4)

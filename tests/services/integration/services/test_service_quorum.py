@@ -136,7 +136,7 @@ async def test_without_enough_nodes_no_node_is_called(kind: str) -> None:
     async with open_place(kind, timeout_s=5.0) as place:
         shelves = [Shelf(1), Shelf(1)]
         shelf = await serve(place, *shelves)
-        with pytest.raises(Unavailable, match="2 nodes offer Shelf, and 3 are to be asked") as caught:
+        with pytest.raises(Unavailable, match="2 nodes offer Shelf, but the quorum requires 3") as caught:
             await shelf.quorum(2, of=3).read("a")
         assert caught.value.outcome is Outcome.NOT_APPLIED
         assert [each.asked for each in shelves] == [0, 0]
@@ -162,7 +162,7 @@ async def test_methods_that_have_no_quorum_say_why(place: Place) -> None:
     shelf = await serve(place, Shelf())
     with pytest.raises(InvalidArgument, match="stream"):
         await shelf.quorum(1, of=1).watch()
-    with pytest.raises(InvalidArgument, match="keeps its replies"):
+    with pytest.raises(InvalidArgument, match="stores its replies"):
         await shelf.quorum(1, of=1).write()
     with pytest.raises(InvalidArgument, match=r"client\(app, "):
         quorum(Shelf(), 1, of=1)

@@ -366,9 +366,9 @@ async def test_a_value_that_would_lose_a_key_or_a_time_zone_is_refused(place: Pl
 
 async def test_a_stray_cancellation_is_an_error(place: Place) -> None:
     client = await place.serve(Points())
-    with pytest.raises(RemoteError, match="waited for something that was cancelled"):
+    with pytest.raises(RemoteError, match="awaited a task or future that was cancelled"):
         await client.wait()
     stream = client.waits()
     assert await anext(stream) == 1
-    with pytest.raises(RemoteError, match="waited for something that was cancelled"):
+    with pytest.raises(RemoteError, match="awaited a task or future that was cancelled"):
         await anext(stream)

@@ -117,7 +117,7 @@ async def test_arguments_travel_by_name(old: Place) -> None:
         (
             lambda shop: shop.save([NewItem("a", price=5)]),
             NotFound,
-            "has a field 'price', which is not known",
+            "has a field 'price', which this version does not declare",
         ),
         (lambda shop: quorum(shop, 1, of=1).charge("a", 1), Exception, "no 1 of 1 nodes"),
     ],

@@ -232,7 +232,7 @@ def test_nonsense_is_refused() -> None:
 
     with pytest.raises(InvalidConfiguration, match=r"must take \(item\)"):
         fallback(prices.quote)(takes_other)
-    with pytest.raises(InvalidConfiguration, match="may change something"):
+    with pytest.raises(InvalidConfiguration, match="may have side effects"):
         last_good(prices.charge, max_age_s=1)
     with pytest.raises(InvalidConfiguration, match="max_age_s"):
         last_good(prices.quote, max_age_s=0)
@@ -308,5 +308,5 @@ async def test_a_function_that_may_have_had_its_effect_does_not_fall_back() -> N
 
     with pytest.raises(ConnectionResetError):
         await fallback(Guard().wrap()(charge))(list_price)("tea")
-    with pytest.raises(InvalidConfiguration, match="may change something"):
+    with pytest.raises(InvalidConfiguration, match="may have side effects"):
         last_good(Guard().wrap()(charge), max_age_s=1)

@@ -99,7 +99,7 @@ async def test_an_open_breaker_refuses_at_once_and_says_for_how_long() -> None:
     for _ in range(3):
         with pytest.raises(Unavailable, match="down"):
             await guard.run(flaky)
-    with pytest.raises(Unavailable, match="prices has failed too often") as refused:
+    with pytest.raises(Unavailable, match="circuit breaker of prices is open") as refused:
         await guard.run(flaky)
     assert flaky.calls == 3
     assert refused.value.outcome is Outcome.NOT_APPLIED

@@ -56,7 +56,7 @@ class Unfinished(abc.ABC):
 
 def test_a_service_that_no_node_can_make_is_refused() -> None:
     with pytest.raises(
-        InvalidConfiguration, match=r"Opened is made without .*: missing a required arg.* 'path'"
+        InvalidConfiguration, match=r"Opened must not require .*: missing a required arg.* 'path'"
     ):
         service(App("a"))(Opened)
     with pytest.raises(InvalidConfiguration, match="Unfinished is abstract: it lacks _path"):

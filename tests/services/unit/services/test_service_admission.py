@@ -31,9 +31,9 @@ def test_a_method_has_a_limit_of_its_own() -> None:
 
 
 def test_an_invalid_limit_is_refused_at_the_declaration() -> None:
-    with pytest.raises(InvalidConfiguration, match="limit must be between 1 and 1,000,000, not 0"):
+    with pytest.raises(InvalidConfiguration, match="limit must be between 1 and 1,000,000, got 0"):
         limit(0)
-    with pytest.raises(InvalidConfiguration, match="a priority must be 0, 1, 2 or 3, not 4"):
+    with pytest.raises(InvalidConfiguration, match="a priority must be 0, 1, 2 or 3, got 4"):
         priority(4)
     with pytest.raises(InvalidConfiguration, match="limit must be between"):
         describe(Shop, limit=0)

@@ -51,5 +51,5 @@ def test_the_most_specific_policy_applies_as_a_whole(
 
 
 def test_the_policy_decorator_refuses_other_types() -> None:
-    with pytest.raises(InvalidConfiguration, match="takes a Policy"):
+    with pytest.raises(InvalidConfiguration, match="requires a Policy"):
         policy(3)  # type: ignore[arg-type]

@@ -200,11 +200,11 @@ def test_bad_declarations_are_refused(errors: ErrorRegistry) -> None:
         errors.register(Derived, name="remote_error")
     with pytest.raises(InvalidConfiguration, match="the error Plain is already declared, as 'Plain'"):
         errors.register(Plain, name="Other")
-    with pytest.raises(InvalidConfiguration, match="must be between 400 and 599, not 200"):
+    with pytest.raises(InvalidConfiguration, match="must be between 400 and 599, got 200"):
         errors.register(Derived, status=200)
     with pytest.raises(InvalidConfiguration, match="must be a subclass of Exception"):
         errors.register(KeyboardInterrupt)  # type: ignore[arg-type]
-    with pytest.raises(InvalidConfiguration, match="must be a subclass of Exception, not 3"):
+    with pytest.raises(InvalidConfiguration, match="must be a subclass of Exception, got 3"):
         errors.register(3)  # type: ignore[arg-type]
 
 

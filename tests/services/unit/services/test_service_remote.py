@@ -57,7 +57,7 @@ async def test_nodes_that_are_too_few_for_a_quorum_are_not_probed() -> None:
     remote, plan, breakers = calling("ab")
     now = asyncio.get_running_loop().time()
     for _ in range(10):
-        with pytest.raises(Unavailable, match="2 nodes offer Reader, and 3 are to be asked") as raised:
+        with pytest.raises(Unavailable, match="2 nodes offer Reader, but the quorum requires 3") as raised:
             await remote.several(
                 PendingCall(plan, "Reader.read", b"", None, deadline=now + 1, until=now, key=None), 3
             )

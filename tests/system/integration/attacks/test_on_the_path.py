@@ -67,4 +67,4 @@ async def test_no_other_key_and_no_plain_connection_is_accepted(hosts: Hosts) ->
     guessed = await hosts.deposit("lead", "attacker", cluster_key="correct horse battery")
     assert "not from a trusted authority" in guessed["error"]["message"]
     downgraded = await hosts.deposit("lead", cluster_key=KEY, tls="mesh")
-    assert "demands mutual TLS" in downgraded["error"]["message"]
+    assert "requires mutual TLS" in downgraded["error"]["message"]

@@ -145,7 +145,7 @@ async def test_a_cluster_that_does_not_start_leaves_nothing_behind() -> None:
         await Cluster(app, nodes=3).__aenter__()
     assert len(left) == 2
     assert not app._presence.is_at_hand()
-    with pytest.raises(InvalidConfiguration, match="at least one node"):
+    with pytest.raises(InvalidConfiguration, match="at least 1, got"):
         Cluster(app, nodes=0)
 
 
@@ -220,7 +220,7 @@ async def test_a_node_that_cannot_leave_still_releases_everything(
     with pytest.raises(RuntimeError if how == "fails" else asyncio.CancelledError):
         await closing
     assert world.entered[before:] == ["out"]
-    with pytest.raises(Unavailable, match="nobody listens"):
+    with pytest.raises(Unavailable, match="no node is listening"):
         await ports.wire.connect(address).request("Where.here", b"\x90", timeout_s=1)
 
 

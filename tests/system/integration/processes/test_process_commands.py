@@ -147,7 +147,7 @@ def test_a_port_in_use_is_told(shared: Any, tmp_path: Path, option: str) -> None
     assert (done.returncode, error["code"]) == (2, "invalid_configuration")
     assert f"127.0.0.1:{port}" in error["message"]
     assert "is in use" in error["message"]
-    assert "any free" in error["hint"]
+    assert "a free port" in error["hint"]
 
 
 def test_the_command_line_beats_the_environment_beats_the_file(

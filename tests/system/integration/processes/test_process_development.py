@@ -166,7 +166,7 @@ def test_a_django_project_is_compared_with_its_old_revision(tmp_path: Path) -> N
     for words in ("init", "add .", "-c user.name=Ada -c user.email=ada@example.org commit -m first"):
         run("git", *words.split()).check_returncode()
     check = (sys.executable, "site/manage.py", "coterie", "check", "--against", "git:HEAD")
-    assert (same := run(*check)).stdout == "nothing that other nodes see has changed\n", same.stderr
+    assert (same := run(*check)).stdout == "no change affects other nodes\n", same.stderr
     save(tmp_path / "site/shop/tasks.py", PROJECT["shop/tasks.py"].replace("recipient", "the_address"))
     changed = run(*check)
     assert changed.returncode == 1

@@ -49,7 +49,7 @@ def test_nodes_share_their_state_on_a_real_engine(start: Start, option: str, ser
 def test_the_bare_name_of_an_engine_is_refused(tmp_path: Path) -> None:
     told = command("up", str(SAMPLE), "--engine", "etcd", folder=tmp_path)
     assert told.returncode == 2
-    assert "engine must be a URL, not 'etcd'" in told.stderr
+    assert "engine must be a URL, got 'etcd'" in told.stderr
 
 
 @pytest.mark.servers("redis")

@@ -43,7 +43,7 @@ def shop(**options: Any) -> tuple[App, Topic[int], Ledger[int]]:
         ({"key_file": "key"}, b"# paste the key here\n", "is empty"),
         ({"key_file": "/dev/zero"}, b"", "at most 1 MiB"),
         ({"key_file": "key"}, WORD.encode() + b"\xff", "not UTF-8"),
-        ({"key_file": "key"}, WORD.encode(), "no private key"),
+        ({"key_file": "key"}, WORD.encode(), "invalid private key"),
     ],
 )
 async def test_a_node_does_not_start_without_its_key(

@@ -167,7 +167,7 @@ def test_a_workload_without_end_passes_if_it_gets_answers() -> None:
 def test_a_bug_in_a_workload_is_reported_with_its_own_traceback() -> None:
     result = found("counters:faulty", 1, duration_s=5).result
     assert result.promise == "workload divides"
-    assert "the client divides-1 met with ZeroDivisionError" in result.message
+    assert "the client divides-1 raised ZeroDivisionError" in result.message
     assert "_ = 1 // 0" in result.detail
     assert "clients.py" not in result.detail
 

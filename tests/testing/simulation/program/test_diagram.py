@@ -70,7 +70,7 @@ RESULT = Result(
     promise="map a",
     detail="get -> 1",
     fired=(
-        Fired("fault/0", "kill", 2.0, 3.0, "node-1 is killed, and started again after it"),
+        Fired("fault/0", "kill", 2.0, 3.0, "node-1 is killed, and restarts afterwards"),
         Fired("fault/1", "reset", 6.0, 0.0, "3 connections of node-2 are reset"),
     ),
     time_s=20.0,

@@ -44,8 +44,8 @@ class Book(SimulationHistory):
         ((b"a", b"b"), None),
         ((b"b",), "item 1 was not the next that had been sent"),
         ((b"a", b"a"), "item 2 was not the next that had been sent"),
-        ((b"a", b"b", b"c"), "item 3 came and was not sent"),
-        ((b"a",), "it ended after 1 items and was not sent to its end"),
+        ((b"a", b"b", b"c"), "item 3 was received but never sent"),
+        ((b"a",), "it ended after 1 items, before the sender finished"),
     ],
 )
 def test_received_stream_items_must_be_those_that_were_sent(
@@ -64,7 +64,7 @@ def test_received_stream_items_must_be_those_that_were_sent(
 def test_an_end_that_the_handler_did_not_make_is_found() -> None:
     book = Book()
     book.end(book.streaming())
-    assert "was not sent to its end" in str(book.sentence())
+    assert "before the sender finished" in str(book.sentence())
     book = Book()
     book.end(book.streaming(handlers=0))
     assert "came to an end that no handler made" in str(book.sentence())

@@ -151,7 +151,7 @@ def test_sim_reports_an_inconclusive_result(capsys: pytest.CaptureFixture[str]) 
     campaign = Campaign(trial, path=(), seeds=range(9))
     campaign.progress.not_judged.update({"rate limit api": 2, "rate limit web": 1})
     TextReport("shop.py", trial).summary(campaign, interrupted=False)
-    line = "not judged while clocks were more than a minute apart: rate limit api in 2 universes"
+    line = "not checked while clocks were more than a minute apart: rate limit api in 2 universes"
     assert f"{line}, rate limit web in 1 universe" in capsys.readouterr().out.splitlines()
 
 
@@ -164,12 +164,12 @@ def test_sim_reports_an_inconclusive_result(capsys: pytest.CaptureFixture[str]) 
         (("counters.py:right", "--faults", "fire"), "no class of faults 'fire'; there are partition,"),
         (("counters.py:right", "--weak", "knees"), "no weakness 'knees'; there are stale-reads,"),
         (("counters.py:right", "--time", "soon"), "must be a duration from 1s to 24h"),
-        (("counters.py:right", "--replay", "x"), "'x' names no universe"),
+        (("counters.py:right", "--replay", "x"), "invalid universe 'x'"),
         (("counters.py:right", "--replay", "1:none.json"), "the edits in none.json cannot be read"),
         (("counters.py:right", "--replay", "1:counters.py"), "Small programs, each with what it d"),
         (
             ("counters.py:right", "--replay", "1:counters.py"),
-            "...' holds no edits of a tape: Extra data",
+            "...': Extra data",
         ),
         (("missing.py",), "there is no file missing.py"),
     ],

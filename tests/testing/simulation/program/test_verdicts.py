@@ -187,7 +187,7 @@ def test_the_report_lists_what_never_ran(tmp_path: Path) -> None:
     ("environment", "doubt"),
     [
         ({"RAISES": "workload", "ERROR": "declared"}, "no run of a workload has ever succeeded"),
-        ({"MISUSE": "1"}, "'confused' only met with "),
+        ({"MISUSE": "1"}, "'confused' always raised "),
         ({"IMPOSSIBLE": "1"}, "'it_is_possible' was never true."),
     ],
 )
@@ -198,10 +198,10 @@ def test_a_simulation_that_has_shown_too_little_does_not_pass(
         monkeypatch.setenv(name, value)
     done = simulate(tmp_path)
     assert done.returncode == 3
-    assert done.stdout.splitlines()[-1].startswith(f"No promise was seen broken, but {doubt}")
+    assert done.stdout.splitlines()[-1].startswith(f"No broken promise was found, but {doubt}")
     assert "never ran: schedule leap_day, " in done.stdout
 
 
 def test_only_a_class_can_be_expected() -> None:
-    with pytest.raises(InvalidConfiguration, match="takes a subclass of Exception"):
+    with pytest.raises(InvalidConfiguration, match="requires a subclass of Exception"):
         Simulation(App("shop")).expected_error(ValueError())  # type: ignore[type-var]

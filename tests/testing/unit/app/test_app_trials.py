@@ -66,13 +66,13 @@ def generator() -> Any:
     ("kind", "function", "options", "problem"),
     [
         ("workload", generator, {}, "is a generator"),
-        ("workload", 3, {}, "a workload is a function, not 3"),
+        ("workload", 3, {}, "a workload must be a function, got 3"),
         ("workload", two, {}, "takes 2 arguments"),
-        ("workload", argument, {"clients": 0}, "clients of .* must be between 1 and 100, not 0"),
-        ("workload", argument, {"pause_s": -1}, "pause_s of .* between 0 and 3600 seconds, not -1"),
+        ("workload", argument, {"clients": 0}, "clients of .* must be between 1 and 100, got 0"),
+        ("workload", argument, {"pause_s": -1}, "pause_s of .* between 0 and 3600 seconds, got -1"),
         ("always", argument, {}, "of Simulation.always must be a function without arguments"),
         ("eventually", argument, {}, "of Simulation.eventually must be a function without arguments"),
-        ("eventually", plain, {"within_s": -1}, "within_s of .* between 0 and 3600 seconds, not -1"),
+        ("eventually", plain, {"within_s": -1}, "within_s of .* between 0 and 3600 seconds, got -1"),
     ],
 )
 def test_an_invalid_simulation_declaration_is_refused(

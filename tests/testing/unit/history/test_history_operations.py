@@ -58,7 +58,10 @@ def test_records_of_jepsens_nemesis_are_skipped() -> None:
     ("text", "said"),
     [
         (LINE + "{nonsense}\n", "h.jsonl, line 2: JSON is malformed"),
-        (LINE + "\n\n" + LINE, r"h.jsonl, line 4: process 0 begins 'write' inside what it began on line 1"),
+        (
+            LINE + "\n\n" + LINE,
+            r"h.jsonl, line 4: process 0 begins 'write' before it completes the operation on line 1",
+        ),
         (DONE, "h.jsonl, line 1: process 0 completes 'write', which it did not begin"),
         (
             LINE + DONE.replace("write", "read"),
@@ -173,7 +176,7 @@ def test_the_recorder_is_bounded_and_leaves_room_for_completions() -> None:
 
 
 def test_unknown_models_and_options_are_refused() -> None:
-    with pytest.raises(InvalidArgument, match="no model 'regster'") as caught:
+    with pytest.raises(InvalidArgument, match="unknown model 'regster'") as caught:
         check([], "regster")
     assert "register" in str(caught.value)
     with pytest.raises(InvalidArgument, match="has no option 'inital'"):

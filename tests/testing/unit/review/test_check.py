@@ -145,7 +145,7 @@ def test_the_answers_of_check_include_their_evidence(check: Check) -> None:
     assert "Front.report fails when Reports.build does" in said["alone"][1]
     assert "Front.price" not in said["alone"][1]
     assert "the task notify may repeat urlopen" in said["repeat"][1]
-    assert "the task notify makes up another uuid4() in each attempt" in said["repeat"][1]
+    assert "the task notify generates a new uuid4() in each attempt" in said["repeat"][1]
     assert "the task count is declared safe to run again from the top" in said["repeat"][1]
     assert "Front.report has 2 s, and gives Reports.build 30 s" in said["fit"][1]
 

@@ -15,7 +15,6 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, Unpack, overload
 
-from coterie._core.codec.values import Codec
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.locks.coordination import WaitTime
 from coterie._core.locks.election import Leader
@@ -32,7 +31,6 @@ from coterie._core.schedules.policy import SchedulePolicy, TickRecord, Unparking
 from coterie._core.tasks.batch import Progress
 from coterie._core.tasks.bulk import ChangedRuns
 from coterie._core.tasks.handle import Handle
-from coterie._core.tasks.other_runs import RunTemplate
 from coterie._core.tasks.outputs import Output, OutputItem
 from coterie._core.tasks.queries import Query
 from coterie._core.tasks.signals import Signal
@@ -88,8 +86,6 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
     def name(self) -> str: ...
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
-    @property
-    def template(self) -> RunTemplate: ...
     def options(
         self,
         *,
@@ -202,8 +198,6 @@ class BlockingStrongMap(_Form, Generic[_V]):
 class BlockingStarter(_Form, Generic[_P, _R]):
     def __call__(self, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         """Start a run and wait for its result. When used as a step, the run is a child of the caller."""
-    @property
-    def template(self) -> RunTemplate: ...
     def with_signal(self, signal: Signal[_A], value: _A, *, id: str = "") -> BlockingStarter[_P, _R]:
         """Also send the run a signal, in the commit that starts it, or on its own if the run exists."""
     @property
@@ -286,8 +280,6 @@ class BlockingReadWriteLock(_Form):
 class BlockingQuery(_Form, Generic[_R]):
     def report(self, value: _R) -> None:
         """Set the answer from inside a step, and store it now. That costs one commit."""
-    def reported(self) -> _R | None:
-        """Return the value that the running step last reported, even in an earlier attempt on any node."""
 
 class BlockingOutput(_Form, Generic[_R]):
     def write(self, value: _R) -> None:
@@ -295,7 +287,8 @@ class BlockingOutput(_Form, Generic[_R]):
 
 class BlockingLockable(_Form):
     @property
-    def name(self) -> str: ...
+    def name(self) -> str:
+        """The name of the lock."""
     def __enter__(self) -> Lease: ...
     def __exit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
@@ -319,8 +312,6 @@ class BlockingElection(BlockingLockable):
 class BlockingHandle(_Form, Generic[_R]):
     @property
     def id(self) -> str: ...
-    @property
-    def result_codec(self) -> Codec[_R]: ...
     def result(self) -> _R:
         """Wait for the run to end, and return its result."""
     def status(self) -> RunStatus:

@@ -245,7 +245,7 @@ def _explain(finding: ShrunkFailure, spec: _Spec, options: PytestOptions) -> str
     lines = [f"universe {result.seed}: {result.message}", "", f"faults ({len(result.fired)}):"]
     lines += [f"  {fired}" for fired in result.fired] or ["  none is needed"]
     if not finding.repeatable:
-        lines.append("a second run behaved differently: the test is not deterministic")
+        lines.append("a second run behaved differently: the test is not repeatable")
     lines += ["", without_simulator(result.detail)]
     if result.output.strip():
         lines += ["", "output:", *(f"  {line}" for line in result.output.strip().splitlines()[-20:])]

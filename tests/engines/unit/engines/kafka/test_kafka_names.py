@@ -46,13 +46,13 @@ def test_a_kafka_url_is_parsed() -> None:
 @pytest.mark.parametrize(
     ("url", "complaint"),
     [
-        ("kafka://", "names no server"),
-        ("kafka://one/topic", "not a Kafka URL"),
+        ("kafka://", "must name a server"),
+        ("kafka://one/topic", "invalid Kafka URL"),
         ("kafka://one?replicas=x", "replicas must be"),
         ("kafka://one?sync=maybe", "sync must be on, off, yes or no"),
         ("kafka://one?mechanism=GSSAPI", "mechanism must be PLAIN"),
         ("kafka://one?prefix=a.b", "prefix must be"),
-        ("kafka://one?ca_file=ca.pem", "without TLS"),
+        ("kafka://one?ca_file=ca.pem", "does not use TLS"),
         ("kafka://one?enable.auto.commit=true", "'enable.auto.commit' cannot be changed"),
         ("kafka://one?topic.acks=1", "'topic.acks' cannot be changed"),
         ("kafkas://one?security.protocol=plaintext", "requires TLS"),

@@ -28,13 +28,13 @@ def test_a_url_names_brokers_login_virtual_host_and_queue() -> None:
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("amqp:///jobs", "names no server"),
+        ("amqp:///jobs", "must name a server"),
         ("amqp://one:port/jobs", "address"),
-        ("amqp://one/a/b/c", "too many parts"),
+        ("amqp://one/a/b/c", "too many segments"),
         ("amqp://one/jobs?prefix=a", "unknown option"),
         ("rabbitmq://one/jobs", "a queue is at amqp:"),
-        ("amqp://one", "names no queue"),
-        ("amqp://one/jobs?ca_file=ca.pem", "without TLS"),
+        ("amqp://one", "must name a queue"),
+        ("amqp://one/jobs?ca_file=ca.pem", "does not use TLS"),
     ],
 )
 def test_mistakes_are_explained(url: str, message: str) -> None:

@@ -123,7 +123,7 @@ class DueTimes:
             name = unquoted(change.key.split("/")[2])
             stored = app.declared(Schedules).get(name)
             if record.definition and stored:
-                yield change.key, StoredSchedule(stored._workflow, "id", record.definition), record
+                yield change.key, StoredSchedule(stored._target, "id", record.definition), record
             elif name in app.declared(Schedule):
                 yield change.key, app.declared(Schedule)[name], record
 
