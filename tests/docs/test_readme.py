@@ -104,7 +104,7 @@ def test_three_nodes_serve_the_greeter(folder: Path, port: int) -> None:
     for command, expected in STEPS[1:]:
         printed = run(command.replace(":8400", f":{port}"), folder)
         if "status" in command:
-            assert printed.split()[:3] == expected.split()[:3] == ["node", "state", "answers"]
+            assert printed.split()[:3] == expected.split()[:3] == ["node", "state", "responding"]
             deadline = time.monotonic() + 10  # A node is in the table as soon as it has joined.
             while printed.count("serving") != 3 and time.monotonic() < deadline:
                 printed = run(command, folder)

@@ -206,7 +206,9 @@ def test_an_editor_offers_only_what_is_meant_for_users() -> None:
     assert offered(checkout.handle("1")) == (
         "cancel follow fork id path query read result retry signal status sync terminate update"
     )
-    assert offered(report) == "backfill function history name owner pause policy resume sync trigger unpark"
+    assert offered(report) == (
+        "backfill function history name owner pause policy resume sync trigger unpark workflow"
+    )
     assert offered(Topic(app, "orders", int)) == (
         "at dead_letters event format key max_bytes name partitions publish publish_many read retention_s "
         "settings subscribe subscribe_events subscribe_many subscribe_many_events sync type wait_for_groups"

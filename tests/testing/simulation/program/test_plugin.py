@@ -117,7 +117,7 @@ def test_wrong_options_are_refused(project: Path) -> None:
     for option, value, least in (("--universes", "0", 1), ("--universe-seed", "x", 0)):
         done = run(project, option, value)
         assert done.returncode == 4
-        assert f"argument {option}: '{value}' is no whole number from {least} on" in done.stderr
+        assert f"argument {option}: must be an integer of at least {least}, got '{value}'" in done.stderr
 
 
 def test_only_coroutine_functions_are_taken() -> None:
