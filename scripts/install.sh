@@ -62,7 +62,7 @@ install_dev() {
 # The source of the previous release, whose data tests/upgrades migrates. A shallow clone does not have it.
 install_previous_release() {
   rm -rf "$VENV/previous-release"
-  git archive --prefix=previous-release/ 1989725f:src | tar -x -C "$VENV"
+  git archive --prefix=previous-release/ 9b3267f2:src | tar -x -C "$VENV"
 }
 
 # The formatter, type checker and accessibility checker of the console.

@@ -63,7 +63,7 @@ LATE_IMPORTS = {
     "testing/races/__init__.py": {"functions"},
     "testing/races/functions.py": {"asgiref.sync"},
     "django/apps.py": {"upgrading"},
-    "_ops/cli/migrate.py": {"migrations.runner"},
+    "_ops/cli/migrate.py": {"migrations"},
     "django/admin.py": {"admin_actions", "admin_pages"},
 }
 """What each file imports late or only for types, because many processes never use it. See test_imports.py."""

@@ -1,7 +1,8 @@
 """A program that both the previous release and this one can run, on the engine in `COTERIE_ENGINE`.
 
 `python bookshop.py begin` leaves work in every state, and dies. `finish` completes that work, and checks that
-nothing was lost or repeated. Data that `begin` wrote is committed, so nothing in it may expire.
+nothing was lost or repeated. Data that `begin` wrote is committed, so nothing in it may expire. `SALES_TOPIC`
+may name a Kafka topic for the sales.
 """
 
 import asyncio
@@ -14,7 +15,6 @@ from typing import Any
 
 from coterie import App, CoterieError, Node, NodeConfig, Retry, Tick, receive, sleep, step, step_key
 from coterie.actors import Actor, actor
-from coterie.errors import RemoteError
 from coterie.events import Topic
 from coterie.services import client
 
@@ -28,12 +28,11 @@ totals = app.map("totals", int)
 keys = app.map("keys", str)
 paid = app.signal("paid", int)
 wrapped = app.signal("wrapped", str)
-sales = Topic(app, "sales", int, partitions=1, retention_s=CENTURY_S)
+sales = Topic(app, "sales", int, partitions=1, retention_s=CENTURY_S, at=os.environ.get("SALES_TOPIC", ""))
 press = app.queue("press", concurrency=1)
 
 calls: list[str] = []
 ticks: list[float] = []
-caught: list[type[Exception]] = [RemoteError if IS_OLD else ValueError]
 
 
 async def note(what: str) -> None:
@@ -130,7 +129,7 @@ async def ask_supplier() -> None:
 @app.workflow
 async def reorder() -> int:
     await step(note, "reorder", undo=undo)
-    with suppress(*caught):
+    with suppress(ValueError):
         await step(ask_supplier, retry=Retry(attempts=1))
     return await receive(paid)
 
@@ -210,15 +209,11 @@ async def begin() -> None:
 async def finish() -> None:
     assert await measure.options(id="done").run("done", "abc") == 3
     assert "out of paper" in await error_of(fail.handle("failed").result())
-    assert "restart" in await error_of(fail.handle("failed").retry())
-    await fail.handle("failed").retry(restart=True)
+    await fail.handle("failed").retry()
     await fail.handle("failed").result()
     assert "Parked" in await error_of(buggy.handle("parked").result())
     await buggy.handle("parked").retry()
     assert await buggy.handle("parked").result() == "fixed"
-    assert (await reorder.handle("caught").status()).status == "parked"
-    caught.append(RemoteError)
-    await reorder.handle("caught").retry()
     await reorder.handle("caught").signal(paid, 7)
     assert await reorder.handle("caught").result() == 7
 
@@ -239,7 +234,7 @@ async def finish() -> None:
         await asyncio.sleep(0.02)
 
     books = {item.key: item.value async for item in totals.scan()}
-    assert books == {"printed": 2, "failed": 2, "flaky": 1, "sales": 321}, books
+    assert books == {"printed": 2, "failed": 1, "flaky": 1, "sales": 321}, books
     interrupted = ["print Emma", "booking", "refund", "flaky"]
     new = ["proof of Ulysses", "print Ulysses", "undo reserve bob", "scheduled", "child woke", "reminder"]
     assert sorted(calls) == sorted(interrupted + new), calls
@@ -274,7 +269,7 @@ async def main(part: str) -> None:
     node = Node(app, NodeConfig(engine=engine, http="off"))
     await node.start()
     try:
-        async with app.connect(engine), asyncio.timeout(60):
+        async with app.connect(engine), asyncio.timeout(120):
             await {"begin": begin, "finish": finish, "finish_late": finish_late, "serve": serve}[part]()
     finally:
         await node.close()

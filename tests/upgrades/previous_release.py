@@ -11,7 +11,6 @@ import gzip
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import psycopg
@@ -20,8 +19,6 @@ from lab.servers.registry import find
 from requirements import not_tested
 
 BOOKSHOP = Path(__file__).with_name("bookshop.py")
-LEASE_S = 4
-"""After this time, the lease of a killed node has expired."""
 _DUMP = Path(__file__).with_name("bookshop.sql.gz")
 _SCHEMA = "previous_release"
 
@@ -40,7 +37,6 @@ def environment(engine: str, *, old: bool) -> dict[str, str]:
 def begin(engine: str) -> None:
     """Let the previous release leave work in every state."""
     subprocess.run([sys.executable, BOOKSHOP, "begin"], env=environment(engine, old=True), check=True)
-    time.sleep(LEASE_S)
 
 
 def finish(engine: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 import time
@@ -13,7 +12,7 @@ from pathlib import Path
 
 import pytest
 import servers
-from previous_release import LEASE_S, environment, execute
+from previous_release import environment, execute
 
 pytestmark = [pytest.mark.servers("postgres"), pytest.mark.timeout(300)]
 
@@ -29,12 +28,12 @@ DATABASES = dict(default=dict(
     HOST=url.hostname, PORT=url.port
 ))
 """
-BROKEN_MIGRATION = """
-from django.db import migrations
+OWN_MIGRATE = """
+from django.core.management.commands import migrate
 
-class Migration(migrations.Migration):
-    dependencies = [("coterie", "0003_engine")]
-    operations = [migrations.RunSQL("nonsense")]
+class Command(migrate.Command):
+    def handle(self, **options):
+        self.stderr.write("the project's own command")
 """
 JOBS = """
 import os, time
@@ -77,11 +76,10 @@ def after_the_migration():
 @dataclass
 class Project:
     folder: Path
-    engine: str
     old: bool = True
 
     def start(self, *words: str) -> subprocess.Popen[str]:
-        variables = environment(self.engine, old=self.old)
+        variables = environment("", old=self.old)
         variables |= {"DJANGO_SETTINGS_MODULE": "settings", "COTERIE_HTTP": "off"}
         command = [sys.executable, "-m", *words]
         return subprocess.Popen(command, cwd=self.folder, env=variables, stderr=subprocess.PIPE, text=True)
@@ -115,16 +113,6 @@ class Project:
         return sorted(file.read_text().splitlines())
 
 
-def write_broken_app(folder: Path) -> str:
-    """Return the name of settings with which `migrate` fails after Coterie's own migrations."""
-    migrations = folder / "broken/migrations"
-    migrations.mkdir(parents=True)
-    (folder / "broken/__init__.py").write_text("from settings import *\nINSTALLED_APPS += ['broken']")
-    (migrations / "__init__.py").touch()
-    (migrations / "0001_initial.py").write_text(BROKEN_MIGRATION)
-    return "broken"
-
-
 def new_database() -> str:
     server = servers.shared("postgres").url
     name = servers.fresh_name("upgrade")
@@ -132,49 +120,62 @@ def new_database() -> str:
     return f"{server.rpartition('/')[0]}/{name}"
 
 
-@pytest.mark.parametrize("old_engine", ["the database", "the default file"])
-def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path, old_engine: str) -> None:
+@pytest.fixture
+def database(tmp_path: Path) -> str:
     url = new_database()
     (tmp_path / "settings.py").write_text(SETTINGS.format(url=url))
     (tmp_path / "jobs.py").write_text(JOBS)
-    project = Project(tmp_path, url if old_engine == "the database" else "")
-    project.manage("migrate")
-    with project.running("django", "coterie", "run"):
-        project.manage("shell", "-c", "import jobs; jobs.while_a_node_runs()")
-        assert project.notes(3) == ["acknowledged", "done", "late"]
-    project.manage("shell", "-c", "import jobs; jobs.after_it_has_died()")
-    time.sleep(LEASE_S)
+    return url
 
-    project.old = False
+
+@pytest.mark.usefixtures("database")
+def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path) -> None:
+    old = Project(tmp_path)
+    old.manage("migrate")
+    with old.running("celery", "-A", "jobs", "worker"):
+        old.manage("shell", "-c", "import jobs; jobs.while_a_node_runs()")
+        assert old.notes(3) == ["acknowledged", "done", "late"]
+        time.sleep(1)  # The acknowledgement is stored.
+    old.manage("shell", "-c", "import jobs; jobs.after_it_has_died()")
+
+    new = Project(tmp_path, old=False)
     (tmp_path / "upgraded").touch()
     (tmp_path / "notes").unlink()
-    if old_engine == "the default file":
-        file = tmp_path / ".coterie/django.db"
-        elsewhere = file.rename(tmp_path / "in another container")
-        assert "0.2 kept its runs in" in project.manage("migrate", status=1)
-        elsewhere.rename(file)
-        advice = project.manage("migrate", status=1)
-        [file_url] = re.findall(r"COTERIE_ENGINE=(\S+)", advice)
-        migrate, copy = re.findall("`manage.py (.*?)`", advice.partition("To begin without")[0])
-        on_the_file = Project(tmp_path, file_url, old=False)
-        settings = write_broken_app(tmp_path)
-        assert "nonsense" in on_the_file.manage(migrate, "--settings", settings, status=1)
-        on_the_file.manage(migrate)
-        project.manage("migrate")
-        assert "data copy" in project.manage("coterie", "run", status=2)
-        on_the_file.manage(*copy.replace("postgresql://...", url).split())
+    new.manage("migrate")
+    old.manage("shell", "-c", "import jobs; jobs.after_the_migration()")
+    with new.running("celery", "-A", "jobs", "worker"):
+        new.notes(5)
+    assert new.notes(0) == ["chained", "delayed", "forgotten", "late", "outbox"]
+
+
+@pytest.mark.in_ci
+def test_djangos_check_includes_the_engine(tmp_path: Path, database: str) -> None:
+    project = Project(tmp_path, old=False)
     project.manage("migrate")
-    forgotten = Project(tmp_path, f"sqlite:///{tmp_path}/forgotten.db")
-    forgotten.manage("shell", "-c", "import jobs; jobs.after_the_migration()")
-    with project.running("celery", "-A", "jobs", "worker"):
-        project.notes(4)
-        project.manage("migrate")
-        project.notes(5)
-    assert project.notes(0) == ["chained", "delayed", "forgotten", "late", "outbox"]
+    project.manage("migrate", "--check")
+    execute(database, "UPDATE coterie.meta SET routines = 1")
+    assert "stored procedures" in project.manage("migrate", "--check", status=1)
+    assert not (tmp_path / ".coterie").exists()
+
+
+@pytest.mark.usefixtures("database")
+def test_the_migrate_command_of_a_later_app_still_runs(tmp_path: Path) -> None:
+    commands = tmp_path / "later/management/commands"
+    commands.mkdir(parents=True)
+    (tmp_path / "later/__init__.py").write_text("from settings import *\nINSTALLED_APPS += ['later']")
+    (commands / "migrate.py").write_text(OWN_MIGRATE)
+    assert "the project's own" in Project(tmp_path, old=False).manage("migrate", "--settings=later")
+
+
+def test_a_database_of_0_2_is_refused_although_its_runs_are_elsewhere(tmp_path: Path, database: str) -> None:
+    project = Project(tmp_path, old=False)
+    project.manage("migrate", "coterie", "0002")
+    execute(database, "DROP SCHEMA coterie CASCADE")
+    assert "install Coterie 0.3" in project.manage("migrate", status=1)
 
 
 def test_migrate_works_before_the_outbox_of_a_project_without_migrations_exists(tmp_path: Path) -> None:
     settings = SETTINGS.format(url=new_database()) + "MIGRATION_MODULES = dict(coterie=None)"
     (tmp_path / "settings.py").write_text(settings)
     (tmp_path / "jobs.py").write_text(JOBS)
-    Project(tmp_path, "", old=False).manage("migrate", "--run-syncdb")
+    Project(tmp_path, old=False).manage("migrate", "--run-syncdb")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,13 +12,14 @@ from pathlib import Path
 import pytest
 import servers
 from commands import Ran, coterie
+from confluent_kafka.admin import AdminClient, NewTopic
 from previous_release import BOOKSHOP, begin, dump, environment, execute, finish, restore
 
 from coterie._core.node.engines import open_engine
-from coterie._core.storage.reading import read_all
 from coterie._core.system import SystemClock, SystemEntropy
+from coterie.engines.api import Commit, Put
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 needs_postgres = pytest.mark.servers("postgres")
 
@@ -44,15 +44,6 @@ def running(part: str, engine: str, *, old: bool) -> Iterator[subprocess.Popen[b
         yield process
 
 
-async def timer_keys(url: str) -> list[str]:
-    engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
-    try:
-        assert engine.store is not None
-        return [entry.key for entry in await read_all(engine.store, "bookshop/runs/timer/")]
-    finally:
-        await engine.close()
-
-
 @pytest.fixture
 def old(postgres_url: str) -> str:
     restore(postgres_url)
@@ -71,34 +62,60 @@ def empty(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 @pytest.mark.servers
 def test_work_in_every_state_is_finished_after_the_upgrade(empty: str) -> None:
     begin(empty)
-    assert "coterie migrate" in run(empty, "runs").stderr
-    assert run(empty, "migrate", "--check").returncode == 1
+    assert run(empty, "migrate", "--check").returncode == int(empty.startswith("postgres"))
     assert run(empty, "migrate").returncode == 0
     finish(empty)
 
 
-@pytest.mark.servers
-def test_a_migration_refuses_while_an_old_node_runs(empty: str) -> None:
-    with running("serve", empty, old=True) as node:
-        assert "not migrated" in run(empty, "migrate").stderr
-    assert node.returncode == 0
-    assert run(empty, "migrate", "--check").returncode == 1
+@pytest.mark.servers("postgres", "kafka")
+def test_a_kafka_subscription_continues_where_it_was(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broker = servers.shared("kafka").addresses[0]
+    topic = servers.fresh_name("sales")
+    admin = AdminClient({"bootstrap.servers": str(broker)})
+    admin.create_topics([NewTopic(topic, 1)])[topic].result()
+    monkeypatch.setenv("SALES_TOPIC", f"kafka://{broker}/{topic}")
+    begin(postgres_url)
+    assert run(postgres_url, "migrate").returncode == 0
+    finish(postgres_url)
 
 
 @pytest.mark.servers
-def test_a_start_by_a_forgotten_old_process_is_refused_or_recovered(empty: str) -> None:
+def test_an_old_web_process_can_start_runs_after_the_migration(empty: str) -> None:
     with running("start_late", empty, old=True) as web:
         assert run(empty, "migrate").returncode == 0
-    if empty.startswith("postgres"):
-        assert web.returncode == 1
-        return
     assert web.returncode == 0
     with running("finish_late", empty, old=False) as node:
-        assert "after the migration: 2" in run(empty, "migrate", "--check").stdout
-        assert "Converted 2 more runs" in run(empty, "migrate").stderr
+        pass
     assert node.returncode == 0
-    assert run(empty, "migrate", "--check").returncode == 0
-    assert [key for key in asyncio.run(timer_keys(empty)) if "/measure/" in key] == []
+
+
+@pytest.mark.in_ci
+@pytest.mark.parametrize("command", ["runs", "migrate", "migrate --check"])
+def test_data_of_0_2_is_refused_with_the_way_to_upgrade_it(tmp_path: Path, command: str) -> None:
+    url = f"sqlite:///{tmp_path}/bookshop.db"
+
+    async def write_the_marker_of_0_2() -> None:
+        engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
+        await engine.store.commit(Commit((Put("bookshop/format/4", b""),)))
+        await engine.close()
+
+    asyncio.run(write_the_marker_of_0_2())
+    refused = run(url, *command.split())
+    assert refused.returncode != 0
+    assert "install Coterie 0.3" in refused.stderr
+
+
+@pytest.mark.in_ci
+def test_a_check_creates_no_file(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/data/bookshop.db"
+    assert run(url, "migrate", "--check").returncode == 0
+    assert list(tmp_path.iterdir()) == []
+    run(url, "migrate")
+    before = sorted(tmp_path.rglob("*"))
+    assert run(url, "migrate", "--check").returncode == 0
+    assert sorted(tmp_path.rglob("*")) == before
 
 
 @pytest.mark.in_ci
@@ -109,7 +126,7 @@ def test_old_data_is_refused_until_it_is_migrated(old: str) -> None:
     assert run(old, "migrate", "--check").returncode == 1
     assert dump(old) == before
 
-    assert "Parked: buggy/parked" in run(old, "migrate").stderr
+    assert run(old, "migrate").returncode == 0
     assert run(old, "migrate", "--check").returncode == 0
     assert run(old, "migrate", "--json").json["applied"] == []
     finish(old)
@@ -122,36 +139,16 @@ def test_the_printed_sql_gives_the_schema_of_a_new_engine(old: str) -> None:
     new = servers.postgres_url()
     run(new, "migrate")
     assert dump(old, "--schema-only") == dump(new, "--schema-only")
-    assert "coterie migrate" in run(old, "runs").stderr
+    assert run(old, "runs").returncode == 0
 
 
 @needs_postgres
 def test_two_migrations_take_turns(old: str) -> None:
     migrations = [start_migrating(old), start_migrating(old)]
-    applied = [each for process in migrations for each in json.loads(process.communicate()[0])["applied"]]
-    assert sum(each.startswith("data 5") for each in applied) == 1
-    finish(old)
-
-
-@needs_postgres
-def test_a_migration_that_fails_at_its_last_commit_can_run_again(old: str) -> None:
-    execute(old, run(old, "migrate", "--sql").stdout)
-    execute(old, "ALTER TABLE kv ADD CONSTRAINT stop CHECK (key <> 'bookshop/format/5')")
-    interrupted = run(old, "migrate")
-    assert "Converted" in interrupted.stderr
-    assert interrupted.returncode != 0
-    execute(old, "ALTER TABLE kv DROP CONSTRAINT stop")
-    assert "coterie migrate" in run(old, "runs").stderr
-    assert run(old, "migrate").returncode == 0
-    finish(old)
-
-
-@needs_postgres
-def test_a_damaged_run_is_listed_and_does_not_stop_the_migration(old: str) -> None:
-    execute(old, "UPDATE kv SET value = '\\x81' WHERE key = 'bookshop/run/measure/distant/'")
-    migrated = run(old, "migrate")
-    assert "damaged: bookshop/run/measure/distant/" in migrated.stderr
-    assert migrated.returncode == 0
+    for process in migrations:
+        process.communicate()
+        assert process.returncode == 0
+    assert run(old, "migrate", "--check").returncode == 0
 
 
 @needs_postgres
@@ -160,8 +157,8 @@ def test_a_damaged_run_is_listed_and_does_not_stop_the_migration(old: str) -> No
     [
         ("runs", "UPDATE meta SET format = 99", "a newer version"),
         ("migrate", "UPDATE meta SET format = 99", "a newer version"),
-        ("runs", "UPDATE meta SET format = 2", "coterie migrate"),
-        ("migrate", "UPDATE meta SET format = 2", "an empty engine"),
+        ("runs", "UPDATE meta SET format = 6", "install Coterie 0.3"),
+        ("migrate", "UPDATE meta SET format = 6", "install Coterie 0.3"),
         ("runs", "ALTER SEQUENCE version RESTART", "behind their tables"),
         ("migrate", "ALTER SEQUENCE version RESTART", "behind their tables"),
     ],

@@ -15,9 +15,9 @@ from django.utils.module_loading import autodiscover_modules
 
 from coterie import Workflow
 from coterie._core.runs.ready_queues import EXTERNAL
-from coterie.errors import InvalidConfiguration, NotRunning
+from coterie.errors import InvalidConfiguration
 
-from .project import SIMULATED, app, app_name, db
+from .project import SIMULATED, app, app_name
 
 if TYPE_CHECKING:
     from django.db.migrations import Migration
@@ -102,17 +102,9 @@ def _before_migrate(
     *, using: str, plan: Sequence[tuple[Migration, bool]], verbosity: int, **_: object
 ) -> None:
     """Migrate the engine first, so that nothing is applied if it refuses."""
-    if using != db.name:
-        return
-    try:
-        app._presence.check_engine()
-    except NotRunning:  # Tests and simulations bring their own engines.
-        return
-    from .upgrading import migrate_engine, migrate_outbox
+    from .upgrading import migrate_engine
 
-    app._presence.before_connect()
-    migrate_engine(plan, verbosity)
-    migrate_outbox()
+    migrate_engine(using, plan, verbosity)
 
 
 def _uses_celery() -> bool:

@@ -8,7 +8,6 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
-from ..errors import CorruptData
 from .clock import Clock
 from .entropy import Entropy
 from .log import Log, LogGuarantees
@@ -17,6 +16,7 @@ from .usage import ConnectionUsage
 from .wire import WireGuarantees
 
 __all__ = [
+    "UPGRADE_THROUGH_0_3",
     "DescribeEngine",
     "Engine",
     "EngineDescriptor",
@@ -31,7 +31,6 @@ __all__ = [
     "SchemaPlan",
     "format_hint",
     "mask_url",
-    "too_old_to_migrate",
 ]
 
 _HOST = r"(?:[\w.%-]*+|\[[\w:.%]++\])(?::\d++)?"
@@ -186,8 +185,6 @@ class SchemaPlan(msgspec.Struct, frozen=True):
     descriptions: tuple[str, ...] = ()
     sql: str = ""
     """The statements that apply the migrations. They belong in one transaction."""
-    changes_format: bool = False
-    """Whether the engine cannot be opened until the migrations are applied."""
     is_empty: bool = False
     """Whether there are no tables yet. Opening the engine would create them."""
 
@@ -204,19 +201,17 @@ class SchemaMigrations(Protocol):
         ...
 
 
+UPGRADE_THROUGH_0_3 = (
+    "for data of Coterie 0.2, stop the app, install Coterie 0.3, and run `coterie migrate TARGET` or, in "
+    "Django, `manage.py migrate`. Then do the same with this version. Older data needs an empty engine"
+)
+
+
 def format_hint(found: int, *, current: int) -> str:
     """Say what to do with data in the format `found`."""
     if found > current:
         return "a newer version has migrated it. Install that version, or restore a backup"
-    return "stop the app, and run `coterie migrate TARGET` or, in Django, `manage.py migrate`"
-
-
-def too_old_to_migrate(subject: str, found: int) -> CorruptData:
-    """Return the error for data in a format from which no migration starts."""
-    return CorruptData(
-        f"{subject} has format {found}, which is too old for this version to migrate. Nothing was changed",
-        hint="finish its work with the version that wrote it, and give this one an empty engine",
-    )
+    return UPGRADE_THROUGH_0_3
 
 
 class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):

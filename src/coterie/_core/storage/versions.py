@@ -6,17 +6,17 @@ from ..errors import CorruptData
 from ..ports.engine import format_hint
 from ..ports.store import Commit, Put, Store
 
-__all__ = ["FORMAT", "MIGRATING", "check_format", "format_key", "move_key", "stored_format", "wrong_format"]
+__all__ = ["FORMAT", "check_format", "format_key", "move_key", "stored_format", "wrong_format"]
 
 FORMAT = 5
 """The version of the storage format. A new one needs a migration in `coterie._ops.migrations`."""
-MIGRATING = "-migrating"
-"""The suffix of the old format's marker during a migration, which keeps all versions from using the data."""
+_MIGRATING = "-migrating"
+"""The suffix of the marker that an interrupted migration of release 0.3 leaves behind."""
 
 
-def format_key(app: str, number: int = FORMAT) -> str:
-    """Return the key of the empty entry that marks the data of `app` as having a format."""
-    return f"{app}/format/{number}"
+def format_key(app: str) -> str:
+    """Return the key of the empty entry that marks the data of `app` as having the current format."""
+    return f"{app}/format/{FORMAT}"
 
 
 async def check_format(store: Store, app: str) -> None:
@@ -37,7 +37,7 @@ async def stored_format(store: Store, app: str) -> int | None:
     markers = (await store.scan(f"{app}/format/", limit=1)).entries
     if not markers:
         return 1  # Coterie 0.1 wrote no marker.
-    return int(markers[0].key.rpartition("/")[2].removesuffix(MIGRATING))
+    return int(markers[0].key.rpartition("/")[2].removesuffix(_MIGRATING))
 
 
 def wrong_format(app: str, found: int) -> CorruptData:

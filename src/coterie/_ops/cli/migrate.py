@@ -19,18 +19,18 @@ __all__ = ["migrate_command"]
 def migrate_command(program: CliProgram, *, check: bool = False, sql: bool = False) -> None:
     """Migrate the stored data of TARGET to this version of Coterie.
 
-    For a new minor version, first stop the nodes and all other programs that use the app, and take a backup.
+    For a new minor version, first read the changelog, and take a backup.
     If the command is interrupted, run it again. It does nothing if the data is up to date.
 
     Options:
         --check: Only list the pending migrations, and exit with 1 if there are any.
-        --sql: Only print the changes of PostgreSQL's schema. After applying them, migrate the rest as usual.
+        --sql: Only print the changes of PostgreSQL's schema, for an administrator to apply.
 
     Examples:
         coterie migrate examples/shop.py --check
         coterie migrate examples/shop.py
     """
-    from ..migrations.runner import migrate, pending_migrations, schema_script
+    from ..migrations import migrate, pending_migrations, schema_script
 
     app = program.app
     require_engine(app, program.config)

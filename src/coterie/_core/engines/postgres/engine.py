@@ -52,7 +52,7 @@ class PostgresEngine:
 
     async def check_sequences(self) -> None:
         """See `HasSequences`. A sample of the rows keeps this cheap."""
-        await check_sequences(self.database.config, self.database.fetch, in_all_rows=False)
+        await check_sequences(self.database.config, self.database.fetch)
 
     def lifeline(self, app: str, node_id: str) -> SessionLifeline:
         """See `HasLifelines`."""

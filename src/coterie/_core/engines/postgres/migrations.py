@@ -1,8 +1,7 @@
 """The migrations of the engine's schema. Only `coterie migrate` imports this module.
 
-A migration's SQL is in `sql/migrations/`, named after the format that it leads to, and is frozen once it is
-released. Functions and procedures are not part of it: they hold no data, so they are simply replaced by the
-current ones afterwards.
+The tables are those of the previous release. Functions and procedures hold no data, so they are simply
+replaced by the current ones.
 """
 
 # ruff: noqa: S608 - the statements are put together from constants
@@ -13,42 +12,19 @@ import asyncio
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import asyncpg
 
-from ...errors import Conflict, Outcome, PermissionDenied, Unavailable
-from ...ports.engine import SchemaPlan, too_old_to_migrate
+from ...errors import Outcome, PermissionDenied, Unavailable
+from ...ports.engine import SchemaPlan
 from .config import PostgresConfig
 from .connection import connect, error_of
 from .schema import check_sequences, lock_key, wrong_format
-from .scripts import FORMAT, ROUTINES_REVISION, in_schema, read_routines, read_script
+from .scripts import FORMAT, ROUTINES_REVISION, in_schema, read_routines
 
 __all__ = ["PostgresMigrations"]
 
-
-class _Migration(NamedTuple):
-    new_format: int
-    description: str
-
-
-_MIGRATIONS = {6: _Migration(10, "runs become rows of a table")}
-"""The migrations by the format that they start from. Formats 7 to 9 were never released."""
-
-_NODES_ARE_RUNNING = "CT002"
-_BEFORE_MIGRATING = f"""
-LOCK TABLE coterie.kv IN EXCLUSIVE MODE;
-DO $check$ DECLARE v_routine regprocedure; BEGIN
-  IF EXISTS (SELECT FROM coterie.kv JOIN coterie.leases ON id = lease
-      WHERE key ~ '^[^/]+/member/' AND ends > clock_timestamp()) THEN
-    RAISE EXCEPTION 'nodes are using this schema' USING ERRCODE = '{_NODES_ARE_RUNNING}';
-  END IF;
-  FOR v_routine IN SELECT oid FROM pg_proc
-      WHERE pronamespace = 'coterie'::regnamespace AND proname = ANY (string_to_array('{{names}}', ' ')) LOOP
-    EXECUTE 'DROP ROUTINE ' || v_routine;
-  END LOOP;
-END $check$;
-"""
 # Some databases do not give EXECUTE to PUBLIC, so nodes could not call a new routine. Routines run with the
 # privileges of their caller, so this lets no role do more than it could before.
 _GRANT_ROUTINES = """
@@ -89,32 +65,21 @@ class PostgresMigrations:
         if not await connection.fetchval("SELECT to_regclass($1) IS NOT NULL", f"{schema}.meta"):
             return SchemaPlan(is_empty=True)
         meta = await connection.fetchrow(f"SELECT * FROM {schema}.meta")
-        descriptions = []
-        statements = []
-        found = meta["format"]
-        if found > FORMAT:
-            raise wrong_format(self._config, found)
-        while found < FORMAT:
-            if found not in _MIGRATIONS:
-                raise too_old_to_migrate(f"the schema {schema} of {self._config.server_name}", found)
-            found, description = _MIGRATIONS[found]
-            descriptions.append(f"schema {found}: {description}")
-            statements.append(read_script(f"migrations/{found}.sql"))
-        changes_format = bool(statements)
-        await check_sequences(self._config, connection.fetch, in_all_rows=changes_format)
+        if meta["format"] != FORMAT:
+            raise wrong_format(self._config, meta["format"])
+        await check_sequences(self._config, connection.fetch)
+        if meta["routines"] >= ROUTINES_REVISION:
+            return SchemaPlan()
         routines = read_routines()
         names = " ".join(name for _, name in _ROUTINE.findall(routines))
-        if changes_format:
-            statements.insert(0, _BEFORE_MIGRATING.replace("{names}", names))
-        elif meta["routines"] < ROUTINES_REVISION:
-            descriptions.append(f"routines {ROUTINES_REVISION}: stored procedures are replaced")
-        else:
-            return SchemaPlan()
-        statements.append(_ROUTINE.sub(r"CREATE OR REPLACE \1 coterie.\2", routines))
-        statements.append(_GRANT_ROUTINES.replace("{names}", names))
-        statements.append(f"UPDATE coterie.meta SET format = {FORMAT}, routines = {ROUTINES_REVISION};")
-        sql = in_schema("".join([_LOCK_TIMEOUT, *statements]), schema)
-        return SchemaPlan(tuple(descriptions), sql, changes_format=changes_format)
+        statements = [
+            _LOCK_TIMEOUT,
+            _ROUTINE.sub(r"CREATE OR REPLACE \1 coterie.\2", routines),
+            _GRANT_ROUTINES.replace("{names}", names),
+            f"UPDATE coterie.meta SET routines = {ROUTINES_REVISION};",
+        ]
+        description = f"routines {ROUTINES_REVISION}: stored procedures are replaced"
+        return SchemaPlan((description,), in_schema("".join(statements), schema))
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[Any]:
@@ -128,11 +93,6 @@ class PostgresMigrations:
                 hint="migrate as the owner of the schema, or give the output of --sql to an administrator",
             ) from error
         except asyncpg.PostgresError as error:
-            if error.sqlstate == _NODES_ARE_RUNNING:
-                raise Conflict(
-                    f"nodes are using the schema {config.schema}, so it was not migrated",
-                    hint="stop the nodes of all apps in it; a node that was killed expires in a few seconds",
-                ) from None
             raise error_of(error, config, Outcome.UNKNOWN) from error
         except (OSError, asyncpg.InterfaceError) as error:
             raise Unavailable(f"{config.server_name}: {error}", hint="run the command again") from error

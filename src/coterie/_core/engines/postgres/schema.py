@@ -36,7 +36,7 @@ COMMIT;
 """
 _SEQUENCES_BEHIND = """
 SELECT name FROM (VALUES
-    ('coterie.version', (SELECT max(version) FROM (SELECT version FROM coterie.kv LIMIT {sample}) AS kv)),
+    ('coterie.version', (SELECT max(version) FROM (SELECT version FROM coterie.kv LIMIT 100) AS kv)),
     ('coterie.lease', (SELECT max(id) FROM coterie.leases)),
     ('coterie.topics_id_seq', (SELECT max(id) FROM coterie.topics))) AS used (name, highest)
   WHERE CASE WHEN has_sequence_privilege(name, 'USAGE, SELECT')
@@ -119,15 +119,12 @@ def wrong_format(config: PostgresConfig, found: int) -> CorruptData:
     )
 
 
-async def check_sequences(
-    config: PostgresConfig, fetch: Callable[[str], Awaitable[list[Any]]], *, in_all_rows: bool
-) -> None:
-    """Raise `CorruptData` if a sequence would repeat a number that is in a table, or in a sample of it.
+async def check_sequences(config: PostgresConfig, fetch: Callable[[str], Awaitable[list[Any]]]) -> None:
+    """Raise `CorruptData` if a sequence would repeat a number that is in a sample of its table.
 
     Logical replication copies no sequences. Repeated versions would let outdated writes pass their checks.
     """
-    sample = "ALL" if in_all_rows else 100
-    behind = await fetch(in_schema(_SEQUENCES_BEHIND.format(sample=sample), config.schema))
+    behind = await fetch(in_schema(_SEQUENCES_BEHIND, config.schema))
     if behind:
         raise CorruptData(
             f"these sequences of {config.server_name} are behind their tables: "

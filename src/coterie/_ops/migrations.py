@@ -1,0 +1,100 @@
+"""Finds the pending migrations of an app's engines, and applies them. Nodes never import this module.
+
+The records of the previous release have the current format, so only PostgreSQL's routines are replaced. See
+decision 101.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from coterie._core.engines import find_storage, load_reference
+from coterie._core.engines.sqlite.config import SqliteConfig
+from coterie._core.kernel.declarations import Declarations
+from coterie._core.kernel.settings.config import NodeConfig
+from coterie._core.node.default_engine import default_file, require_engine
+from coterie._core.node.engines import open_engine
+from coterie._core.ports.engine import SchemaMigrations
+from coterie._core.storage.versions import FORMAT, stored_format, wrong_format
+from coterie._core.system import SystemClock, SystemEntropy
+
+__all__ = ["lacks_schema", "migrate", "pending_migrations", "schema_script"]
+
+
+async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]:
+    """Describe the pending migrations, and create nothing. Raises `CorruptData` as `migrate` does."""
+    if not _has_engine(app, config):
+        return []
+    plans = [await schema.plan() for schema in _schemas(app, config).values()]
+    pending = [description for plan in plans for description in plan.descriptions]
+    # An engine with outdated routines cannot be opened, and opening a missing one would create it.
+    if not (pending or _lacks_file(app, config) or await lacks_schema(app, config)):
+        await _check_format(app, config)
+    return pending
+
+
+async def lacks_schema(app: Declarations, config: NodeConfig) -> bool:
+    """Return whether the engine keeps its data in a schema, and that has not been created yet."""
+    schema = _schemas(app, config).get(_store_url(app, config))
+    return schema is not None and (await schema.plan()).is_empty
+
+
+async def schema_script(app: Declarations, config: NodeConfig) -> str:
+    """Return the SQL of the engines' pending migrations, or an empty string."""
+    plans = [await schema.plan() for schema in _schemas(app, config).values()]
+    return "\n".join(f"BEGIN;\n{plan.sql}\nCOMMIT;" for plan in plans if plan.sql)
+
+
+async def migrate(app: Declarations, config: NodeConfig, report: Callable[[str], object]) -> list[str]:
+    """Apply the pending migrations, and return their descriptions.
+
+    Raises `CorruptData` if the data is too old or too new.
+    """
+    applied: list[str] = []
+    if not _has_engine(app, config):
+        return applied
+    for schema in _schemas(app, config).values():
+        descriptions = (await schema.plan()).descriptions
+        if descriptions:
+            report(f"Applying {'; '.join(descriptions)}")
+            await schema.apply()
+            applied += descriptions
+    await _check_format(app, config)
+    return applied
+
+
+def _has_engine(app: Declarations, config: NodeConfig) -> bool:
+    """Return False if the engine is the default file, and that does not exist."""
+    if not (config.engine or config.store):
+        return default_file(app, config).exists()
+    require_engine(app, config)
+    return True
+
+
+def _store_url(app: Declarations, config: NodeConfig) -> str:
+    return config.store or config.engine_url(app.name)
+
+
+def _schemas(app: Declarations, config: NodeConfig) -> dict[str, SchemaMigrations]:
+    schemas = {}
+    for url in (_store_url(app, config), config.events or config.engine_url(app.name)):
+        descriptor = find_storage(url)
+        if descriptor.migrations:
+            schemas[url] = load_reference(descriptor, descriptor.migrations)(url)
+    return schemas
+
+
+def _lacks_file(app: Declarations, config: NodeConfig) -> bool:
+    url = _store_url(app, config)
+    return find_storage(url).name == "sqlite" and not SqliteConfig.from_url(url).path.exists()
+
+
+async def _check_format(app: Declarations, config: NodeConfig) -> None:
+    """Open the engine, which creates its tables if it has none, and check the format of the app's data."""
+    engine = await open_engine(_store_url(app, config), clock=SystemClock(), entropy=SystemEntropy())
+    try:
+        found = None if engine.store is None else await stored_format(engine.store, app.name)
+    finally:
+        await engine.close()
+    if found is not None and found != FORMAT:
+        raise wrong_format(app.name, found)

@@ -1,1 +1,0 @@
-"""The migration from Coterie 0.2 (format 4) to 0.3. Start reading at `migration`."""

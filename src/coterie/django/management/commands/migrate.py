@@ -1,0 +1,38 @@
+"""Makes `migrate --check` include the engine. That option sends no `pre_migrate` signal."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
+from django.core.management import BaseCommand, find_commands, load_command_class
+
+from ...upgrading import pending_in_engine
+
+__all__ = ["Command"]
+
+
+def _overridden_command() -> type[BaseCommand]:
+    """Return the `migrate` that the project would have without this one. Another app may provide it."""
+    configs = list(apps.get_app_configs())
+    for config in configs[configs.index(apps.get_app_config("coterie")) + 1 :]:
+        if "migrate" in find_commands(str(Path(config.path, "management"))):
+            return type(load_command_class(config.name, "migrate"))
+    return type(load_command_class("django.core", "migrate"))
+
+
+if TYPE_CHECKING:
+    _Migrate = BaseCommand
+else:
+    _Migrate = _overridden_command()
+
+
+class Command(_Migrate):
+    def handle(self, *args: Any, **options: Any) -> str | None:
+        output = super().handle(*args, **options)
+        if options.get("check_unapplied") and (pending := pending_in_engine(options["database"])):
+            self.stderr.write(f"Coterie's engine has pending migrations: {'; '.join(pending)}")
+            sys.exit(1)
+        return output
