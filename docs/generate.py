@@ -229,7 +229,7 @@ def up_to_date(text: str) -> str:
 
 def out_of_date() -> dict[Path, str]:
     """Return the files that are not what the code says, with what they should contain."""
-    wanted = {page: up_to_date(page.read_text()) for page in sorted(FOLDER.glob("*.md"))} | stubs()
+    wanted = {page: up_to_date(page.read_text()) for page in sorted(FOLDER.rglob("*.md"))} | stubs()
     return {file: text for file, text in wanted.items() if not file.exists() or text != file.read_text()}
 
 

@@ -7,27 +7,32 @@ python docs/website.py --serve     and shows it on this machine, since the searc
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 from base64 import b64encode
 from pathlib import Path
+from urllib.parse import unquote
 
-__all__ = ["diagram"]
+__all__ = ["broken_links", "diagram"]
 
 ROOT = Path(__file__).parents[1]
 PAGES = ROOT / "build" / "pages"
 SITE = ROOT / "build" / "docs"
 FILES = (
     "*.md",
+    "LICENSE",
     "docs/**/*.md",
-    "docs/*.svg",
     "docs/images/*",
-    "examples/README.md",
+    "deploy/**/*.*",
+    "examples/**/README.md",
     "examples/**/*.py",
     "tests/testing/simulation/bugs/*.py",
 )
 """The pages, and what they link to. They keep their places, so that their links work on the site too."""
+_SCAFFOLDING = re.compile(r"^<!-- (test\n.*?^-->|(in|not run:) [^\n]*)\n", re.DOTALL | re.MULTILINE)
+"""The comments for tests/docs/test_examples.py."""
 
 
 def diagram(source: str, *_: object, **__: object) -> str:
@@ -38,17 +43,35 @@ def diagram(source: str, *_: object, **__: object) -> str:
     return f'<img alt="diagram" src="data:image/svg+xml;base64,{b64encode(svg.encode()).decode()}">'
 
 
+def broken_links(site: Path) -> list[str]:
+    """Return the links in the pages of a built site whose file or anchor does not exist."""
+    pages = {page.resolve(): page.read_text() for page in site.rglob("*.html")}
+    broken = []
+    for page, html in pages.items():
+        article = html.partition("<article")[2].partition("</article>")[0]
+        for link in re.findall(r' (?:href|src)="([^":]*)"', article):
+            path, _, anchor = unquote(link).partition("#")
+            target = (page.parent / path).resolve() if path else page
+            if not target.is_file() or (anchor and f' id="{anchor}"' not in pages.get(target, "")):
+                broken.append(f"{page.relative_to(site.resolve())}: {link}")
+    return broken
+
+
 def build() -> None:
-    """Build the site. Exits with an error if there is a warning."""
+    """Build the site. Exits with an error if there is a warning or a broken link."""
     shutil.rmtree(PAGES, ignore_errors=True)
     for file in (file for pattern in FILES for file in ROOT.glob(pattern)):
         page = PAGES / file.relative_to(ROOT)
         page.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(file, page)
+        if page.suffix == ".md":
+            page.write_text(_SCAFFOLDING.sub("", file.read_text()))
     environment = {**os.environ, "PYTHONPATH": str(ROOT / "docs")}  # for `diagram`
     command = [sys.executable, "-m", "zensical", "build", "--strict"]
     if subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode:
         sys.exit("the docs site has mistakes, see above")
+    if broken := broken_links(SITE):
+        sys.exit("\n".join(["the docs site has broken links:", *broken]))
 
 
 def main() -> None:

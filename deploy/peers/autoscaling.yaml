@@ -6,7 +6,7 @@ metadata:
 spec:
   scaleTargetRef: {kind: StatefulSet, name: shop}
   minReplicaCount: 2 # Not 0: the nodes report the backlog, and fire the timers.
-  maxReplicaCount: 10 # Each node needs connections to the engine: see docs/scale.md.
+  maxReplicaCount: 10 # Each node needs connections to the engine: see docs/explanations/scale.md.
   advanced:
     horizontalPodAutoscalerConfig:
       behavior:

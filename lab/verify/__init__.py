@@ -11,7 +11,7 @@ The method is Jepsen's. Start reading at `verify.py`, which goes through these s
 3. `judge.py` checks each history with a model of `coterie.testing.history`. The engine's declared guarantees
    (`guarantees.py`) decide whether a violation is a bug, and `report.py` holds the results.
 
-See docs/lab.md.
+See docs/contributing/lab.md.
 """
 
 from .config import VerifyConfig

@@ -1,13 +1,19 @@
 """Every example in the docs runs.
 
-Each block of Python in README.md and docs/*.md is run as it stands: the blocks of one page one after
+Each block of Python in README.md and docs/ is run as it stands: the blocks of one page one after
 another in one namespace, in an empty folder. A block that begins with `# name.py` is saved there under that
 name as well; tests that were saved run at the end. One that cannot be run has a comment above it that says
 why: `<!-- not run: reason -->`. The pages of docs/tutorial share one folder, since they build one program.
+
+Two more comments keep the scaffolding out of the reader's sight. `<!-- test` begins a hidden block, which
+ends with `-->`. `<!-- in Cluster(app) -->` runs the next block in that cluster, and lets it use `await`.
 """
 
 from __future__ import annotations
 
+import ast
+import asyncio
+import inspect
 import os
 import re
 import subprocess
@@ -19,10 +25,15 @@ from unittest.mock import patch
 
 import pytest
 
+from coterie.testing import Cluster
+
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 TUTORIAL = sorted((ROOT / "docs/tutorial").glob("*.md"))
-BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+PAGES = [ROOT / "README.md", *sorted(set(ROOT.glob("docs/**/*.md")) - set(TUTORIAL))]
+BLOCK = re.compile(
+    r"^(?:<!-- in (?P<cluster>[^\n]*) -->\n)?(?:```python|<!-- test)\n(?P<source>.*?)^(?:```|-->)$",
+    re.DOTALL | re.MULTILINE,
+)
 FILE = re.compile(r"# (\w+\.py)\n")
 NOT_RUN = re.compile(r"<!-- not run: \S.* -->\s*$")
 
@@ -33,15 +44,35 @@ class Example:
 
     source: str
     line: int
+    cluster: str | None
 
 
 def examples(text: str) -> list[Example]:
     """Return the blocks of a page that are to be run."""
     return [
-        Example(found[1], text.count("\n", 0, found.start(1)))
+        Example(found["source"], text.count("\n", 0, found.start("source")), found["cluster"])
         for found in BLOCK.finditer(text)
         if not NOT_RUN.search(text[: found.start()])
     ]
+
+
+def execute(page: Path, block: Example, names: dict[str, object]) -> None:
+    source = "\n" * block.line + block.source
+    if block.cluster is None:
+        exec(compile(source, str(page), "exec", dont_inherit=True), names)
+        return
+    code = compile(source, str(page), "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+    cluster = eval(block.cluster, {"Cluster": Cluster}, names)
+
+    async def await_in_cluster() -> None:
+        async with cluster:
+            await eval(code, names)
+
+    if code.co_flags & inspect.CO_COROUTINE:
+        asyncio.run(await_in_cluster())
+    else:
+        with cluster.sync:
+            exec(code, names)
 
 
 def run(page: Path, blocks: list[Example]) -> None:
@@ -55,8 +86,7 @@ def run(page: Path, blocks: list[Example]) -> None:
             if named := FILE.match(block.source):
                 Path(named[1]).write_text(block.source)
                 sys.modules.pop(Path(named[1]).stem, None)  # Another test may have imported one of this name.
-            code = compile("\n" * block.line + block.source, str(page), "exec", dont_inherit=True)
-            exec(code, vars(module))
+            execute(page, block, vars(module))
     finally:
         sys.path.remove("")
         del sys.modules[module.__name__]
@@ -103,3 +133,11 @@ def test_a_wrong_example_is_found(tmp_path: Path) -> None:
         run(tmp_path / "page.md", blocks)
     assert caught.tb.tb_next is not None
     assert caught.traceback[-1].lineno + 1 == text.split("\n").index("assert a == 2") + 1
+
+
+@pytest.mark.parametrize("read", ["await stock.get('tea')", "stock.sync.get('tea')"])
+def test_a_wrong_example_with_hidden_scaffolding_is_found(tmp_path: Path, read: str) -> None:
+    hidden = "<!-- test\nimport coterie\napp = coterie.App('shop')\nstock = app.map('stock', int)\n-->\n"
+    shown = f"<!-- in Cluster(app, nodes=1) -->\n```python\nassert {read}, 'no tea'\n```\n"
+    with pytest.raises(AssertionError, match="no tea"):
+        run(tmp_path / "page.md", examples(hidden + shown))

@@ -37,7 +37,7 @@ def test_the_core_names_no_extension_in_any_file() -> None:
 
 
 def test_each_name_of_lowlevel_is_used_by_a_tested_example() -> None:
-    guides = [ROOT / "docs/extending.md", ROOT / "docs/upgrades.md"]
+    guides = list(ROOT.glob("docs/how-to/**/*.md"))
     programs = [ROOT / "tests/core/node/postbox.py", *ROOT.glob("examples/**/*.py")]
     used: set[str] = set()
     for path in guides + programs:

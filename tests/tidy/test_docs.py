@@ -58,7 +58,7 @@ def test_every_command_that_is_shown_exists() -> None:
     found = {
         (str(path.relative_to(ROOT)), f"coterie{words}")
         for path in (ROOT / "README.md", *files)
-        if path.suffix in kinds and "decisions" not in path.parts and path.name != "extending.md"
+        if path.suffix in kinds and "decisions" not in path.parts and path.name != "extension.md"
         for words in shown.findall(path.read_text())
     }
     assert len(found) > 200
@@ -66,9 +66,9 @@ def test_every_command_that_is_shown_exists() -> None:
 
 
 def test_every_guide_is_in_the_index() -> None:
-    index = (ROOT / "docs" / "index.md").read_text()
-    guides = {path.name for path in (ROOT / "docs").glob("*.md")} - {"index.md"}
-    assert {name for name in guides if f"({name})" not in index} == set()
+    index = (ROOT / "docs/how-to/index.md").read_text()
+    guides = [page.relative_to(ROOT / "docs/how-to") for page in ROOT.glob("docs/how-to/*/*.md")]
+    assert not [guide for guide in guides if f"({guide})" not in index]
 
 
 def test_every_example_is_in_the_index_of_examples() -> None:
@@ -83,7 +83,7 @@ def test_every_page_is_in_the_navigation_of_the_site() -> None:
 
 
 def test_every_public_name_is_in_the_api_reference() -> None:
-    pages = "".join(page.read_text() for page in (ROOT / "docs" / "api").glob("*.md"))
+    pages = "".join(page.read_text() for page in (ROOT / "docs/reference/api").glob("*.md"))
     listed = {*re.findall(r"^::: .*\.(\w+)$", pages, re.MULTILINE), *coterie.errors.__all__}
     assert (
         not {
@@ -99,7 +99,7 @@ def test_every_public_name_is_in_the_api_reference() -> None:
 
 
 def test_the_maps_of_the_sources_name_files_that_exist() -> None:
-    text = (ROOT / "ARCHITECTURE.md").read_text() + (ROOT / "docs/internals.md").read_text()
+    text = (ROOT / "ARCHITECTURE.md").read_text() + (ROOT / "docs/contributing/internals.md").read_text()
     files = [f"/{path.relative_to(ROOT)}" for top in ("src", "tests") for path in (ROOT / top).rglob("*.py")]
     named = re.findall(r"`([\w/]+\.py)`", text)
     assert len(named) > 50
@@ -107,7 +107,7 @@ def test_the_maps_of_the_sources_name_files_that_exist() -> None:
 
 
 def test_promises_name_tests_that_exist() -> None:
-    promises = (ROOT / "docs/promises.md").read_text()
+    promises = (ROOT / "docs/reference/promises.md").read_text()
     places = re.findall(r"`(tests/[\w/.*]+)", promises)
     sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("*.py"))
     known = {*re.findall(r"def (test_\w+)", sources), *(path.stem for path in (ROOT / "tests").rglob("*.py"))}

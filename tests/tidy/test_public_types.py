@@ -157,7 +157,7 @@ def test_the_blocking_types_work_in_annotations_at_run_time() -> None:
 
 
 def test_the_api_reference_names_no_class_by_a_private_path() -> None:
-    pages = "".join(page.read_text() for page in ROOT.glob("docs/api/*.md"))
+    pages = "".join(page.read_text() for page in ROOT.glob("docs/reference/api/*.md"))
     assert not re.findall(r"::: coterie\._\S*\.[A-Z]\w+", pages)
 
 

@@ -25,7 +25,7 @@ _CHECKS = DoctorChecks({
     "ledger_alarm": DoctorCheck(
         "critical", "security", "coterie ledger verify TARGET {0}",
         "Events are still appended, but none gets a receipt. Restore the right data, or continue under a new "
-        "origin: docs/ledger.md says how.",
+        "origin: docs/how-to/integrations/ledger.md says how.",
     ),
     "ledger_unsealed": DoctorCheck(
         "warning", "security", "coterie ledger show TARGET",

@@ -100,7 +100,9 @@ class LedgerStorage:
         self.ids: StrongMap[int] = StrongMap(f"{name}.ids", int)
         """The index from the `id_key` of an event to its position in the ledger."""
         self._what = f"the ledger {name!r}"
-        self.tree: Tree = Tree(self._what, self.parts.get, hint="see docs/ledger.md#after-an-alarm")
+        self.tree: Tree = Tree(
+            self._what, self.parts.get, hint="see docs/how-to/integrations/ledger.md#after-an-alarm"
+        )
 
     async def head(self, txn: Transaction | None = None) -> TreeHead:
         if txn is None:

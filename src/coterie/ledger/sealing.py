@@ -149,7 +149,7 @@ class Sealer:
                 raise CorruptData(
                     "its witnesses have seen a different history, as after a restore from a backup: "
                     f"{reasons}",
-                    hint="see docs/ledger.md#after-an-alarm",
+                    hint="see docs/how-to/integrations/ledger.md#after-an-alarm",
                 )
             self._has_response.clear()
             await wait_at_most(self._has_response, _ALARM_S)

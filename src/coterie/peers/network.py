@@ -29,7 +29,7 @@ def open_credentials(app: str, config: NodeConfig, *, clock: Clock, entropy: Ent
     if config.tls == "always":
         raise InvalidConfiguration(
             "tls=always needs a cluster key or certificates",
-            hint="run `coterie security cluster-key`, or set certificates; see docs/security.md",
+            hint="run `coterie security cluster-key`, or set certificates; see docs/how-to/security/tls.md",
         )
     return None
 

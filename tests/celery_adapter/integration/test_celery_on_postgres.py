@@ -354,7 +354,7 @@ def test_the_doctor_warns_before_the_connection_limit(tmp_path: Path) -> None:
 
 @pytest.mark.exhaustive
 def test_the_grants_in_the_guide_are_enough_for_a_separate_role(tmp_path: Path) -> None:
-    guide = Path(__file__).parents[3] / "docs" / "django.md"
+    guide = Path(__file__).parents[3] / "docs/how-to/frameworks/django.md"
     (grants,) = re.findall(r"```sql\n(GRANT.*?)```", guide.read_text(), re.DOTALL)
     site = PostgresSite(tmp_path)
     site.manage("migrate")

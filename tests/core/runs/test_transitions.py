@@ -130,7 +130,7 @@ def test_any_sequence_of_transitions_keeps_a_run_consistent(
 
 
 def test_the_docs_draw_every_change_of_state_except_for_termination() -> None:
-    page = (Path(__file__).parents[3] / "docs/run-states.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/run-states.md").read_text()
     drawn = set(re.findall(r"(\w+) --> (\w+)", page))
     allowed = set()
     for name, changes in TRANSITIONS.items():

@@ -57,12 +57,12 @@ async def test_a_step_sees_only_the_rows_of_its_tenant(database: sa.Engine) -> N
     with database.begin() as connection:
         connection.exec_driver_sql(
             "CREATE TABLE invoices AS SELECT * FROM (VALUES ('acme', 1), ('zeta', 2)) t (tenant, number);"
-            f"{block('context.md', 'CREATE POLICY')} CREATE ROLE {role} LOGIN;"
+            f"{block('how-to/tasks/context.md', 'CREATE POLICY')} CREATE ROLE {role} LOGIN;"
             f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role};"
             f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {role}"
         )
     names = {"event": sa.event, "text": sa.text, "sessions": sessions, "tenant": tenant}
-    exec(block("context.md", "after_begin"), names)
+    exec(block("how-to/tasks/context.md", "after_begin"), names)
     app.start_attributes("tenant")(lambda: {"tenant": tenant.get()})
 
     @app.around_attempt
@@ -105,7 +105,7 @@ async def test_alembic_adds_three_tables_and_leaves_the_engines_schema_alone(dat
         assert changes(connection=connection, include_schemas=True) > added, "the recipe is needed"
         context = Context()
         names = {"context": context, "connection": connection, "target_metadata": metadata}
-        exec(block("own-tables.md", "include_name"), names)
+        exec(block("how-to/data/alembic.md", "include_name"), names)
         assert context.found == added
         metadata.create_all(connection)
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []

@@ -1,4 +1,4 @@
-"""docs/configuration.md says what the code does; its table is made by docs/generate.py."""
+"""docs/reference/configuration.md says what the code does; its table is made by docs/generate.py."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie._core.node.settings import resolve
 from coterie._ops.cli.main import _cli
 from coterie._ops.http.config import GatewayConfig
 
-PAGE = (Path(__file__).parents[3] / "docs/configuration.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/reference/configuration.md").read_text()
 CLUSTER = {"engine", "store", "events", "data", "cluster_key", "certificates", "tls", "tls_members"}
 TAKES = {
     "run": set(OPTIONS),

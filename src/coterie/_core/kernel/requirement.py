@@ -39,5 +39,6 @@ class Requirement(msgspec.Struct, frozen=True, kw_only=True):
         else:
             return
         raise Unsupported(
-            f"{self.what} needs {missing}", hint="docs/engines.md says which engines provide that guarantee"
+            f"{self.what} needs {missing}",
+            hint="docs/reference/engines.md says which engines provide that guarantee",
         )

@@ -271,7 +271,8 @@ CHECKS = DoctorChecks({
     ),
     "engine_without_sync": DoctorCheck(
         "warning", "engine", "coterie config TARGET",
-        "Acknowledged writes may vanish, and effects may then happen twice. docs/engines.md names the "
+        "Acknowledged writes may vanish, and effects may then happen twice. docs/reference/engines.md "
+        "names the "
         "setting that turns syncing on.",
     ),
     "store_outgrown": DoctorCheck(
@@ -282,7 +283,7 @@ CHECKS = DoctorChecks({
     "few_connections": DoctorCheck(
         "warning", "engine", "coterie config TARGET",
         "At the limit, web requests and tasks fail to connect. Lower the workers' concurrency, raise the "
-        "limit, or add a pooler. docs/scale.md gives the connections of each kind of process.",
+        "limit, or add a pooler. docs/explanations/scale.md gives the connections of each kind of process.",
         causes=("engine_full",),
     ),
     "old_transaction": DoctorCheck(

@@ -203,7 +203,7 @@ class FileCredentials(NodeCredentials):
             raise InvalidConfiguration(
                 f"the certificates in {self.directory} cannot be used: {why}",
                 hint=f"it needs {', '.join(_KUBERNETES_FILES)} or {', '.join(_SPIFFE_FILES)} in PEM, "
-                "for both client and server authentication; see docs/security.md",
+                "for both client and server authentication; see docs/how-to/security/tls.md",
             ) from error
 
 

@@ -1,6 +1,6 @@
 """Converts a call to an HTTP request for a gateway, and the gateway's response back. No I/O.
 
-`services/http/arguments.py` reads these requests, and docs/wire-format.md describes them.
+`services/http/arguments.py` reads these requests, and docs/reference/wire-format.md describes them.
 """
 
 from __future__ import annotations

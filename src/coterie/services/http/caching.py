@@ -1,7 +1,7 @@
 """GET for `@cacheable` methods: arguments from the query, and headers for caches (RFC 9111).
 
 A request is served as a POST would be, but may only read. Its answer is public only if nothing but the URL
-can have shaped it. docs/services.md has the rules.
+can have shaped it. docs/how-to/services/http.md has the rules.
 """
 
 from __future__ import annotations

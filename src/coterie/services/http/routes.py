@@ -41,7 +41,7 @@ _MAX_ROOTS = 8
 
 
 class ServiceRoutes:
-    """Turns the requests of one gateway into calls. docs/services.md has the mapping."""
+    """Turns the requests of one gateway into calls. docs/how-to/services/http.md has the mapping."""
 
     def __init__(self, runtime: Runtime, gateway: Gateway) -> None:
         self._runtime = runtime

@@ -12,7 +12,7 @@ A call that finds CLAIMED waits, and one that finds KEPT gets the reply. A calle
 the method: its reply is for the next call.
 
 If a node dies, or a method runs out of time, a duplicate runs the method again. What the method has changed
-through handles is not changed a second time: see docs/effects-once.md. Everything else that it
+through handles is not changed a second time: see docs/explanations/effects-once.md. Everything else that it
 did, such as a call to another API, may happen twice. An error that says `not_applied` is not kept as a reply:
 the next call runs the method.
 """

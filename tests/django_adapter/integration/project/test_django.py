@@ -345,9 +345,9 @@ def test_the_django_guide_runs(django: int, tmp_path: Path) -> None:
     )
     run([interpreter, "-m", "django", "startproject", "mysite", "."])
     run([interpreter, "manage.py", "startapp", "polls"])
-    blocks = re.findall(
-        r"^```python\n(.*?)^```$", (ROOT / "docs" / "django.md").read_text(), re.DOTALL | re.MULTILINE
-    )
+    pages = ("frameworks/django.md", "testing/django.md", "frameworks/django-tasks.md")
+    guides = "".join((ROOT / "docs/how-to" / page).read_text() for page in pages)
+    blocks = re.findall(r"^```python\n(.*?)^```$", guides, re.DOTALL | re.MULTILINE)
     for block in blocks:
         name, _, needs = block.partition("\n")[0].removeprefix("# ").partition(", ")
         if django == 6 or not needs:

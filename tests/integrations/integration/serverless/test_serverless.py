@@ -27,7 +27,7 @@ from coterie.errors import InvalidConfiguration
 
 TOKEN = "a-token-of-some-length"
 HEADERS = {"host": "shop.example", "content-type": "application/json", "authorization": f"Bearer {TOKEN}"}
-GUIDE = Path(__file__).parents[4] / "docs" / "tasks.md"
+GUIDE = Path(__file__).parents[4] / "docs/how-to/integrations/serverless.md"
 
 
 def copy_from_guide(name: str, folder: Path) -> Path:

@@ -1,4 +1,4 @@
-"""The transcripts in docs/wire-format.md and transcripts.txt are held against a listener, byte by byte.
+"""The transcripts in docs/reference/wire-format.md and transcripts.txt are held against a listener, byte by byte.
 
 A line is `C` or `S` (who sends it: the caller or the server), the bytes in hex, and a comment after `#`.
 The caller's nonce is 00 01 .. 0f and the listener's is 10 11 .. 1f.
@@ -20,7 +20,7 @@ from coterie._core.system import SystemEntropy
 from coterie.peers.tcp import messages
 from coterie.peers.tcp.config import WireConfig
 
-PAGE = Path(__file__).parents[4] / "docs" / "wire-format.md"
+PAGE = Path(__file__).parents[4] / "docs/reference/wire-format.md"
 MORE = Path(__file__).with_name("transcripts.txt")
 
 

@@ -1,4 +1,4 @@
-"""Calls over real HTTP: the mapping that docs/services.md promises."""
+"""Calls over real HTTP: the mapping that docs/how-to/services/http.md promises."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ class Site:
 
     def envoy(self, file: str = "envoy.yaml", changes: Mapping[str, str] | None = None) -> str:
         """Start Envoy with a file of deploy/, in front of the replicas. Return its address."""
-        port, text = self.port + 2, (ROOT / "deploy" / file).read_text()
+        port, text = self.port + 2, (ROOT / "deploy/proxies" / file).read_text()
         ports = {"8080": port, "9090": port, "8400": self.port, "9000": self.port + 1}
         text = re.sub(r"(?<=port_value: )\d+", lambda found: str(ports[found[0]]), text)
         text += _RESOLVER.replace("PORT", str(self.dns.server_address[1]))
@@ -97,9 +97,11 @@ class Site:
         return f"127.0.0.1:{port}"
 
     def varnish(self, node: str, more: str = "") -> tuple[str, str]:
-        """Start Varnish with deploy/varnish.vcl and `more`. Return its URLs for clients and for purges."""
+        """Start Varnish with deploy/proxies/varnish.vcl and `more`. Return its URLs for clients and for purges."""
         text = (
-            (ROOT / "deploy/varnish.vcl").read_text().replace("127.0.0.1:8400", node.removeprefix("http://"))
+            (ROOT / "deploy/proxies/varnish.vcl")
+            .read_text()
+            .replace("127.0.0.1:8400", node.removeprefix("http://"))
         )
         (file := self.folder / "varnish.vcl").write_text(text + more)
         front, purges = f"127.0.0.1:{free_ports()}", f"127.0.0.1:{free_ports()}"

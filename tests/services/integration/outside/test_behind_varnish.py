@@ -1,4 +1,4 @@
-"""`@cacheable` methods behind a real Varnish with deploy/varnish.vcl."""
+"""`@cacheable` methods behind a real Varnish with deploy/proxies/varnish.vcl."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A shop that tells which node has answered, and whose node can die after a payment.
 
-The clients of docs/services.md can call it too.
+The clients of docs/how-to/services/clients.md can call it too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The backups of docs/deploy.md, taken while a node commits, and restored on a new server."""
+"""The backups of docs/how-to/deployment/backups.md, taken while a node commits, and restored on a new server."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.node import Node, NodeConfig
 from coterie.events import Topic
 
-PAGE = (Path(__file__).parents[4] / "docs/deploy.md").read_text()
+PAGE = (Path(__file__).parents[4] / "docs/how-to/deployment/backups.md").read_text()
 
 app = App("bank")
 accounts = app.map("accounts", int)

@@ -96,7 +96,7 @@ def test_promtool_accepts_a_scrape(scrapes: list[tuple[str, str]]) -> None:
 @pytest.mark.slow
 @pytest.mark.in_ci
 def test_the_docs_list_every_metric_and_queue(scrapes: list[tuple[str, str]]) -> None:
-    page, text = (ROOT / "docs/metrics.md").read_text(), "".join(text for text, _ in scrapes)
+    page, text = (ROOT / "docs/reference/metrics.md").read_text(), "".join(text for text, _ in scrapes)
     metrics = re.findall(r"# TYPE (?!coterie_engine_)(\w+) (\w+)", text)
     assert not [name for name, kind in metrics if f"| `{name}` | {kind} |" not in page]
     assert not [each for each in re.findall(r'ratio\{.*queue="(\w+)"', text) if f"`{each}`" not in page]

@@ -32,9 +32,9 @@ from coterie.testing import Cluster
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[4]
-UNIT = (ROOT / "deploy/shop@.service").read_text()
-IMAGE = (ROOT / "deploy/Containerfile").read_text()
-MANIFESTS = list(yaml.safe_load_all((ROOT / "deploy/kubernetes.yaml").read_text()))
+UNIT = (ROOT / "deploy/peers/shop@.service").read_text()
+IMAGE = (ROOT / "deploy/peers/Containerfile").read_text()
+MANIFESTS = list(yaml.safe_load_all((ROOT / "deploy/peers/kubernetes.yaml").read_text()))
 Start = Callable[..., Coterie]
 
 
@@ -64,7 +64,7 @@ def test_the_manifests_match_the_schemas_of_kubernetes() -> None:
 
 
 async def test_the_autoscaler_scales_the_nodes_by_a_metric_that_shows_their_backlog() -> None:
-    scaler = yaml.safe_load((ROOT / "deploy/autoscaling.yaml").read_text())["spec"]
+    scaler = yaml.safe_load((ROOT / "deploy/peers/autoscaling.yaml").read_text())["spec"]
     assert scaler["scaleTargetRef"] == {
         "kind": MANIFESTS[0]["kind"],
         "name": MANIFESTS[0]["metadata"]["name"],
@@ -167,7 +167,9 @@ async def rolling_restart(start_node: Start, restarts: int, *options: str) -> Co
 
     nodes, done = [await start(0), await start(1)], asyncio.Event()
     with ExitStack() as stack:
-        haproxy = subprocess.Popen([program("haproxy"), "-n", "100", "-f", ROOT / "deploy/haproxy.cfg"])
+        haproxy = subprocess.Popen(
+            [program("haproxy"), "-n", "100", "-f", ROOT / "deploy/proxies/haproxy.cfg"]
+        )
         stack.enter_context(haproxy)
         stack.callback(haproxy.kill)
         while not (await polled(0) and await polled(1)):

@@ -15,8 +15,8 @@ from process_harness import COTERIE, PATIENCE_S, clean_environment
 from coterie._ops.cli.main import EXIT_CODES
 
 ROOT = Path(__file__).parents[4]
-PAGE = (ROOT / "docs/cli.md").read_text()
-ENGINES = (ROOT / "docs/engines.md").read_text()
+PAGE = (ROOT / "docs/reference/cli.md").read_text()
+ENGINES = (ROOT / "docs/how-to/deployment/change-engine.md").read_text()
 # What differs from run to run. Everything else must be as printed.
 VARYING = (
     (r"127\.0\.0\.1:\d+", "127.0.0.1:PORT"),

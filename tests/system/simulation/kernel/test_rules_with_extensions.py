@@ -1,4 +1,4 @@
-"""The rules of `docs/internals.md` also hold for the handles of extensions."""
+"""The rules of `docs/contributing/internals.md` also hold for the handles of extensions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The classics of this folder, how each is hunted, and the table of `docs/bugs.md`.
+"""The classics of this folder, how each is hunted, and the table of `docs/explanations/bugs.md`.
 
 python tests/testing/simulation/bugs/catalogue.py           hunt all of them, and write the table anew
 python tests/testing/simulation/bugs/catalogue.py NAME      hunt one, and print what was found
@@ -28,7 +28,7 @@ from coterie.testing.simulation.universes.fork_server import ForkServer
 __all__ = ["CLASSICS", "MAX_UNIVERSES", "PAGE", "Classic", "Found", "hunt", "row", "target", "universes"]
 
 FOLDER = Path(__file__).parent
-PAGE = FOLDER.parents[3] / "docs" / "bugs.md"
+PAGE = FOLDER.parents[3] / "docs/explanations/bugs.md"
 MAX_UNIVERSES = 500
 """Within how many universes a bug is to be found."""
 

@@ -23,7 +23,9 @@ from coterie.testing.simulation.program import Campaign, Trial
 
 ROOT = Path(__file__).parents[4]
 PROGRAMS = Path(__file__).parent / "programs"
-PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("simulator.md", "simulator-reference.md"))
+PAGES = "".join(
+    (ROOT / "docs" / name).read_text() for name in ("how-to/testing/simulator.md", "reference/simulator.md")
+)
 BLOCK = re.compile(r"(?:<!-- exits with (\d) -->\n)?^```console\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 

@@ -1,4 +1,4 @@
-"""The examples about histories in docs/simulator-reference.md run."""
+"""The examples about histories in docs/reference/simulator.md run."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 from coterie.testing.history import MODELS, check, decode_history
 
-PAGE = Path(__file__).parents[4] / "docs" / "simulator-reference.md"
+PAGE = Path(__file__).parents[4] / "docs/reference/simulator.md"
 TEXT = PAGE.read_text(encoding="utf-8").partition("\n## Check a history\n")[2]
 
 

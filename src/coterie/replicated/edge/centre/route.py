@@ -1,4 +1,4 @@
-"""`/edge`: the WebSocket over which edge nodes sync. See docs/replicated.md."""
+"""`/edge`: the WebSocket over which edge nodes sync. See docs/how-to/replication/edge.md."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ def caches_that_coordinate(program: ReviewedProgram) -> Iterator[DesignFinding]:
             places[0],
             f"{store.engine} is set up as a cache, and may forget locks and leaders; "
             "after its restart, two nodes can hold the same lock",
-            "let it sync each write, or keep the state on another engine: see docs/engines.md",
+            "let it sync each write, or keep the state on another engine: see docs/reference/engines.md",
             tuple(places),
         )
 

@@ -204,7 +204,7 @@ CREATE VIEW coterie.entries AS
   UNION ALL
   SELECT key, note || record, version, lease FROM coterie.run_rows;
 
--- For users: see docs/run-states.md. The subquery makes it read-only.
+-- For users: see docs/reference/run-states.md. The subquery makes it read-only.
 CREATE VIEW coterie.runs AS
   SELECT app, task, task_version AS version, id, queue, status,
     to_timestamp(created) AS created_at, to_timestamp(wake_at) AS wakes_at,
