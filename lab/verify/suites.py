@@ -37,7 +37,7 @@ class ScratchNamespaces:
         if "://" not in url or not drivers:
             raise InvalidArgument(
                 "the conformance suites need the URL of a server",
-                hint="such as postgresql://user@host/database; for other engines, see docs/how-to/integrations/engine.md",
+                hint="give a postgresql:// URL; for other engines, see docs/how-to/integrations/engine.md",
             )
         self.option: str = drivers[0].namespace
         self.stem: str = f"conformance{secrets.token_hex(4)}n"

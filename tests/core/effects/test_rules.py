@@ -1,4 +1,4 @@
-"""The rules of `docs/contributing/internals.md` that generated programs miss: kinds of data, sizes, secrets, errors.
+"""The rules of `docs/contributing/internals.md` that generated programs miss, such as sizes and secrets.
 
 Most tests run a function as a step that fails once at its end, so that all of it is replayed.
 """

@@ -257,7 +257,7 @@ async def test_a_retried_run_waits_for_a_slot_again() -> None:
     [
         ({"concurrency": 0}, "between 1 and 10,000 runs at once, got 0"),
         ({"per_key": 0}, "per_key of the queue"),
-        ({"concurrency": 1.5}, "not 1.5"),
+        ({"concurrency": 1.5}, "got 1.5"),
         ({"per_s": 0}, "per_s of the queue .* starts per second"),
     ],
 )
@@ -271,7 +271,7 @@ def test_an_invalid_queue_is_refused(options: Any, told: str) -> None:
     [
         ({"queue": App("other").queue("other")}, "is not declared by the app"),
         ({"priority": 1}, "need a queue"),
-        ({"queue": printers, "priority": 10}, "from -9 to 9, not 10"),
+        ({"queue": printers, "priority": 10}, "from -9 to 9, got 10"),
         ({"queue": fair}, "has a per_key limit"),
         ({"queue": fair, "key": "a\nb"}, "printable"),
         ({"queue": fair, "key": 7}, "printable"),

@@ -1,6 +1,6 @@
 """Every patch and hook that Coterie installs in Python itself, outside `coterie.testing`.
 
-`docs/reference/patches.md` lists them for users. None is ever removed. Importing this module registers the hooks for
+`docs/reference/patches.md` lists them. None is ever removed. Importing this module registers the hooks for
 forks and for exit, which are at the end of the file.
 """
 

@@ -31,9 +31,9 @@ async def three(number: int, first: Any, second: Any) -> None: ...
 MISTAKES: dict[str, Any] = {
     "key= of the topic": lambda app, _: Topic(app, "a", int, key="sku"),
     "at least 1 second": lambda app, _: Topic(app, "a", int, retention_s=timedelta(days=1)),
-    "format=": lambda app, _: Topic(app, "a", int, format=Json),
+    "format must be": lambda app, _: Topic(app, "a", int, format=Json),
     "dead-letter topic": lambda app, _: Topic(app, "orders-dead", int),
-    "retry=": lambda _, orders: orders.subscribe(group="a", retry=3)(plain),
+    "retry must be": lambda _, orders: orders.subscribe(group="a", retry=3)(plain),
     "'second'": lambda _, orders: orders.subscribe(group="a")(three),
     "fold=": lambda app, orders: View(app, orders, into=app.map("a", int), fold=plain, initial=0),
     "key= of the view": lambda app, orders: View(

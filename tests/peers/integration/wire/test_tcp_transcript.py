@@ -1,4 +1,4 @@
-"""The transcripts in docs/reference/wire-format.md and transcripts.txt are held against a listener, byte by byte.
+"""The transcripts in docs/reference/wire-format.md and transcripts.txt match a listener, byte by byte.
 
 A line is `C` or `S` (who sends it: the caller or the server), the bytes in hex, and a comment after `#`.
 The caller's nonce is 00 01 .. 0f and the listener's is 10 11 .. 1f.

@@ -97,7 +97,7 @@ class Site:
         return f"127.0.0.1:{port}"
 
     def varnish(self, node: str, more: str = "") -> tuple[str, str]:
-        """Start Varnish with deploy/proxies/varnish.vcl and `more`. Return its URLs for clients and for purges."""
+        """Start Varnish with deploy/proxies/varnish.vcl and `more`. Return its URLs for calls and purges."""
         text = (
             (ROOT / "deploy/proxies/varnish.vcl")
             .read_text()

@@ -1,4 +1,4 @@
-"""The backups of docs/how-to/deployment/backups.md, taken while a node commits, and restored on a new server."""
+"""The backups of docs/how-to/deployment/backups.md, taken under load, and restored on a new server."""
 
 from __future__ import annotations
 

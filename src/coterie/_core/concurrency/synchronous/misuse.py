@@ -40,7 +40,7 @@ def joining_node(method: F, presence: Presence | None = None) -> F:
 
     @wraps(method)
     def joining(self: _Handle, /, *args: object, **kwargs: object) -> object:
-        app = presence or self.presence
+        app = presence or self._presence
         if app.is_at_hand():
             return method(self, *args, **kwargs)
         return forward_items(app, partial(method, self, *args, **kwargs))
@@ -67,7 +67,7 @@ def require_event_loop(method: F, presence: Presence | None = None) -> F:
                 f"{name}{call}(...) is for async code, and would do nothing here",
                 hint=f"go through .sync: write {name}.sync{call}(...)",
             )
-        app = presence or self.presence
+        app = presence or self._presence
         if app.is_at_hand() or hasattr(method, _NEEDS_NO_NODE):
             return method(self, *args, **kwargs)
         if method.__name__ == "__aenter__":
