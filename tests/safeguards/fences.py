@@ -38,14 +38,14 @@ def consume_without_a_fence(patch: pytest.MonkeyPatch) -> None:
 @safeguard("locks: fencing")
 def no_fence(patch: pytest.MonkeyPatch) -> None:
     """Writes demand nothing."""
-    patch.setattr(Lease, "checks", property(lambda self: ()))
+    patch.setattr(Lease, "_checks", property(lambda self: ()))
     patch.setattr(Lease, "fences", property(lambda self: ()))
 
 
 @safeguard("locks: a write checks its lease")
 def fence_alone(patch: pytest.MonkeyPatch) -> None:
     """A write demands that no later token was seen, but not that its own lease is still there."""
-    patch.setattr(Lease, "checks", property(lambda self: ()))
+    patch.setattr(Lease, "_checks", property(lambda self: ()))
     patch.setattr(queueing, "QUEUE_FENCE", "")
 
 

@@ -106,13 +106,13 @@ async def test_only_committed_sql_steps_are_undone_and_a_fork_starts_over(urls: 
 async def late_attempt_is_void(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
     shop, late = Shop(urls), list[Any]()
     sale = shop.transaction(sell)
-    task, attempt = shop.app.task(retry=Retry(attempts=1))(sale), sale.attempt
+    task, attempt = shop.app.task(retry=Retry(attempts=1))(sale), sale._attempt
 
     async def frozen(*given: Any) -> None:
         late.extend(given)
         raise ValueError("it seems to have failed")
 
-    monkeypatch.setattr(sale, "attempt", frozen)
+    monkeypatch.setattr(sale, "_attempt", frozen)
     async with shop.running():
         with pytest.raises(RemoteError):
             await task("tea")
