@@ -20,7 +20,7 @@ installed = $(1:%=.venv/.installed-%)
 PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/python-\1/p' pyproject.toml)
 FOR_SLOW := console-tools system-packages tls-servers $(lastword $(PYTHONS)) $(addprefix server-,pgbouncer redis)
 FOR_ALL := $(FOR_SLOW) more-system-packages $(PYTHONS) anvil celery-tests celery-versions client-generators \
-  integrations ledger-verifiers oldest-sqlalchemy previous-release promtool varnish \
+  compose integrations ledger-verifiers oldest-sqlalchemy previous-release promtool varnish \
   $(addprefix server-,cassandra consul etcd etcdutl hadoop kafka lambda rabbitmq spark valkey zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 

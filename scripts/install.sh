@@ -94,6 +94,12 @@ install_more_system_packages() {
   apt_install java=default-jre-headless mvn=maven mariadbd=mariadb-server-core systemd-analyze=systemd curl=curl
 }
 
+# It reads deploy/compose.yaml, and needs no Docker engine for that.
+install_compose() {
+  [ -d "$VENV/compose" ] || conda_install "$VENV/compose" docker-compose=5
+  ln -sf "$(find "$VENV/compose" -type f -name docker-compose | head -1)" "$BIN"
+}
+
 install_promtool() {
   have promtool && return
   # Only newer Debians have a package of its own for it.

@@ -1,4 +1,4 @@
-"""The README, followed as a reader would."""
+"""The README and the first examples of two guides, followed as a reader would."""
 
 from __future__ import annotations
 
@@ -19,10 +19,16 @@ from free_ports import free_ports
 
 pytestmark = pytest.mark.end_to_end
 
-README = (Path(__file__).parents[2] / "README.md").read_text()
-PROGRAMS = {name: text for text, name in re.findall(r"```python\n(# (\w+\.py)\n.*?)```", README, re.DOTALL)}
+ROOT = Path(__file__).parents[2]
+README = (ROOT / "README.md").read_text()
+SIMULATOR = (ROOT / "docs/how-to/testing/simulator.md").read_text()
+SERVICES = (ROOT / "docs/how-to/services/write.md").read_text()
+PROGRAM = re.compile(r"```python\n(# (\w+\.py)\n.*?)```", re.DOTALL)
+PROGRAMS = {name: text for text, name in PROGRAM.findall(README + SIMULATOR + SERVICES)}
 COTERIE = str(Path(sys.executable).with_name("coterie"))
-SIMULATION, *STEPS = re.findall(r"^\$ (.+)\n((?:(?!\$ |```).*\n)*)", README, re.MULTILINE)
+COMMAND = re.compile(r"^\$ (.+)\n((?:(?!\$ |```).*\n)*)", re.MULTILINE)
+SIMULATION = COMMAND.findall(SIMULATOR)[0]
+STEPS = COMMAND.findall(SERVICES)
 
 
 def run(command: str, folder: Path, status: int = 0) -> str:
@@ -46,7 +52,7 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def port(folder: Path) -> Iterator[int]:
-    """Run the first step, `coterie up`, at another port than the README's, and wait for its three nodes."""
+    """Run the first step, `coterie up`, at another port than the guide's, and wait for its three nodes."""
     port = free_ports(3)
     command, _ = STEPS[0]
     assert command.startswith("coterie up hello.py")

@@ -109,7 +109,7 @@ class Startable(Protocol[P, H_co]):
 class Sendable(Protocol[E_contra, H_co]):
     """A signal, as `txn.signal` needs it."""
 
-    def message(self, value: E_contra, id_: str, /) -> H_co:
+    def _message(self, value: E_contra, id_: str, /) -> H_co:
         """Return the message that the run receives."""
         ...
 
@@ -272,7 +272,7 @@ class Transaction:
             id: Identifies the message, so that sending it again has no effect.
         """
         self.draft.check_open()
-        run._staged(self.draft, signal.message(value, id))
+        run._staged(self.draft, signal._message(value, id))
 
     def fence(self, fence: Fencing) -> None:
         """Commit only if the lease is still held and no later holder has committed; else raise `Fenced`."""

@@ -234,7 +234,7 @@ async def test_a_refused_commit_is_not_applied_even_if_the_cause_cannot_be_read(
 
 @dataclass
 class Lease:
-    checks: tuple[Check, ...]
+    _checks: tuple[Check, ...]
     fences: tuple[Fence, ...]
 
 

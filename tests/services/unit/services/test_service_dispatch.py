@@ -59,7 +59,7 @@ def failures(dispatcher: CallDispatcher) -> dict[tuple[str, ...], object]:
 async def test_a_timed_out_call_is_counted_as_deadline_exceeded(
     dispatcher: CallDispatcher, name: str
 ) -> None:
-    with pytest.raises(DeadlineExceeded, match=rf"deadline of Slow\.{name} was over while it ran") as raised:
+    with pytest.raises(DeadlineExceeded, match=rf"deadline of Slow\.{name} passed while it ran") as raised:
         await call(dispatcher, name, 0.01)
     assert raised.value.outcome is Outcome.UNKNOWN
     assert failures(dispatcher) == {(f"Slow.{name}", "deadline_exceeded"): 1}

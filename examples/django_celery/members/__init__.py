@@ -1,0 +1,1 @@
+"""Members, who get a bonus when they sign up."""

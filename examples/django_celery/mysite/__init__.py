@@ -1,0 +1,5 @@
+"""The project. It loads the Celery app, so that `shared_task` uses it."""
+
+from .celery import app as celery_app
+
+__all__ = ["celery_app"]
