@@ -25,6 +25,7 @@ FILES = (
     "LICENSE",
     "docs/**/*.md",
     "docs/images/*",
+    "benchmarks/work/shop.py",
     "deploy/**/*.*",
     "examples/**/README.md",
     "examples/**/*.py",
