@@ -339,7 +339,7 @@ async def test_beat_and_a_worker_survive_a_restart_and_a_rotated_password(tmp_pa
 
             rotate_password(pooler, "first", "second")
             await let_a_job_fall_due()
-            await worker.wait_for(lambda: "until it can log in again" in worker.log.read_text())
+            await worker.wait_for(lambda: "cannot log in to the engine" in worker.log.read_text())
             assert worker.readiness().status_code == 503
             (tmp_path / "password").write_text("second")
             await until(lambda: jobs_ended() == 1 and worker.readiness().is_success)

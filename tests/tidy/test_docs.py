@@ -107,7 +107,7 @@ def test_the_maps_of_the_sources_name_files_that_exist() -> None:
 
 
 def test_promises_name_tests_that_exist() -> None:
-    promises = "".join((ROOT / "docs/reference" / page).read_text() for page in ("promises.md", "stability.md"))
+    promises = "".join((ROOT / f"docs/reference/{page}.md").read_text() for page in ("promises", "stability"))
     places = re.findall(r"`(tests/[\w/.*]+)", promises)
     sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("*.py"))
     known = {*re.findall(r"def (test_\w+)", sources), *(path.stem for path in (ROOT / "tests").rglob("*.py"))}

@@ -54,7 +54,7 @@ class AccessBlock(Extension):
     async def open(self) -> None:
         app = self.runtime.app
         if not isinstance(app.authorizer, Permissions):
-            raise InvalidConfiguration(_TWO_AUTHORIZERS.format(app.name), hint="keep one of them")
+            raise InvalidConfiguration(_TWO_AUTHORIZERS.format(app.name), hint="remove one of the two")
         app.authorizer.validate()
         for name, workflow in app.declared(Workflow).items():
             if hasattr(getattr(workflow, "__wrapped__", None), "__coterie_allow__"):
@@ -132,7 +132,7 @@ class Permissions(Authorizer):
 
     def _install_and_invalidate(self) -> None:
         if self.app.authorizer is not self and type(self.app.authorizer) is not Authorizer:
-            raise InvalidConfiguration(_TWO_AUTHORIZERS.format(self.app.name), hint="keep one of them")
+            raise InvalidConfiguration(_TWO_AUTHORIZERS.format(self.app.name), hint="remove one of the two")
         self.app.use(AccessBlock)
         self.app.authorizer = self
         self._roles = None

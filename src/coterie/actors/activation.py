@@ -217,7 +217,7 @@ class Activation:
         )
 
     def _moved(self) -> Moved:
-        return Moved(f"{self.actor.name} is no longer active on {self._resources.runtime.name}")
+        return Moved(f"{self.actor.name} was deactivated on {self._resources.runtime.name}")
 
     # Before a turn.
 

@@ -71,7 +71,9 @@ class Resources:
             return self.spec._method_at(target), self.decoder(target)(body)
         except (*UNREADABLE, NotFound) as error:
             if await self._placement.relocate(partition_of(key), target, body):
-                raise Moved(f"{target} needs a node of another version") from error
+                raise Moved(
+                    f"{target} can be handled only by a node with another version of the program"
+                ) from error
             raise
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:

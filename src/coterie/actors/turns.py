@@ -229,6 +229,7 @@ def effects_of(instance: object) -> Effects:
     if not isinstance(turn, Turn) or turn.instance is not instance:
         raise InvalidArgument(
             f"{type(instance).__name__} can call this method only while it handles a message",
-            hint="not in a @reentrant method, in on_passivate, or in a task that outlives the method",
+            hint="do not call it in a @reentrant method, in on_passivate, or in a task that outlives the "
+            "method",
         )
     return turn.open_effects()

@@ -24,13 +24,17 @@ async def feed(topic: BaseTopic[E], event: E | bytes, key: str | bytes | None, h
     """Add an event to the stand-in for an external topic."""
     if not topic.at:
         raise InvalidArgument(
-            f"feed requires a topic with at=, got {topic!r}", hint="call its publish method"
+            f"feed requires a topic with at=, got {topic!r}",
+            hint="for a topic without at=, call publish() instead",
         )
     _check_no_broker(topic)
     if not isinstance(event, bytes):
         record = topic._outgoing(event, key, headers)
     elif topic.format.uses_registry:
-        raise InvalidArgument(f"decoding raw bytes of {topic!r} needs its registry", hint="feed a value")
+        raise InvalidArgument(
+            f"cannot decode raw bytes for {topic!r} without its schema registry",
+            hint="pass an event instead of bytes",
+        )
     else:
         text = as_text(key) if isinstance(key, bytes) else key or ""
         record = Record(event, text, merged_headers({}, headers, is_external=True))
@@ -60,5 +64,6 @@ async def published(topic: BaseTopic[E]) -> list[E]:
 def _check_no_broker(topic: BaseTopic[E]) -> None:
     if topic.at and topic._binding().uses_brokers:
         raise InvalidArgument(
-            f"with brokers=True, {topic!r} is the real topic", hint="use the broker's client"
+            f"with brokers=True, this method cannot be used for the external topic {topic!r}",
+            hint="use the broker's client",
         )

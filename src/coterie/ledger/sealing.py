@@ -79,7 +79,7 @@ class Sealer:
                 is_behind = await self._seal(lease)
             except CorruptData as error:
                 await self._store(lease, alarm=error.message)
-                _log.error("%s is no longer sealed: %s", self._origin, error)
+                _log.error("stopped sealing new events of %s: %s", self._origin, error)
                 await asyncio.sleep(_ALARM_S)
                 self._responses = {}
             else:

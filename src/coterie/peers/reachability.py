@@ -87,7 +87,7 @@ class Reachability:
         except CoterieError as error:
             return f"{runtime.name} reports: {error.message}"
         if answer != id_:
-            return f"{runtime.name} finds another node there"
+            return f"{runtime.name} reached a different node at that address"
         return ""
 
 

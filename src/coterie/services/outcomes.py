@@ -74,7 +74,7 @@ class StreamCutoff:
     def _error(self, method: MethodSpec) -> Exception:
         if self._ended:
             message = f"the node that streams {method.target} is shutting down"
-            return mark_confidential(Unavailable(message, hint="call it again"), is_secret=False)
+            return mark_confidential(Unavailable(message, hint="start the stream again"), is_secret=False)
         return too_late(method, Outcome.UNKNOWN)
 
 

@@ -395,7 +395,7 @@ def admission_of(who: str, limit: int | None, queue: QueueConfig | None) -> Admi
         return Admission(limit=limit, queue=queue or QueueConfig())
     if queue is not None:
         raise InvalidConfiguration(
-            f"{who} has a queue and no limit, so no call would ever wait", hint="set limit=..."
+            f"{who} sets queue= without limit=, so no call would ever wait", hint="set limit=..."
         )
     return None
 

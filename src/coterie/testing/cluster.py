@@ -344,7 +344,9 @@ class Cluster:
         Use `on` to run code on the edge.
         """
         if not self._edge_maps:
-            raise InvalidConfiguration("this cluster serves no edges", hint='Cluster(app, edge_maps="hours")')
+            raise InvalidConfiguration(
+                "this cluster does not accept edge nodes", hint='Cluster(app, edge_maps="hours")'
+            )
         urls = ",".join(node.http_address.replace("http", "ws", 1) for node in self.nodes)
         data = self._resources.enter_context(TemporaryDirectory(prefix="coterie-"))
         extensions = settings_for(self.app, edge=urls, sync=sync)

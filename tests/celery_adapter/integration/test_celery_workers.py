@@ -247,7 +247,7 @@ def test_a_worker_may_embed_beat(shop: Any) -> None:
         exhaustive(
             {"task_annotations": {"add": {"Strategy": "batches:strategy"}}}, ["Strategy of the task add"]
         ),
-        exhaustive({"broker_url": "coterie://"}, ["names no engine"]),
+        exhaustive({"broker_url": "coterie://"}, ["must name an engine"]),
         exhaustive({"broker_url": "coterie+nonsense://host"}, ["nonsense"]),
     ],
 )

@@ -75,5 +75,5 @@ def test_a_routed_message_declares_only_the_queues_that_are_new() -> None:
 
 
 def test_a_sender_refuses_a_url_without_an_engine() -> None:
-    with pytest.raises(InvalidConfiguration, match="names no engine"):
+    with pytest.raises(InvalidConfiguration, match="must name an engine"):
         declared().celery.send_task("anything")

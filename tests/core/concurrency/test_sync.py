@@ -302,3 +302,13 @@ def test_a_retry_repeats_the_effects_of_a_thread_that_the_task_started() -> None
     with Cluster(threaded, nodes=1).sync:
         begin.sync()
         assert counts.sync.get("times") == 2
+
+
+def test_a_blocking_method_can_be_patched_and_is_offered_by_dir() -> None:
+    @App("patched").task
+    def send_mail(address: str) -> None: ...
+
+    assert "start" in dir(send_mail.sync)
+    with patch.object(send_mail.sync, "start") as start:
+        assert send_mail.sync.start is start
+    assert send_mail.sync.start is not start

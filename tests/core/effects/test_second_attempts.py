@@ -230,7 +230,7 @@ async def test_a_thread_reaches_the_node_through_its_loop_and_no_other() -> None
 
     def blocking() -> None:
         asyncio.run_coroutine_threadsafe(increment(counts, "times"), loop).result()
-        with pytest.raises(InvalidArgument, match=r"go through \.sync"):
+        with pytest.raises(InvalidArgument, match=r"use \.sync"):
             asyncio.run(increment(counts, "times"))
 
     work = as_step(app, lambda: asyncio.to_thread(blocking))

@@ -374,7 +374,7 @@ async def test_a_lock_that_was_taken_away_by_force_is_noticed(place: Place) -> N
             [waiter] = (await place.locks()).locks[0].waiters
             await release_lock(await place.operator(), "x", token=waiter.token)
         # It is behind nobody now, and not in the queue: it must not believe that it is first.
-        with pytest.raises(LeaseLost, match="place in the queue"):
+        with pytest.raises(LeaseLost, match="released by force"):
             await waiting
 
 
@@ -550,7 +550,7 @@ async def test_a_semaphore_lets_so_many_in(place: Place, places: int) -> None:
 @in_memory
 async def test_a_semaphore_of_another_size_is_an_error(place: Place) -> None:
     async with on(await place.node()), app.semaphore("gate", 3):
-        with pytest.raises(InvalidArgument, match="2 places here, but 3 at a"):
+        with pytest.raises(InvalidArgument, match="2 holders on this node, but 3 on a"):
             await start(await place.node("b"), app.semaphore("gate", 2).acquire)
 
 

@@ -218,7 +218,7 @@ async def test_bad_input_is_explained() -> None:
         for call, words in (
             *((texts.put("a", "", ttl_s=bad), "ttl_s must") for bad in (0, -1, math.nan, 1e99, "5", True)),
             (texts.get_many("abc"), "list of keys"),
-            (texts.put_many([("a", "b")]), "takes a dict"),
+            (texts.put_many([("a", "b")]), "requires a dict"),
         ):
             with pytest.raises(InvalidArgument, match=words):
                 await call

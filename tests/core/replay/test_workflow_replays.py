@@ -216,7 +216,9 @@ async def polite(sku: str, cents: int) -> None:
 def test_replay_reports_removed_versions_and_patches(tmp_path: Path) -> None:
     file = recorded(tmp_path, program(polite, patches=("polite",)), ("tea", 5))
     replay(program(polite, patches=("polite", "later")), file)
-    with pytest.raises(AssertionError, match="it began with the patches polite, and not all are known here"):
+    with pytest.raises(
+        AssertionError, match="the run began with the patches polite, but this version does not declare"
+    ):
         replay(program(polite), file)
     with pytest.raises(AssertionError, match="does not declare checkout version 1 any more"):
         replay(program(polite, version=2), file)

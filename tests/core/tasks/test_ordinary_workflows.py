@@ -454,7 +454,7 @@ async def send_time() -> None:
 @on_cluster(app)
 async def test_a_message_that_changes_in_a_retry_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     await send_time()
-    assert caplog.text.count("a retry has sent 'start note' with other values") == 1
+    assert caplog.text.count("a retry sent 'start note' with different values") == 1
 
 
 # Callers.

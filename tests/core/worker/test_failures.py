@@ -98,7 +98,7 @@ async def test_a_broken_hook_neither_hides_the_failure_nor_stops_other_hooks(
         with pytest.raises(InvalidArgument, match="can only be called in a task"):
             current_run()
     assert heard == [3]
-    assert "a failure hook has failed" in caplog.text
+    assert "an on_failure hook raised" in caplog.text
     [traceback] = raised.value.__notes__
     assert ("in huge" in traceback, len(traceback) < 9000) == (True, True)
 

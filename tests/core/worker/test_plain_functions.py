@@ -205,7 +205,7 @@ async def test_a_thread_that_never_ends_parks_its_run(monkeypatch: pytest.Monkey
         may_end.wait(20)
 
     async with Cluster(app, nodes=1, lease_s=30):
-        with pytest.raises(Parked, match="thread of it is still running"):
+        with pytest.raises(Parked, match="of its threads is still running"):
             await hang()
         may_end.set()
 

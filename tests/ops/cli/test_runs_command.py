@@ -291,7 +291,9 @@ def test_runs_are_forked_from_a_step_once(run: Run) -> None:
     assert "the run buy/5.charge already exists" in again
     assert "has no steps 'refund'" in run("fork", target, "buy/5", "--from-step", "refund", fails=1)
     assert run("fork", target, "buy/5", "--from-step", "1", "--id", "new") == "buy/new has started\n"
-    assert "--id is for one run" in run("fork", target, "--all", "--from-step", "1", "--id", "new", fails=2)
+    assert "--id requires exactly one run" in run(
+        "fork", target, "--all", "--from-step", "1", "--id", "new", fails=2
+    )
 
 
 @pytest.mark.slow

@@ -270,7 +270,7 @@ def type_info(tp: Any) -> inspect.Type:
     try:
         return _with_choices(inspect.type_info(tp))
     except RecursionError:
-        raise TypeError("an alias cannot contain itself; a dataclass can") from None
+        raise TypeError("a type alias must not be recursive; use a dataclass instead") from None
 
 
 def _choices(tp: Any) -> Iterator[Any]:

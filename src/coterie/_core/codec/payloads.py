@@ -73,7 +73,7 @@ class PayloadHook:
         except Exception as error:
             raise UndecodablePayload(
                 f"the payload codec cannot decode a stored value: {type(error).__name__}",
-                hint="every process needs a new key before any process encrypts with it",
+                hint="deploy a new key to every process before any process encrypts with it",
             ) from error
 
     def decode_result(self, stored: bytes) -> bytes:

@@ -27,8 +27,8 @@ def record_decoder(kind: type[T], what: str) -> Callable[[bytes], T]:
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise CorruptData(
                 f"the record of {what} is not readable: {error}",
-                hint="was it written by a newer version of Coterie, or by another program? "
-                "If by an older version, run `coterie migrate`",
+                hint="check whether a newer version of Coterie or another program wrote it. For data of an "
+                "older version, run `coterie migrate`",
             ) from error
 
     return read

@@ -61,7 +61,7 @@ def withheld(error: BaseException) -> str:
     if not isinstance(error, CoterieError) or error.__traceback__ is None or not is_confidential(error):
         return ""
     if not isinstance(error, Conflict):  # Conflicts are routine, so they are not logged.
-        _log.warning("a caller from outside the app gets the error %s: %s", error.code, error)
+        _log.warning("returned the error %s to a caller outside the app: %s", error.code, error)
     return (type(error).__doc__ or error.code).partition("\n")[0]
 
 

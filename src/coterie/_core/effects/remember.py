@@ -81,7 +81,7 @@ async def remember(key: Key, function: Callable[[], object] | None = None, /) ->
     digest = digest_of_key(key, "remember(key, function)")
     if not callable(function):
         raise InvalidArgument(
-            f"remember takes a function after its key, not {function!r:.60}",
+            f"the second argument of remember must be a function, got {function!r:.60}",
             hint="write remember(key, lambda: ...), or remember(key, function)",
         )
     if current_scope() is OUTLIVED:  # Nothing is recorded any more, so a retry would get another value.
@@ -91,7 +91,7 @@ async def remember(key: Key, function: Callable[[], object] | None = None, /) ->
     if digest in execution.remembered:
         raise InvalidArgument(
             f"remember got the key {key!r:.60} twice in one attempt: {_NAME_THE_ITEM}",
-            hint="to use a value twice, keep it in a variable. To poll, add the round to the key",
+            hint="to use a value twice, keep it in a variable. To poll, add a counter to the key",
         )
     execution.remembered.add(digest)
     try:

@@ -152,8 +152,9 @@ class Replay:
         left_out = {name for (name, _), records in self._set_aside.items() if records}
         for name in sorted((left_out & self._added) - {REMEMBER}):
             _log.warning(
-                "a retry has sent %r with other values than an earlier attempt, so both were sent. If they "
-                "mean the same, give the message an id, or take times and random values from remember(...)",
+                "a retry sent %r with different values than an earlier attempt, so both were sent. If they "
+                "are the same message, give the message an id, or take times and random values from "
+                "remember(...)",
                 name,
             )
 
@@ -378,10 +379,10 @@ class Replay:
             )
         if record.in_handler:
             return Diverged(
-                f"an earlier attempt has done {record.name!r} in an `except` or `finally` after an error, "
-                "and this one does not get that error there",
-                hint="effects made after catching a transient error are final. Let the error leave the "
-                "code first; to clean up after a step, give it an `undo`",
+                f"an earlier attempt performed {record.name!r} in an `except` or `finally` block, but this "
+                "attempt did not raise the same error",
+                hint="effects made after catching a transient error are final. Let such errors propagate; "
+                "to clean up after a step, give it an `undo`",
             )
         if operation_id is END:
             return diverged(f"the code ends without {record.name!r}, which an earlier attempt has done")

@@ -231,7 +231,7 @@ class Inbox:
         except CoterieError as error:
             return _Response(error=error.message)
         except Exception as error:  # noqa: BLE001 - the sender is waiting, whatever it is
-            _log.exception("the request %r has failed", request.target)
+            _log.exception("handling the request %r failed", request.target)
             return _Response(error=f"the request has failed with {type(error).__name__}")
 
     async def _write(self, messages: Mapping[str, bytes], replacing: tuple[Check, ...] = ()) -> None:

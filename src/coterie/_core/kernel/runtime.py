@@ -175,7 +175,7 @@ class Runtime:
         for block in self.blocks:
             if isinstance(block, kind):
                 return block
-        raise LookupError(f"no {kind.__name__} runs here")
+        raise LookupError(f"this node or connection has no {kind.__name__}")
 
     async def open(self) -> None:
         """Open all blocks, so that the app's handles work. Call `close` afterwards, even if this raises."""
@@ -244,7 +244,9 @@ class Runtime:
         if self.node and self.threads.attempts:
             exit_s = min(_EXIT_S, self.lease_s)
             _log.warning(
-                "threads are still running, so other nodes wait up to %g s for this process to exit", exit_s
+                "some work is still running on threads, so other nodes will wait up to %g s for this "
+                "process to exit before they take over",
+                exit_s,
             )
             await _within(_LEAVE_S, self._leave_later(exit_s))
         else:

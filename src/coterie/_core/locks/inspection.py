@@ -151,6 +151,7 @@ async def force_release(
             await store.commit(Commit((), tuple(keys[first : first + size]), checks[first : first + size]))
     except Conflict as error:
         raise Conflict(
-            f"the {queue} has just been acquired by another holder", hint="look again: coterie locks"
+            f"the {queue} has just been acquired by another holder",
+            hint="run `coterie locks` to see the new holder",
         ) from error
     return chosen

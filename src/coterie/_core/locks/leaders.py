@@ -25,7 +25,7 @@ class LeaderFunction(msgspec.Struct, frozen=True, eq=False):
     async def run(self, operations: Operations) -> None:
         """Become a candidate, call the function once this node leads, and keep leading until cancelled."""
         async with Election(self.name) as lease:
-            _log.info("this node leads %r with the token %d", self.name, lease.token)
+            _log.info("this node is now the leader of %r, with the fencing token %d", self.name, lease.token)
             with operations.begin("lead", self.name, lease):
                 await self.function(lease)
             # The work is done. Keep leading, so that no other node repeats it.

@@ -199,7 +199,7 @@ class _Attempt(MemberDraft):
         if (self.puts or self.deletes or self.outgoing or step.is_final) and not self.refused:
             return await self.commit_as(step, result, Commit(), lambda part: acting(turn.commit(self, part)))
         if not await self.reads_are_consistent():
-            raise Overtaken("the transaction has read something that was not committed")
+            raise Overtaken("the transaction read a value whose commit then failed")
         await self.end_unchanged(step)
         return 0
 

@@ -121,7 +121,7 @@ class Draft:
         if self.ended:
             raise InvalidArgument(
                 "the transaction is over: its function has ended, so nothing can be added to its commit",
-                hint="await all that uses `txn` before the function returns",
+                hint="await everything that uses `txn` before the function returns",
             )
 
     def require_own_commit(self) -> None:

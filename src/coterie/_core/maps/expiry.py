@@ -118,7 +118,7 @@ class Expiry:
                 return entry
             if not self._clock.agreed:
                 raise Unavailable(
-                    f"{entry.key!r} may have expired, but too few nodes confirm the time",
+                    f"cannot tell whether {entry.key!r} has expired, because too few nodes confirm the time",
                     hint="try again; check this machine's clock, and that it can reach the nodes",
                     outcome=Outcome.NOT_APPLIED,
                 )
@@ -128,7 +128,10 @@ class Expiry:
                 entry = await mark_not_applied(self._store.get(entry.key))
             else:
                 return None
-        raise Conflict(f"an entry of the map {self.name!r} keeps expiring", hint="use a longer ttl_s")
+        raise Conflict(
+            f"an entry of the map {self.name!r} expired during each attempt to change it",
+            hint="use a longer ttl_s",
+        )
 
     async def all_unexpired(self, entries: Sequence[Entry]) -> list[Entry]:
         """Apply `unexpired` to many entries, and return those that remain."""

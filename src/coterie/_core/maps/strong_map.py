@@ -97,7 +97,7 @@ class StrongMap(MapValues[V], Synchronous):
         """
         if isinstance(keys, str | bytes) or not hasattr(keys, "__iter__"):
             raise InvalidArgument(
-                f"get_many takes a list of keys, not {keys!r:.60}", hint="use get for one key"
+                f"get_many requires a list of keys, got {keys!r:.60}", hint="use get for one key"
             )
         entries = await binding_of(self).get_many(keys, atomic=atomic)
         return {key: self._decode(entry) for key, entry in entries.items()}
@@ -155,7 +155,7 @@ class StrongMap(MapValues[V], Synchronous):
             ttl_s: Seconds after which the entries are deleted, as in `put`.
         """
         if not hasattr(items, "keys"):
-            raise InvalidArgument(f"put_many takes a dict of values by key, not a {type(items).__name__}")
+            raise InvalidArgument(f"put_many requires a dict of values by key, got a {type(items).__name__}")
         await binding_of(self).put_many(dict(items), atomic=atomic, fence=fence, ttl_s=ttl_s)
 
     async def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:

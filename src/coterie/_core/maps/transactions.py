@@ -316,7 +316,9 @@ class Transaction:
         binding = binding_of(mapping)
         self.draft.check_open()
         if binding.store is not self.draft.store:
-            raise InvalidArgument(f"the map {mapping.name!r} lives in another store than this transaction")
+            raise InvalidArgument(
+                f"the map {mapping.name!r} belongs to a different store than this transaction"
+            )
         return binding
 
 

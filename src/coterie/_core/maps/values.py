@@ -87,7 +87,7 @@ class MapValues(Generic[V]):
             except UndecodablePayload:
                 raise  # Otherwise a full map could look empty.
             except CorruptData as error:
-                _log.warning("left out of a scan or a watch: %s", error)
+                _log.warning("a scan or a watch skipped an unreadable entry: %s", error)
                 continue
             yield entry, value
 

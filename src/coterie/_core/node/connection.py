@@ -66,7 +66,7 @@ async def connect(
     if app._presence.tested and ports is None and _is_configured(app, config):
         raise NotRunning(
             "a test has a cluster of this app, so nothing may connect to the configured engine",
-            hint="leave out app.connect(): handles lead to the cluster, in synchronous code through .sync",
+            hint="leave out app.connect(): handles already use the test's cluster",
         )
     async with open_runtime(
         app, config, ports, blocks, name="caller", node=False, observers=observers, timeout_s=timeout_s

@@ -120,7 +120,8 @@ class Node:
         guarantees = self.runtime.ports.store.guarantees
         if guarantees.scope is not SharingScope.NETWORK:
             raise InvalidConfiguration(
-                f"with member=False, each sandbox would have its own {guarantees.engine}, and lose its data",
+                f"with member=False, each serverless instance would have its own {guarantees.engine}, and "
+                "lose its data",
                 hint="set COTERIE_ENGINE to an engine on a server",
             )
 

@@ -55,7 +55,9 @@ def all_options(extensions: Iterable[type[Extension]] = ()) -> dict[str, Option]
     for kind in settings_of(extensions):
         taken = options.keys() & {each.name for each in dataclasses.fields(kind)}
         if taken:
-            raise InvalidConfiguration(f"{kind.__name__} has the setting {min(taken)}, whose name is taken")
+            raise InvalidConfiguration(
+                f"the setting {min(taken)} of {kind.__name__} is already defined elsewhere"
+            )
         options |= options_of(kind)
     return options
 

@@ -40,7 +40,7 @@ class Bindings:
         self.get(key)  # Raises the error that `refuse` registered for this key, if any.
         if isinstance(key, tuple):
             raise NotRunning(
-                f"{key[1]!r} is not declared by the app that runs here",
+                f"{key[1]!r} is not declared by the running app",
                 hint="declare it before the node starts, and use the same app",
             )
         raise NotRunning(f"no running node has a {key.__name__}")
@@ -63,7 +63,7 @@ class Bindings:
         if get_ident() != self._thread:
             raise InvalidArgument(
                 "this handle was used outside the thread of its node's event loop",
-                hint="in a plain function, go through .sync: stock.sync.get(key)",
+                hint="in a plain function, use .sync: stock.sync.get(key)",
             )
 
     def copy(self) -> Bindings:

@@ -185,7 +185,7 @@ def validate_partition(topic: str, partition: int) -> None:
     except (AttributeError, UnicodeEncodeError):
         raise InvalidArgument(f"a topic's name must be a str of valid Unicode, got {topic!r}") from None
     if type(partition) is not int or not 0 <= partition < 2**31:
-        raise NotFound(f"there is no partition {partition!r}: the first is 0")
+        raise NotFound(f"a partition number must be at least 0, got {partition!r}")
 
 
 def no_partition(topic: str, partition: int, partitions: int) -> NotFound:

@@ -52,8 +52,8 @@ def main() -> None:
     Presence.barred = partial(
         NotRunning,
         "a worker process cannot use handles, connect, or run a node",
-        hint="pass the task what it needs, and let it return its result. "
-        'In a script, put what starts the program under `if __name__ == "__main__":`',
+        hint="pass the task its inputs as arguments, and return its result. In a script, put the startup "
+        'code under `if __name__ == "__main__":`',
     )
     try:
         program = msgspec.json.decode(sys.argv.pop(), type=WorkerProgram)
@@ -224,7 +224,7 @@ def _encoded(job: Job, result: object) -> bytes:
     if len(encoded) > MAX_BYTES:
         raise TooLarge(
             f"the result of the task {declared.name} has more than {MAX_BYTES >> 20} MiB",
-            hint="write it to a file or an object store, and return where it is",
+            hint="write it to a file or an object store, and return its location",
         )
     return encoded
 

@@ -257,5 +257,6 @@ def run_not_found(path: str) -> NotFound:
     """Return the error for a run that does not exist, or that the caller may not see."""
     return NotFound(
         f"there is no run {path}",
-        hint="it exists from the commit that starts it, until its retention ends, by default after a week",
+        hint="a run exists from the commit that starts it until its retention ends, by default a week "
+        "after it finishes",
     )

@@ -43,7 +43,7 @@ async def cancel(runs: Runs, path: str, step: Step = PLAIN) -> bool:
         if run.progress.pivot:
             raise Conflict(
                 f"the run {path} cannot be cancelled after its pivot {run.progress.pivot!r}",
-                hint="it can only go forward: if it is parked, fix the cause and retry it",
+                hint="the run must complete: if it is parked, fix the cause and retry it",
             )
         return transitions.cancel(run, now=runs.clock.time(), cause=cause)
 
@@ -103,7 +103,10 @@ async def _check_not_needed(runs: Runs, run: RunRecord) -> None:
         raise Conflict(f"the run {run.path} is {run.status}, so it cannot be deleted", hint="cancel it first")
     check_cleaned_up(run)
     if run.request.chunk is not None:
-        raise Conflict(f"the run {run.path} holds results of the batch {run.request.chunk.batch}")
+        raise Conflict(
+            f"the run {run.path} cannot be deleted, because it holds results of the batch "
+            f"{run.request.chunk.batch}"
+        )
     if not run.request.started_by:
         return
     starter = await runs.get(run.request.started_by)

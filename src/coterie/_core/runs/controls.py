@@ -116,9 +116,9 @@ class QueueControls:
         controls = await self.read()
         self._set(controls)
         if controls.all_paused:
-            _log.warning("all runs and schedules are paused, until the command `queues resume --all`")
+            _log.warning("all runs and schedules are paused; to continue, run `queues resume --all`")
         for queue in controls.paused:
-            _log.warning("the queue %r is paused, until the command `queues resume`", queue)
+            _log.warning("the queue %r is paused; to continue, run `queues resume`", queue)
 
     async def follow(self) -> NoReturn:
         """Keep `current` up to date."""

@@ -29,7 +29,10 @@ async def fork(runs: Runs, path: str, step: str = "", id_: str = "") -> str:
     """
     original, records = await read_history(runs, path)
     if original.request.chunk is not None:
-        raise InvalidArgument(f"the run {path} is a chunk of a batch", hint="map its inputs with a new id")
+        raise InvalidArgument(
+            f"the run {path} is a chunk of a batch, so it cannot be forked",
+            hint="map its inputs with a new id",
+        )
     new_id = id_ or runs.entropy.identifier()
     payloads = runs.payloads(path_of(original.workflow, new_id))
     journal = b""

@@ -144,7 +144,9 @@ async def _draft_deduplicated(runs: Runs, draft: Draft, start: Start, *, may_cla
 
 def _check_same_principal(existing: RunRecord) -> None:
     if caller() is not None and not is_caller(principal_in(existing.request.context)):
-        raise KeyReused(f"the id of the run {existing.path} is taken", hint="put the user into the id")
+        raise KeyReused(
+            f"the id of the run {existing.path} is taken", hint="include the user's name in the id"
+        )
 
 
 def _check_same_arguments(existing: RunRecord, start: Start) -> None:

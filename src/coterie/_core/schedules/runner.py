@@ -91,7 +91,9 @@ class ScheduleRunner:
                 try:
                     await self._step()
                 except CoterieError as error:
-                    _log.warning("the schedule of %r waits for the store: %s", self._schedule.name, error)
+                    _log.warning(
+                        "the schedule of %r is waiting for the store: %s", self._schedule.name, error
+                    )
                     await wait_at_most(self._changed, 1.0)
         finally:
             self._changed.set()

@@ -67,7 +67,7 @@ class TablesBinding:
                     return await self.connector.bridged(work)
                 return await asyncio.get_running_loop().run_in_executor(self._threads, work)
         except TimeoutError:
-            raise Unavailable(f"the database has not answered within {_TIMEOUT_S:g} s") from None
+            raise Unavailable(f"the database did not respond within {_TIMEOUT_S:g} s") from None
 
     async def execute(self, *statements: str, **parameters: object) -> SqlResult:
         """Commit each statement in turn, and return the result of the last. Statements may use `:source`."""

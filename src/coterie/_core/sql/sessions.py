@@ -54,7 +54,7 @@ def _check_equivalent(chosen: sa.Engine, own: sa.Engine) -> None:
     has_same_options = chosen.get_execution_options() == own.get_execution_options()
     if not has_same_options or chosen.url.username != own.url.username:
         raise InvalidArgument(
-            "the session has chosen an engine with other execution options or another user",
+            "the session chose an engine with different execution options or a different user",
             hint="a transaction has one connection: set its options in an after_begin listener",
         )
 

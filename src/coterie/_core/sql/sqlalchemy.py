@@ -125,7 +125,7 @@ class _OwnConnection(_Connection):
         driver: Any = connection.connection.dbapi_connection
         if isolation is None and _is_autocommit(connection.dialect, driver):
             raise InvalidConfiguration(
-                "the engine commits each statement at once, so a step would not be atomic",
+                "the SQLAlchemy engine is in autocommit mode, so a step would not be atomic",
                 hint="give app.sqlalchemy an engine without AUTOCOMMIT",
             )
         with connection.begin():

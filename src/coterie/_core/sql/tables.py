@@ -133,12 +133,15 @@ class BaseTables:
     def _start_many(self, session: object, run: object, many: Iterable[object]) -> list[Handle[Any]]:
         starter = self._starter_of(run)
         if starter._chosen.id:
-            raise InvalidArgument("start_many generates an id for each run", hint="to choose ids, call start")
+            raise InvalidArgument(
+                "start_many does not accept an id, because it generates an id for each run",
+                hint="to choose ids, call start",
+            )
         starts = []
         for args in many:  # Check all of them first, so that an error leaves no rows behind.
             if not isinstance(args, tuple):
                 raise InvalidArgument(
-                    f"start_many takes a tuple of arguments for each run, not {args!r:.60}",
+                    f"start_many requires a tuple of arguments for each run, got {args!r:.60}",
                     hint="write [(user.id,) for user in users]",
                 )
             starts.append(checked_start(self._app.authorizer._enforce, starter, args, {}))
@@ -152,7 +155,7 @@ class BaseTables:
             starter = starter.options()
         if not isinstance(starter, Starter):
             raise InvalidArgument(
-                f"start takes a task or a workflow, and then its arguments; not {starter!r:.60}"
+                f"start requires a task or a workflow, and then its arguments, got {starter!r:.60}"
             )
         self._check_declared(starter._workflow)
         queue = starter._chosen.queue

@@ -17,7 +17,7 @@ async def follow(store: Store, prefix: str, apply: Callable[[ChangeBatch], objec
     async with aclosing(store.watch(prefix)) as batches:
         async for batch in batches:
             apply(batch)
-    raise Unavailable(f"the engine has ended the watch of {prefix!r}", outcome=Outcome.NOT_APPLIED)
+    raise Unavailable(f"the engine closed the watch of {prefix!r}", outcome=Outcome.NOT_APPLIED)
 
 
 async def pages(

@@ -238,7 +238,7 @@ class Batch(Synchronous, Generic[R]):
         if (entry := await runs.store.get(self._key(runs))) is not None:
             stored = read_batch(entry.value)
             if not runs.may_access(task.name, self.id, stored.principal):
-                hint = "put the user into the id"
+                hint = "include the user's name in the id"
                 raise KeyReused(f"the id of the batch {self._path} is taken", hint=hint)
             size = stored.size
         mine = BatchRecord(created=await runs.clock.now(), size=size, principal=current().principal)

@@ -43,7 +43,7 @@ def gather(*branches: object, limit: int = _MAX_BRANCHES) -> Coro[object]:
     would raise immediately, while the other steps are still running.
 
     Args:
-        *branches: Up to four awaitables, or one iterable of any length.
+        *branches: Awaitables, or one iterable of them. Type checkers follow up to four separate ones.
         limit: How many branches run at a time, from 1 to 1,000. A generator is asked for its next branch only
             when there is room.
     """
@@ -117,7 +117,7 @@ def first(*branches: object) -> Coro[object]:
     body = body_here("first(...) of a workflow")
     given = tuple(islice(_branches_of(branches), _MAX_BRANCHES + 1))
     if not 1 <= len(given) <= _MAX_BRANCHES or not all(map(asyncio.iscoroutine, given)):
-        raise InvalidArgument(f"first takes 1 to {_MAX_BRANCHES} steps or coroutines, not {given!r:.100}")
+        raise InvalidArgument(f"first requires 1 to {_MAX_BRANCHES} steps or coroutines, got {given!r:.100}")
     return body.expect_await("first", _first(body, given))
 
 

@@ -166,6 +166,7 @@ def _key() -> str:
 
 def _no_room(task: str) -> TooLarge:
     return TooLarge(
-        f"{task} was not called with this input: the results of its chunk have {_MAX_BYTES >> 20} MiB",
+        f"{task} was not called with this input: the results of its chunk already take {_MAX_BYTES >> 20} "
+        "MiB",
         hint="map it again with a smaller chunk=, or write large results to files",
     )

@@ -136,7 +136,10 @@ class RunSet(Synchronous):
             raise InvalidArgument(f"this would {verb} all runs", hint="give a filter, or pass all=True")
         for name, value in self._given.items():
             if not value:
-                raise InvalidArgument(f"{name} is empty, which would select more runs", hint="leave it out")
+                raise InvalidArgument(
+                    f"the filter {name} is empty, so it would be ignored and select more runs",
+                    hint="leave it out",
+                )
         if recording() is not None:
             raise InvalidArgument(
                 f"a task or a step cannot {verb} many runs exactly once",

@@ -55,7 +55,7 @@ async def report_failure(
                     if inspect.isawaitable(result):
                         await result
             except Exception:  # noqa: BLE001 - a broken hook must not keep the run from ending
-                _log.exception("a failure hook has failed for %s", run.path)
+                _log.exception("an on_failure hook raised an exception for %s", run.path)
 
     cut_traceback(error)
     await Isolated(report())

@@ -130,7 +130,7 @@ class Rescuer:
         for first in range(0, len(paths), PAGE):
             if not await self._membership.liveness.is_gone(owner):
                 return
-            _log.info("the node %s is gone: its runs continue elsewhere", owner)
+            _log.info("the node %s left the cluster, so other nodes continue its runs", owner)
             owner_died = await self._runs.store.get(self._runs.keys.shutdown(owner)) is None
             for share in shares(paths[first : first + PAGE], nodes, self._me):
                 await for_each(partial(self._release_orphan, owner=owner, owner_died=owner_died), share)

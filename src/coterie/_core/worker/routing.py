@@ -60,6 +60,11 @@ class Router:
         except Exception as error:  # noqa: BLE001 - a validator that fails must not hold up other runs
             if not run.wait.is_unroutable and self._last_warnings.get(run.workflow) != str(error):
                 self._last_warnings[run.workflow] = str(error)
-                _log.warning("the run %s is left to another version of the program: %s", run.path, error)
+                _log.warning(
+                    "this node cannot continue the run %s, and leaves it to another version of the "
+                    "program: %s",
+                    run.path,
+                    error,
+                )
             return False
         return True

@@ -121,7 +121,7 @@ class RunExecutor:
     async def _park(self, error: BaseException) -> None:
         writer = self.writer
         if writer.run.status is not Status.RUNNING:  # Only the cleanup has failed, which the rescuer repeats.
-            _log.error("cleaning up after the run %s has failed", writer.path, exc_info=error)
+            _log.error("cleaning up after the run %s failed", writer.path, exc_info=error)
             return
         reason = format_error(error)
         mismatch = ""

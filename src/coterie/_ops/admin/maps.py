@@ -52,7 +52,7 @@ def find_map(runtime: Runtime, name: str) -> StrongMap[Any]:
     found = find_any_map(runtime, name)
     if not isinstance(found, StrongMap):
         raise InvalidArgument(
-            f"this needs a strong map, but {name} is {found._description}",
+            f"this command requires a strong map, but {name} is {found._description}",
             hint="only strong maps have versions and expiry",
         )
     return found

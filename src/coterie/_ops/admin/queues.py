@@ -123,7 +123,9 @@ async def _check_name(runs: Runs, name: str) -> None:
 
 def _check_one_of(name: str, *, all_: bool) -> None:
     if bool(name) == all_:
-        raise InvalidArgument("name one queue, or give --all", hint="`default` has the runs without a queue")
+        raise InvalidArgument(
+            "name one queue, or give --all", hint="`default` stands for the runs without a queue"
+        )
 
 
 @action(
@@ -257,5 +259,5 @@ def _check_limits(runtime: Runtime, name: str, limits: Limits) -> None:
         raise InvalidArgument(error.message, hint="to stop a queue, pause it") from None
     if name == DEFAULT and name not in runtime.app.declared(Queue) and (limits.per_key or limits.per_s):
         raise InvalidArgument(
-            "runs without a queue have no keys and no rate", hint="declare a queue for them"
+            "--per-key and --per-s do not apply to runs without a queue", hint="declare a queue for them"
         )

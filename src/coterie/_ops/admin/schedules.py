@@ -86,7 +86,7 @@ async def find_schedule(runtime: Runtime, name: str) -> Schedule:
         hint = f"did you mean {near}?"
     elif known:
         hint = f"there are: {', '.join(sorted(known))}"
-    raise NotFound(f"the app {runtime.app.name!r} schedules nothing called {name!r}", hint=hint)
+    raise NotFound(f"the app {runtime.app.name!r} has no schedule {name!r}", hint=hint)
 
 
 @query("schedules list")
@@ -213,6 +213,6 @@ async def unpark_tick(
         coterie schedules unpark shop:app close_the_day 1795140000 --how end
     """
     if restart and how == "end":
-        raise InvalidArgument("--restart is an option of a retry, so it excludes --how end")
+        raise InvalidArgument("--restart cannot be combined with --how end")
     schedule = await find_schedule(runtime, name)
     await schedule.unpark(tick, "restart" if restart else how)

@@ -101,7 +101,7 @@ def log_level(program: CliProgram, levels: str = "", *, for_s: LevelDuration = 9
     """
     if node and not levels:
         hint = f"coterie logs level TARGET debug --node {node}"
-        raise InvalidArgument("--node needs the levels to set", hint=hint)
+        raise InvalidArgument("--node requires the argument LEVELS", hint=hint)
     found = program.ask(
         partial(set_log_level, levels=levels, for_s=for_s, node=node) if levels else log_levels
     )

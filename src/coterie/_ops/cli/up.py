@@ -217,7 +217,8 @@ async def _check_engine(app: App, url: str, nodes: int) -> None:
         store = engine.store
         if nodes > 1 and store is not None and store.guarantees.scope < SharingScope.MACHINE:
             raise InvalidConfiguration(
-                f"the engine {engine.name!r} lives within one process, so {nodes} nodes cannot share it",
+                f"the engine {engine.name!r} exists only within one process, so {nodes} nodes cannot share "
+                "it",
                 hint="leave --engine out for SQLite, or use --nodes 1",
             )
         if store is not None:

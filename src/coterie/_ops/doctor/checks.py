@@ -82,13 +82,13 @@ _WAITING = (*ENGINE_DOWN, "no_nodes")
 CHECKS = DoctorChecks({
     "engine_full": DoctorCheck(
         "critical", "engine", "coterie logs errors TARGET",
-        "Writes fail until it has room again. Nothing that it has acknowledged is lost. Free some, or raise "
-        "the server's limit.",
+        "Writes fail until the engine has free space again. No acknowledged write is lost. Free some "
+        "space, or raise the server's limit.",
     ),
     "engine_locked": DoctorCheck(
         "critical", "engine", "coterie logs errors TARGET",
-        "Whatever needs that table fails until the lock is gone. Wait for the VACUUM FULL or the migration "
-        "that holds it, or end that with pg_terminate_backend.",
+        "Operations on that table fail until the lock is released. Wait for the VACUUM FULL or the "
+        "migration that holds it, or end that with pg_terminate_backend.",
     ),
     "engine_unreachable": DoctorCheck(
         "critical", "engine", "coterie config TARGET",
@@ -149,16 +149,17 @@ CHECKS = DoctorChecks({
     ),
     "engine_slow": DoctorCheck(
         "warning", "engine", "coterie status TARGET",
-        "Each read and write takes that long. Look at the load of the engine's servers, and at the network.",
+        "This latency delays every read and write. Look at the load of the engine's servers, and at the "
+        "network.",
     ),
     "node_slow": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
-        "Each call takes that long. If the console shows loop lag, code blocks the node's event loop. "
+        "This latency delays every call. If the console shows loop lag, code blocks the node's event loop. "
         "Otherwise look at the network.",
     ),
     "unchecked": DoctorCheck(
         "warning", "engine", "coterie doctor TARGET",
-        "Problems there would not show in this list.",
+        "This report may be incomplete.",
         causes=ENGINE_DOWN,
     ),
     "partition": DoctorCheck(
@@ -219,7 +220,8 @@ CHECKS = DoctorChecks({
     ),
     "queue_stalled": DoctorCheck(
         "warning", "workflows", "coterie queues TARGET",
-        "The runs that hold its slots hang, sleep or are very long. Cancel them, or give it more slots.",
+        "The runs that hold its slots are hanging, sleeping or very slow. Cancel them, or give it more "
+        "slots.",
         causes=_WAITING,
     ),
     "backlog": DoctorCheck(
@@ -262,7 +264,7 @@ CHECKS = DoctorChecks({
     ),
     "errors": DoctorCheck(
         "warning", "errors", "coterie logs errors TARGET {0}",
-        "The calls or tasks that ran into them have probably failed.",
+        "The calls or tasks that raised these errors have probably failed.",
     ),
     "clocks_apart": DoctorCheck(
         "warning", "nodes", "timedatectl status",

@@ -79,7 +79,9 @@ class AcceptedClient(asyncio.BufferedProtocol):
         if len(shared.open) > most:
             shared.refused += 1
             if shared.repeats.admit("full", asyncio.get_running_loop().time()):
-                _log.warning("the gateway refuses connections: %s exceeded max_connections (%d)", host, most)
+                _log.warning(
+                    "the gateway is refusing connections: %s exceeded max_connections (%d)", host, most
+                )
             if (silent := shared.silent.evict(for_host=host)) is not None:
                 silent.transport.abort()
             else:

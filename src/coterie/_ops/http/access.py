@@ -145,7 +145,7 @@ class Access:
         if name not in (self._hosts or ()):
             self.denied("call", "gateway", "the Host header does not name a trusted host")
             raise PermissionDenied(
-                f"this node does not answer to the host {name[:100]!r}",
+                f"this node does not accept the Host header {name[:100]!r}",
                 hint="use 127.0.0.1 or localhost, or add the name to [gateway] trusted_hosts, or set a token",
             )
 

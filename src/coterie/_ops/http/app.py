@@ -217,9 +217,9 @@ class Gateway:
         if exchange.is_anonymous:
             self.access.authorize(exchange, "view", "pages")
         if not self.access.admits(exchange, "view", "pages"):
-            raise NotFound("there is nothing at this path")
+            raise NotFound("no route matches this path")
         paths = [*self.paths, *([] if self.console_off else ["/console/"])]
-        raise NotFound(f"there is nothing at {exchange.path[:200]!r}", hint=f"there are: {', '.join(paths)}")
+        raise NotFound(f"no route matches {exchange.path[:200]!r}", hint=f"there are: {', '.join(paths)}")
 
     async def _health(self, exchange: Exchange) -> None:
         facts = {"status": "alive", "app": self._runtime.app.name, "node": self._runtime.name}

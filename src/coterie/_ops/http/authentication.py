@@ -80,7 +80,7 @@ class AuthenticatingAccess(Access):
         scheme, _, token = exchange.headers[b"authorization"].decode("latin-1").partition(" ")
         token = token.strip()
         if scheme.lower() != "bearer" or not token:
-            raise PermissionDenied("the Authorization header holds no bearer token")
+            raise PermissionDenied("the Authorization header does not contain a bearer token")
         if self._is_token(token.encode()):
             exchange.principal = None
         elif token.startswith("ck_") and self._keys is not None:

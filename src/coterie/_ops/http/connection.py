@@ -130,7 +130,7 @@ class HttpConnection(AcceptedClient):
         try:
             await self.shared.app(call.scope, call.receive, call.send)
         except Exception:  # noqa: BLE001 - the gateway answers errors itself, so this is a bug
-            _log.exception("the gateway failed while it answered %r", call.scope["path"])
+            _log.exception("the gateway failed while handling %r", call.scope["path"])
         if not self._handler.connected:
             return
         if not call.finished.is_set():

@@ -151,6 +151,6 @@ class RequestGuard:
             case _Reason.DEADLINE:
                 return DeadlineExceeded(f"the call took longer than {self._timeout_s:g} s")
             case _Reason.CLOSING:
-                return Unavailable("the node is shutting down", hint="ask another node")
+                return Unavailable("the node is shutting down", hint="try another node")
             case _:
                 return Disconnected()

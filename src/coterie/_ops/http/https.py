@@ -86,7 +86,9 @@ class Https(asyncio.Protocol):
         oldest = self._handshakes.evict() if is_full else None
         if oldest:
             if self._repeats.admit("full", oldest.get_loop().time()):
-                _log.warning("the gateway refuses connections: too many handshakes, the latest from %s", host)
+                _log.warning(
+                    "the gateway is refusing connections: too many handshakes, the latest from %s", host
+                )
             # Cancel later, so that the task has started and will close its socket.
             oldest.get_loop().call_soon(oldest.cancel)
         task = asyncio.create_task(self._handshake(accepted, host))

@@ -141,7 +141,7 @@ class Issuer:
             try:
                 published = await self._fetch(self.config.jwks_url or await self._keys_url())
                 if not published["keys"]:
-                    raise ValueError("it publishes none")
+                    raise ValueError("the provider publishes no keys")
                 keys = [self._read_key(each) for each in published["keys"]]
                 self._keys = KeySet([key for key in keys if key])
             except Exception as error:  # noqa: BLE001 - whatever the issuer sends, the old keys remain
@@ -190,7 +190,9 @@ class Issuer:
                         break
             return msgspec.json.decode(body, type=dict[str, Any])
         except (httpx.HTTPError, TimeoutError, msgspec.DecodeError) as error:
-            raise Unavailable("the identity provider does not answer", outcome=Outcome.NOT_APPLIED) from error
+            raise Unavailable(
+                "the identity provider is not responding", outcome=Outcome.NOT_APPLIED
+            ) from error
 
 
 def _claim(claims: Any, name: str) -> object:

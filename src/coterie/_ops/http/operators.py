@@ -180,9 +180,9 @@ class Console:
         self._access.authorize(exchange, "view", "console")
         who = exchange.principal
         if self._config.has_principals and who is None:
-            self._access.denied("view", "console", "the http_token does not open the console")
+            self._access.denied("view", "console", "the http_token does not grant access to the console")
             raise PermissionDenied(
-                "the http_token does not open the console", hint="use `coterie security login`"
+                "the http_token does not grant access to the console", hint="use `coterie security login`"
             )
         exchange.operator = True
         endpoint = endpoints(self._parts.modules).get(name)
@@ -257,7 +257,7 @@ class Console:
             return self._kept[key].result
         if key not in self._shared:
             if len(self._shared) >= _MAX_QUERIES:
-                raise Overloaded("the console gets too many different queries", hint="try again in a second")
+                raise Overloaded("the console has too many queries in progress", hint="try again in a second")
             self._shared[key] = self._start(endpoint, read, _QUERY_TIMEOUT_S)
             self._shared[key].add_done_callback(functools.partial(self._keep, endpoint, key, loop.time()))
         return await asyncio.shield(self._shared[key])

@@ -48,7 +48,7 @@ async def read_body(receive: Receive, headers: Headers, max_bytes: int) -> bytes
     if lost:
         raise HttpError(
             400,
-            "the server in front of this app has lost the body of the request",
+            "the server in front of this app dropped the body of the request",
             hint="leave out the header Upgrade",
             headers=[(b"connection", b"close")],
         )

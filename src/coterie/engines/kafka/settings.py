@@ -22,7 +22,7 @@ _REASONS = {
     "acks": _DURABLE,
     "allow.auto.create.topics": "a misspelled or deleted topic must not be created",
     "auto.commit.enable": _OFFSETS,
-    "auto.offset.reset": "pass start= to subscribe instead",
+    "auto.offset.reset": "pass start= to subscribe() instead",
     "batch.num.messages": _BATCHES,
     "batch.size": _BATCHES,
     "bootstrap.servers": _BROKERS,

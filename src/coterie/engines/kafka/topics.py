@@ -246,7 +246,9 @@ class TopicAdmin:
             async with asyncio.timeout(self._config.operation_timeout_s):
                 yield
         except TimeoutError:
-            raise Unavailable(f"the brokers of Kafka at {self._server} do not agree on a topic") from None
+            raise Unavailable(
+                f"the brokers of Kafka at {self._server} returned inconsistent metadata for a topic"
+            ) from None
 
     async def _result_of(
         self, answers: Future[Any] | Mapping[Any, Future[Any]], outcome: Outcome = Outcome.NOT_APPLIED

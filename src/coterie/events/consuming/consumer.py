@@ -190,7 +190,7 @@ class _Dispatcher:
             return
         _, pending = await asyncio.wait(tasks, timeout=_CANCEL_S)
         if pending:
-            _log.warning("%s: a handler was cancelled, and still runs", self._subscription.name)
+            _log.warning("%s: a handler was cancelled, but is still running", self._subscription.name)
 
     async def _guarded(self, work: Callable[[], Awaitable[object]]) -> None:
         """Run a background job. An outage makes `Background` restart it; other errors stop the dispatcher."""
@@ -288,7 +288,7 @@ class _Dispatcher:
         if took_s < subscription.timeout_s:
             return
         if task.interrupted is not None:
-            _log.error("%s: a handler ignores its cancellation, and blocks its key", subscription.name)
+            _log.error("%s: a handler is ignoring its cancellation, and blocking its key", subscription.name)
         task.interrupted = TimeoutError(
             f"the handler did not end within {subscription.timeout_s:g} s, and was cancelled; "
             "raise timeout_s, or start a workflow for long work"

@@ -156,7 +156,7 @@ class FailureHandler:
         queue.after = verdict
         queue.failures = verdict.tries.failures
         if slots and not self.held_slots:  # Only the first waiting event is logged.
-            _log.warning("%s waits for an outage to end: %r", self._subscription.name, verdict.error)
+            _log.warning("%s is waiting for an outage to end: %r", self._subscription.name, verdict.error)
         elif not slots and verdict.error is not None:
             self._handler.failed(self._partition, queue.events[0], verdict)
         self.held_slots += slots

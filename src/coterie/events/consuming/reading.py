@@ -191,7 +191,7 @@ class Tail(Generic[E]):
         async with self.reader(start) as reader:
             while (found := await reader.next()) is not None:
                 if isinstance(found, Gap):
-                    _log.warning("a reader of %r misses events of partition %d: %s", self.topic, *found)
+                    _log.warning("a reader of %r missed events of partition %d: %s", self.topic, *found)
                 else:
                     yield found
 
@@ -287,7 +287,8 @@ class Reader(Generic[E]):
                 self._page.clear()
                 self._empty_until.clear()
                 return Gap(
-                    partition, "the partition no longer has this position; was an older copy restored?"
+                    partition,
+                    "the partition no longer has this offset; was it restored from an older backup?",
                 )
             try:
                 if self._page:

@@ -133,7 +133,7 @@ class SharedCommits:
                 if await self._is_failure(error, txn):
                     raise
                 queue.alone = queue.alone or 1
-                raise Rerun("the handler runs again, with a commit of its own") from error
+                raise Rerun("the handler will be retried with its own commit") from error
             if operation is not None:
                 operation.progress(txn)
             if self._waiting or not self._has_room(txn):

@@ -75,7 +75,8 @@ async def rewind(runtime: Runtime, subscription: Subscription[Any], to: Rewind) 
             await _replace_foreign_offset(publisher, subscription.name, to.partition, new.committed)
             return
     raise Conflict(
-        f"the cursor of {subscription.name} in partition {to.partition} changes too fast",
+        f"cannot move the cursor of {subscription.name} in partition {to.partition}, because the group "
+        "keeps advancing it",
         hint="try again, or stop the group first",
     )
 

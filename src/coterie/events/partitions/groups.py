@@ -328,7 +328,7 @@ class Groups:
         try:
             await ownership.worker.run()
         except Lost:
-            _log.info("partition %d of %s has another owner", ownership.partition, ownership.unit)
+            _log.info("partition %d of %s moved to another node", ownership.partition, ownership.unit)
 
     def _forget(self, ownership: Ownership) -> None:
         ownership.ended = True

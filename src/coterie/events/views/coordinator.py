@@ -213,7 +213,7 @@ class ViewCoordinator:
                 if behind <= _MAX_TAKEOVER_LAG:
                     await change(control, replace(control, successor=version))
             elif behind <= 0:
-                _log.info("%r takes over from version %d", self._view, control.live)
+                _log.info("%r has caught up, and is replacing version %d", self._view, control.live)
                 oldest = min(version, control.live)  # The previous version stays, for a rollback.
                 await change(control, Control(version, copying=True, oldest=oldest))
 

@@ -325,7 +325,7 @@ class BaseView:
             with within_scope(None):
                 await self._tables.calls.update(QUEUE + calls[0].key, list, default=[])
             _log.warning(
-                "%r: the calls for the key %r wait for an outage to end: %r", self, calls[0].key, error
+                "%r: the calls for the key %r are waiting for an outage to end: %r", self, calls[0].key, error
             )
             raise SplitBatch(events) from None
 
@@ -370,7 +370,8 @@ class BaseView:
                 if not self._operator.is_ahead(cell, event, max_bytes):
                     return SplitBatch(len(batch.events))
         return Unavailable(
-            f"{self!r} is ahead in {partition}, and waits for its other inputs", outcome=Outcome.NOT_APPLIED
+            f"{self!r} is ahead in {partition}, and is waiting for its other inputs",
+            outcome=Outcome.NOT_APPLIED,
         )
 
     def _plan(

@@ -167,7 +167,9 @@ class Hopping(Aligned):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.every_s > self.seconds:
-            raise InvalidConfiguration(f"{self!r} would leave gaps", hint="every_s must not exceed seconds")
+            raise InvalidConfiguration(
+                f"{self!r} would leave gaps between windows", hint="every_s must not exceed seconds"
+            )
 
     @property
     def step_s(self) -> float:

@@ -81,7 +81,7 @@ class ContractFollower:
             txn: Transaction, before: _Cursor | None, after: _Cursor, logs: Sequence[ChainLog]
         ) -> None:
             if await txn.get(cursors, _CURSOR) != before:
-                raise Unavailable("another node has moved the cursor")
+                raise Unavailable("another node advanced the chain's cursor first")
             txn.put(cursors, _CURSOR, after)
             for each in logs:
                 txn.add(topic.event(each))
@@ -96,7 +96,7 @@ class ContractFollower:
             except (Unavailable, Overloaded) as error:
                 _log.warning("the events of %s are delayed: %s", self._address, error)
             except (CorruptData, InvalidArgument, TooLarge) as error:  # The last two: an event is too large.
-                _log.error("the events of %s have stopped: %s", self._address, error)
+                _log.error("stopped following the events of %s: %s", self._address, error)
             await asyncio.sleep(self._poll_s)
 
     async def _catch_up(self) -> None:

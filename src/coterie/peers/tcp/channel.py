@@ -303,7 +303,7 @@ class TcpChannel:
                 if isinstance(incoming.end, StopAsyncIteration):
                     return
                 if isinstance(incoming.end, _Expired):
-                    raise DeadlineExceeded(f"{target} did not end in time")
+                    raise DeadlineExceeded(f"the stream {target} did not finish before its deadline")
                 if incoming.end is not None:
                     raise incoming.end
                 incoming.waiter = self._loop.create_future()

@@ -56,7 +56,9 @@ class CertificateBlock(TlsBlock):
             with self._reported("expiry"):
                 why = self.credentials.out_of_date(self.credentials.contexts().certificate)
                 if why:
-                    raise PermissionDenied(f"{why}; this node works alone until it has a new one")
+                    raise PermissionDenied(
+                        f"{why}; this node cannot connect to its peers until it has a new certificate"
+                    )
 
     @contextmanager
     def _reported(self, activity: str) -> Iterator[None]:

@@ -94,7 +94,7 @@ class Delta(NamedTuple):
             for each in written:
                 old = (writer, number - each) if isinstance(each, int) else each
                 if old[0] == writer and not 0 < old[1] < number:
-                    raise CorruptData("a delta replaces an update that did not come before it")
+                    raise CorruptData("invalid delta: it replaces an update that did not come before it")
                 replaced.append(old)
             if path in changes:
                 raise CorruptData("a delta changes the same path twice")

@@ -113,7 +113,11 @@ class OfflineStart:
             temporary.replace(self._path)
             sync_directory(temporary.parent)
         except OSError as error:
-            _log.warning("this node will need its engine to start again: %s", error)
+            _log.warning(
+                "cannot save the settings for an offline start, so this node will need its engine to "
+                "restart: %s",
+                error,
+            )
             with suppress(OSError):  # The file may describe another engine.
                 self._path.unlink(missing_ok=True)
                 temporary.unlink()

@@ -187,7 +187,7 @@ class RemoteChild:
                 if not is_outage(error):
                     raise
                 if self._wait.state != _UNREACHABLE:
-                    _log.warning("%s waits for %s: %s", self._writer.path, self._name, error)
+                    _log.warning("%s is waiting for %s: %s", self._writer.path, self._name, error)
             await self._show(_UNREACHABLE)
             await self._pause()
 

@@ -82,7 +82,7 @@ class PolicyEvents:
             try:
                 listener(event)
             except Exception:  # noqa: BLE001 - a listener's bug must not fail the call
-                _log.exception("a listener failed at %s", event)
+                _log.exception("a policy listener raised an exception for %s", event)
 
     def trouble(self, within_s: float) -> list[PolicyEvent]:
         """Return recent events for breakers that are still open, exhausted retry budgets and shed calls."""

@@ -326,7 +326,7 @@ class Replies:
 
 
 def _log_lost_claim(reason: str) -> None:
-    _log.warning("an idempotent call has lost its claim, so a duplicate may run it again: %s", reason)
+    _log.warning("an idempotent call lost its lease, so a duplicate request may run it again: %s", reason)
 
 
 def _without_reply(final: _KeyRecord, error: TooLarge) -> _KeyRecord:

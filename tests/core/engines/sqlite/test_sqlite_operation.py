@@ -202,7 +202,7 @@ async def test_only_a_database_that_is_gone_is_worth_a_warning(
     assert await logged() == []
     path.unlink()
     assert await logged() == [
-        ("WARNING", f"the database {path} is gone; a new and empty one takes its place")
+        ("WARNING", f"the database {path} was deleted, so a new, empty one was created")
     ]
 
 

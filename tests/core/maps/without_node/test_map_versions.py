@@ -153,7 +153,7 @@ async def test_an_unreadable_entry_hides_no_other(maps: Maps, caplog: pytest.Log
         await maps.old.get("abba")
     assert [item.key async for item in maps.old.scan()] == ["dune", "emma"]
     assert [item.key async for item in maps.old.scan(limit=1)] == ["dune"]
-    assert "left out" in caplog.text
+    assert "skipped an unreadable entry" in caplog.text
     assert "articles/abba" in caplog.text
     assert await Transactional(first)(maps) == ["dune"]
 

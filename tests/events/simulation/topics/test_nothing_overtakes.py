@@ -215,7 +215,7 @@ def test_a_reader_gets_each_new_event_of_a_replaced_stream_once(
 ) -> None:
     scenario = partial(read_through_a_replacement, kept=kept, new=new, start=start, read=read)
     simulate(scenario)
-    assert caplog.text.count("no longer has this position") == 1
+    assert caplog.text.count("no longer has this offset") == 1
 
 
 @virtual

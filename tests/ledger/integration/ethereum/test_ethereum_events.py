@@ -109,7 +109,7 @@ async def test_large_events_arrive_or_raise_an_alarm(
     await anvil.mine(FINAL + 1)
     async with Cluster(app, nodes=1, engine="sqlite"):
         if count == 1:
-            await until(lambda: "have stopped" in caplog.text)
+            await until(lambda: "stopped following" in caplog.text)
             return
         async for event in topic.read(start="earliest"):
             assert len(event.value.data) == size

@@ -268,7 +268,7 @@ async def test_an_edge_that_contradicts_itself_cannot_split_the_centre() -> None
             (taken,) = found
             await counts.delete(taken, durable=True)
             await second.ask(upload(taken), object)
-            with pytest.raises(CoterieError, match="has arrived"):
+            with pytest.raises(CoterieError, match="already received"):
                 await first.ask(upload(taken, spans={MINE: (0, 2)}), object)
         assert await on(c.nodes[0], totals()) == await on(c.nodes[1], totals()) == {}
 

@@ -229,7 +229,7 @@ async def test_all_nodes_skip_a_malformed_record(site: Site, caplog: pytest.LogC
     await site.on("a", add("ann", "apple"))
     await site.start("c")
     await site.agree("abc", {"ann": {"apple"}})
-    assert "all nodes skip the record" in caplog.text
+    assert "skipping the unreadable record" in caplog.text
 
 
 async def opened() -> Storage[Replica]:

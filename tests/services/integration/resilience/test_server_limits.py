@@ -121,7 +121,7 @@ async def test_without_a_queue_no_call_waits() -> None:
         assert [each.labels for each in shown["coterie_policy_events_total"]] == [("Work.usual", "shed")]
         site.gate.set()
         await first
-    with pytest.raises(InvalidConfiguration, match="a queue and no limit"):
+    with pytest.raises(InvalidConfiguration, match="queue= without limit="):
         service(app, queue=QueueConfig())(type("Other", (Work,), {}))
 
 

@@ -39,7 +39,7 @@ async def test_code_cannot_continue_after_an_outage_except_inside_of_once(
     async with Cluster(app, nodes=1):
         await twice(store)
         assert await prices.get("tea") == (0 if inside_remember else 7)
-        assert ("continued after an outage" in caplog.text) is not inside_remember
+        assert ("caught an outage and continued" in caplog.text) is not inside_remember
 
 
 @virtual

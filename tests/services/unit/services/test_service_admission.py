@@ -37,7 +37,7 @@ def test_an_invalid_limit_is_refused_at_the_declaration() -> None:
         priority(4)
     with pytest.raises(InvalidConfiguration, match="limit must be between"):
         describe(Shop, limit=0)
-    with pytest.raises(InvalidConfiguration, match="the app 'shop' has a queue and no limit"):
+    with pytest.raises(InvalidConfiguration, match="the app 'shop' sets queue= without limit="):
         set_defaults(App("shop"), queue=QueueConfig())
 
     class Streams:

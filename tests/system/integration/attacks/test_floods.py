@@ -67,4 +67,4 @@ async def test_http_clients_get_through_a_flood(hosts: Hosts, https: bool) -> No
 
     assert await flood(hosts, HTTP_PORT, start, call) == [200] * 3
     assert not slow_clients[0][0].at_eof()  # It was the oldest silent connection, but not of a flooding host.
-    assert 1 <= hosts.log("one").count("refuses connections") <= 5
+    assert 1 <= hosts.log("one").count("is refusing connections") <= 5

@@ -177,7 +177,7 @@ async def a_replica_outlives_its_certificate(world: World) -> None:
     await world.start("c", cluster._node)
     await asyncio.sleep(20)
     assert not cluster.nodes["c"].ready()
-    assert "works alone until" in cluster.nodes["c"].runtime.status()["tls"]["warning"]
+    assert "cannot connect to its peers until" in cluster.nodes["c"].runtime.status()["tls"]["warning"]
     await on("c", visits.put("home", 1))
     world.heal()
     cluster.neglected.clear()

@@ -59,7 +59,7 @@ async def test_an_error_in_one_database_undoes_all(outside: Accounts) -> None:
         async def end(account: SqlConnection) -> None:
             await account.execute("ROLLBACK")
 
-        with pytest.raises(InvalidArgument, match="ended its transaction"):
+        with pytest.raises(InvalidArgument, match="rolled back its transaction"):
             await change(end)
 
         async def savepoint(account: SqlConnection) -> int:

@@ -142,7 +142,9 @@ class Liveness:
         except CoterieError as error:
             if not self._has_lifeline_failed:
                 _log.warning(
-                    "if this node crashes, its runs may wait for %g s: %s", self._runtime.lease_s, error
+                    "cannot set up crash detection, so after a crash, this node's runs may wait for %g s: %s",
+                    self._runtime.lease_s,
+                    error,
                 )
             self._has_lifeline_failed = True
         else:

@@ -311,7 +311,7 @@ class Membership:
         except CoterieError as error:
             if isinstance(error, PermissionDenied) and not self.refusal:
                 self.refusal = error.message
-                _log.error("this node runs nothing until it can log in again: %s", error)
+                _log.error("this node cannot log in to the engine, and runs nothing until it can: %s", error)
             self._on_renewal(False)
             raise
 

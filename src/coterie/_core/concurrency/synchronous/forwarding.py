@@ -59,7 +59,7 @@ async def on_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[
             ended.result().exception()  # Retrieve any exception, or the loop would log it.
         raise
     if not ended.done() or ended.result().cancelled():
-        raise NotRunning("the node or the connection that this code was using has ended")
+        raise NotRunning("the node or the connection that this code was using has been closed")
     return ended.result().result()
 
 

@@ -65,7 +65,7 @@ def require_event_loop(method: F, presence: Presence | None = None) -> F:
             name = name if isinstance(name, str) else "handle"
             raise InvalidArgument(
                 f"{name}{call}(...) is for async code, and would do nothing here",
-                hint=f"go through .sync: write {name}.sync{call}(...)",
+                hint=f"in synchronous code, write {name}.sync{call}(...)",
             )
         app = presence or self._presence
         if app.is_at_hand() or hasattr(method, _NEEDS_NO_NODE):

@@ -192,7 +192,7 @@ class Portal:
             self.loop.call_soon_threadsafe(self._interrupt, request)
             raise
         if not request.reply.done():
-            raise NotRunning("the node or the connection that this thread was using has ended")
+            raise NotRunning("the node or the connection that this thread was using has been closed")
         return request.reply.result()
 
     # Methods that run on the event loop.
@@ -290,6 +290,6 @@ class Portal:
 def _refusal(outcome: Outcome) -> Cancelled:
     return Cancelled(
         "the work of this thread has timed out, was cancelled, or has lost its lock",
-        hint="let this error end the function",
+        hint="do not catch this error",
         outcome=outcome,
     )

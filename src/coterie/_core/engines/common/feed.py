@@ -131,7 +131,7 @@ class FeedWatch(Watch):
             if self._needs_snapshot:
                 return None
             if fetching.cancelled():
-                raise Unavailable("something that the snapshot waited for was cancelled")
+                raise Unavailable("a request for the watch's snapshot was cancelled")
             position, snapshot = fetching.result()
         except Unavailable:
             self.reset_watch()

@@ -86,7 +86,7 @@ class BatchLane(Generic[O]):
             trouble = error
         if not rows:
             raise Unavailable(
-                f"{self._config.server_name} lost the answer to a batch that it may have applied",
+                f"{self._config.server_name} lost the result of a batch that it may have applied",
                 hint="was a standby promoted, or the session deleted?",
                 outcome=Outcome.UNKNOWN,
             ) from trouble

@@ -46,7 +46,8 @@ class PostgresBranch:
     async def number(self) -> str:
         if not self.connection.is_in_transaction():
             raise InvalidArgument(
-                f"the function has ended its transaction in {self._config.server_name} by itself",
+                f"the function committed or rolled back its transaction in {self._config.server_name} by "
+                "itself",
                 hint="leave COMMIT and ROLLBACK to Coterie",
             )
         with self.meanings():
@@ -147,7 +148,8 @@ class PostgresParticipant:
                 if self._pool.get_size() < _MAX_CONNECTIONS:
                     raise
                 raise Overloaded(
-                    f"{_MAX_CONNECTIONS} transactions of this node are open in {config.server_name}",
+                    f"this node has reached its limit of {_MAX_CONNECTIONS} open transactions in "
+                    f"{config.server_name}",
                     hint="keep them short, or start more nodes",
                 ) from None
         transaction = connection.transaction()

@@ -163,7 +163,9 @@ class ConnectionPool:
                     self._fail_all(error)
                     return
                 if not self._refusal:
-                    _log.warning("this node continues with only %d connections: %s", self._count(), error)
+                    _log.warning(
+                        "cannot open more than %d connections to PostgreSQL: %s", self._count(), error
+                    )
                 self._refusal = f"; {error}"
                 await asyncio.sleep(_REFUSED_S)
 

@@ -67,7 +67,7 @@ async def inspect(database: PostgresDatabase, deadline: float) -> DurabilitySett
             )
     [row] = await database.query(_SETTINGS)
     if row["version"] < _MIN_SERVER_VERSION:
-        raise InvalidConfiguration(f"{config.server_name} is older than 14", hint="upgrade it")
+        raise InvalidConfiguration(f"{config.server_name} must run PostgreSQL 14 or newer", hint="upgrade it")
     if row["encoding"] != "UTF8":
         raise InvalidConfiguration(
             f"the database of {config.server_name} is encoded in {row['encoding']}, not in UTF8",

@@ -83,7 +83,7 @@ class Follower(MessageSocket):
             case Resync():
                 self._notifier.resync()
             case _:
-                raise ProtocolError("only a follower sends this message")
+                raise ProtocolError("protocol error: only a follower sends this message")
 
     def ended(self) -> None:
         for future in self._subscriptions.values():

@@ -78,7 +78,7 @@ class _Peer(MessageSocket):
             case JoinSession():
                 self._join(message.session)
             case _:
-                raise ProtocolError("only the leader sends this message")
+                raise ProtocolError("protocol error: only the leader sends this message")
 
     def _join(self, id_: str) -> None:
         self._id = id_
@@ -95,7 +95,7 @@ class _Peer(MessageSocket):
     def _submit(self, message: Submit) -> None:
         session = self._session
         if session is None or isinstance(message.operation, Expire):
-            raise ProtocolError("this end may not submit this operation")
+            raise ProtocolError("protocol error: this process is not allowed to submit this operation")
         results = session.results
         for number in [number for number in results if number <= message.acknowledged]:
             del results[number]

@@ -246,7 +246,9 @@ class WriterCandidate:
                 if not self._joined.done():
                     self._joined.set_exception(error if isinstance(error, CoterieError) else _refused(error))
                     return
-                _log.warning("%s: no writer yet: %s", self.config.path, error)
+                _log.warning(
+                    "%s: waiting for a process to become the database's writer: %s", self.config.path, error
+                )
             # The first waits are short, because another process is probably about to become the writer.
             await asyncio.sleep(wait_s * (0.5 + self._entropy.random()))
             wait_s = min(wait_s * 1.5, 0.1)

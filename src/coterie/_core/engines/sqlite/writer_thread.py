@@ -91,7 +91,7 @@ class WriterThread:
         created = prepare(self._config)
         expected = lock.record_pid()
         if created and expected:
-            _log.warning("the database %s is gone; a new and empty one takes its place", self._config.path)
+            _log.warning("the database %s was deleted, so a new, empty one was created", self._config.path)
         elif created:
             _log.info("created the database %s", self._config.path)
         leader = WriteLeader(self._config, self._clock, self._boot, publish=self._notify_main_loop)

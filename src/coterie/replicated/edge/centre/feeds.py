@@ -173,7 +173,7 @@ class EdgeFeed:
         """
         reported = self._numbers | dict.fromkeys(follow, -1)
         if len(reported) > MAX_FOLLOWED:
-            raise ProtocolError(f"an edge follows more than {MAX_FOLLOWED:,} writers")
+            raise ProtocolError(f"an edge must follow at most {MAX_FOLLOWED:,} writers")
         self._numbers = {writer: self.log.seen.get(writer, 0) for writer in reported}
         return {writer: number for writer, number in self._numbers.items() if number != reported[writer]}
 

@@ -283,7 +283,7 @@ class EdgeSession:
                 await feed.follower.read(0)
                 await feed.follower.append(Uploaded(feed.log.generation, patches, request.spans))
             if any(feed.log.seen.get(each, 0) != last for each, (_, last) in request.spans.items()):
-                raise Conflict("part of the upload has arrived through another node")
+                raise Conflict("part of the upload was already received by another node")
             self._refusals.pop(request.map, None)
             self.record.problem = max(self._refusals.values(), default="")
         self._is_notified = False

@@ -123,7 +123,7 @@ class ReplicaFollower:
         is_last_batch = len(record.changes) == len(self.replica.view.changes)
         await self.append(record)
         if record.changes[0].dot in self.replica.view.changes and not self.replica.gaps:
-            raise CorruptData(f"the Log has skipped a change of {self.replica}")
+            raise CorruptData(f"a change of {self.replica} is missing from the Log")
         self._busy_since = self._time()
         self.problem = ""
         if is_last_batch:
@@ -296,7 +296,7 @@ class ReplicaFollower:
             raise CorruptData(
                 f"the Log no longer has the changes of {self.replica} that follow the snapshot in the Store. "
                 "Was the Store restored alone?",
-                hint="start a node that has its disk, which saves a new snapshot; or restore both to the "
+                hint="start a node that has a replica, which saves a new snapshot; or restore both to the "
                 f"same time; or delete the topic {self.topic} to continue from the snapshot",
             )
         await self._begin(logged)
@@ -332,6 +332,8 @@ class ReplicaFollower:
         generation = self.replica.logged.generation
         while not replica.logged.seen.dominates(dots):
             if generation and replica.logged.generation != generation:
-                raise Unavailable("the engine was restored meanwhile", outcome=Outcome.UNKNOWN)
+                raise Unavailable(
+                    "the engine was restored from a backup during this operation", outcome=Outcome.UNKNOWN
+                )
             self._is_urgent.set()
             await replica.changed()

@@ -127,7 +127,7 @@ class RecordCodec(NamedTuple):
         try:
             return _read_record(payload)[1]
         except CorruptData as error:
-            _log.error("all nodes skip the record %d of %r: %s", stored.offset, self.name, error.message)
+            _log.error("skipping the unreadable record %d of %r: %s", stored.offset, self.name, error.message)
             return None
 
 
@@ -215,7 +215,9 @@ class LogState(ReplicaState):
                 try:
                     effect = self.apply(change)
                 except CorruptData as error:
-                    _log.error("all nodes skip a change in the record %d: %s", stored.offset, error.message)
+                    _log.error(
+                        "skipping an invalid change in the record %d: %s", stored.offset, error.message
+                    )
                     continue
                 if effect is None:
                     continue

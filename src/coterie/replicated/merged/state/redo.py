@@ -46,7 +46,7 @@ def redo(
             try:
                 _, change = draft.write(old.key, old.as_mutator(seen, former), writers[writer])
             except InvalidArgument as error:
-                _log.error("an update of %r is lost with the restore: %s", old.key, error)
+                _log.error("an update of %r was lost in the restore: %s", old.key, error)
                 continue
             if change is not None:
                 former[change.dot] = old.dot

@@ -153,7 +153,7 @@ def _collect(children: dict[int, _Child], selector: selectors.BaseSelector) -> I
     for key, _ in selector.select(wait_s):
         child = children.get(key.fd)
         if child is None:
-            raise EOFError("the parent process no longer waits for these universes")
+            raise EOFError("the parent process has stopped waiting for the results")
         data = os.read(key.fd, 1 << 20)
         if data:
             child.received += data
