@@ -191,7 +191,10 @@ class Turn(msgspec.Struct, eq=False):
         if self.intent is not None and not self.intent.recorded:
             now = await self.actor.resources.clock.now()
             if self.open(new=True).is_stopped:  # The turn has ended meanwhile, as one without effects.
-                raise Interrupted(f"{self.actor.name} abandoned this attempt to handle its message")
+                raise Interrupted(
+                    f"{self.actor.name} was interrupted, so this attempt at its message can no longer "
+                    "change anything"
+                )
             await self.intent.record(self.id, now)
 
     async def conclude(self, error: BaseException) -> tuple[BaseException, bool]:

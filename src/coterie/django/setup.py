@@ -15,7 +15,7 @@ __all__ = ["app"]
 if not settings.configured and not os.environ.get(ENVIRONMENT_VARIABLE):
     raise InvalidConfiguration(
         "Django's settings are not configured",
-        hint=f"use manage.py coterie, and leave out {__name__}; or set {ENVIRONMENT_VARIABLE}",
+        hint=f"run `manage.py coterie` without the argument {__name__}, or set {ENVIRONMENT_VARIABLE}",
     )
 django.setup()
 app._presence.discover()

@@ -195,7 +195,9 @@ class Record(Mergeable):
     def _assign(self, plain: object) -> None:
         fields = self._kind.fields
         if not isinstance(plain, Mapping) or not plain.keys() <= fields.keys():
-            raise InvalidArgument(f"a {self._kind.name} takes a dict with keys among: {', '.join(fields)}")
+            raise InvalidArgument(
+                f"a {self._kind.name} takes a dict; the allowed keys are {', '.join(fields)}"
+            )
         for name, value in plain.items():
             fields[name].assign(getattr(self, name), value)
 

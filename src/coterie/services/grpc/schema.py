@@ -111,7 +111,7 @@ class ProtoSchema:
         except TypeError as error:
             problem = str(error).partition("pool: ")[2] or error
             raise InvalidConfiguration(
-                f"two names of {app} are the same in protobuf: {problem}", hint="rename one of them"
+                f"two names in {app} map to the same protobuf name: {problem}", hint="rename one of them"
             ) from error
         self._classes.update({name: message_factory.GetMessageClass(each) for name, each in messages.items()})
 

@@ -289,7 +289,7 @@ class Portal:
 
 def _refusal(outcome: Outcome) -> Cancelled:
     return Cancelled(
-        "the work of this thread has timed out, was cancelled, or has lost its lock",
+        "the code on this thread timed out, was cancelled, or lost its lock",
         hint="do not catch this error",
         outcome=outcome,
     )

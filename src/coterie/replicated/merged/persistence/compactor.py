@@ -162,7 +162,7 @@ class Compactor:
                         intent.key, intent.as_mutator(draft.seen), logged.compactor_writer
                     )
                 except (CorruptData, InvalidArgument) as error:
-                    _log.error("an update of %s by a step is dropped: %s", self._replica, error)
+                    _log.error("dropped an update that a step made to %s: %s", self._replica, error)
                 else:
                     if change is not None:
                         yield change
