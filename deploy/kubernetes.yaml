@@ -10,7 +10,7 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext: {runAsNonRoot: true}
-      restartPolicy: OnFailure
+      restartPolicy: Never
       containers:
         - name: migrate
           image: mysite:1
@@ -40,6 +40,7 @@ spec:
           command: [gunicorn, mysite.wsgi, "--bind=0.0.0.0:8000"]
           envFrom: [{secretRef: {name: mysite}}]
           ports: [{name: http, containerPort: 8000}]
+          lifecycle: {preStop: {sleep: {seconds: 5}}} # Until the Service has stopped sending requests.
           readinessProbe: {tcpSocket: {port: http}}
           resources: {requests: {cpu: 250m, memory: 256Mi}}
 ---

@@ -74,7 +74,7 @@ def test_the_workflow_survives_its_node_and_repeats_only_the_open_step(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     [script] = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
-    start, first, _kill, second, result = script.splitlines()
+    start, first, _kill, second, result, _stop = script.splitlines()
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     monkeypatch.setenv("COTERIE_HTTP", "off")
 
@@ -95,7 +95,7 @@ def test_the_workflow_survives_its_node_and_repeats_only_the_open_step(
     with working(first):
         pass
     with working(second):
-        assert run(result.removesuffix("; kill $!"), folder) == "parcel for o-1\n"
+        assert run(result, folder) == "parcel for o-1\n"
 
 
 def test_the_simulator_finds_the_seat_that_is_sold_twice(folder: Path) -> None:

@@ -111,7 +111,9 @@ class Topic(BaseTopic[E], Synchronous):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingTopic[E]: ...
+        def sync(self) -> sync_types.BlockingTopic[E]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
 
 class View(BaseView):

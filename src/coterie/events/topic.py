@@ -596,7 +596,9 @@ class Subscription(Synchronous, Generic[E]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingSubscription[E]: ...
+        def sync(self) -> sync_types.BlockingSubscription[E]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def __repr__(self) -> str:
         return f"<subscription {self.name}>"

@@ -99,7 +99,9 @@ class Ledger(BaseLedger[E], Synchronous):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingLedger[E]: ...
+        def sync(self) -> sync_types.BlockingLedger[E]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
 
 def _check(topic: Topic[E], id_of: object) -> None:

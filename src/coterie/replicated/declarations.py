@@ -132,7 +132,9 @@ class EventualMap(_KeyOperations[M]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingEventualMap[M]: ...
+        def sync(self) -> sync_types.BlockingEventualMap[M]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     async def scan(
         self, prefix: str = "", *, limit: int | None = None, fresh: bool = False
@@ -207,7 +209,9 @@ class CausalMap(MergedMap[M]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingCausalMap[M]: ...
+        def sync(self) -> sync_types.BlockingCausalMap[M]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     async def get(
         self, key: str, *, after: str | Iterable[str] = "", stale: bool = False, fresh: bool = False
@@ -343,7 +347,9 @@ class LargeMap(_KeyOperations[M]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingLargeMap[M]: ...
+        def sync(self) -> sync_types.BlockingLargeMap[M]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def scan(self, *_: object, **__: object) -> NoReturn:
         """Raise `Unsupported`."""

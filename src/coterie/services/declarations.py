@@ -303,7 +303,9 @@ class RateLimit(SharedRate):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingRateLimit: ...
+        def sync(self) -> sync_types.BlockingRateLimit:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
 
 def _check_app(given: object, function: str) -> None:

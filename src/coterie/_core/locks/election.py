@@ -44,7 +44,9 @@ class Election(Lockable):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingElection: ...
+        def sync(self) -> sync_types.BlockingElection:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     async def leader(self) -> Leader | None:
         """Return the current leader, or None."""

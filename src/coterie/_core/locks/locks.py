@@ -54,7 +54,9 @@ class Lockable(Synchronous):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingLockable: ...
+        def sync(self) -> sync_types.BlockingLockable:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     @property
     def name(self) -> str:
@@ -138,7 +140,9 @@ class ReadWriteLock(Synchronous):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingReadWriteLock: ...
+        def sync(self) -> sync_types.BlockingReadWriteLock:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def __repr__(self) -> str:
         return f"ReadWriteLock({self.name!r})"

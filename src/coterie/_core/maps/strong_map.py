@@ -69,7 +69,9 @@ class StrongMap(MapValues[V], Synchronous):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingStrongMap[V]: ...
+        def sync(self) -> sync_types.BlockingStrongMap[V]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def __repr__(self) -> str:
         return f"StrongMap({self.name!r}, {type_name(self.type)})"

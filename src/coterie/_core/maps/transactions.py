@@ -376,7 +376,9 @@ class Transactional(SelfRecording, Synchronous, Generic[P, R]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingTransactional[P, R]: ...
+        def sync(self) -> sync_types.BlockingTransactional[P, R]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def __repr__(self) -> str:
         return f"<transactional {self.name}>"

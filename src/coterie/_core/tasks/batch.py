@@ -107,7 +107,9 @@ class Batch(Synchronous, Generic[R]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingBatch[R]: ...
+        def sync(self) -> sync_types.BlockingBatch[R]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def __repr__(self) -> str:
         return f"<batch {path_of(self._task.name, self.id)}>"

@@ -43,7 +43,9 @@ class Output(Synchronous, Generic[R]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingOutput[R]: ...
+        def sync(self) -> sync_types.BlockingOutput[R]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def __repr__(self) -> str:
         return f"<output {self.name}>"

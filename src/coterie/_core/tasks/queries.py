@@ -30,7 +30,9 @@ class Query(Synchronous, Generic[R]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingQuery[R]: ...
+        def sync(self) -> sync_types.BlockingQuery[R]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def __repr__(self) -> str:
         return f"<query {self.name}>"

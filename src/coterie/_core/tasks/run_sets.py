@@ -58,7 +58,9 @@ class RunSet(Synchronous):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingRunSet: ...
+        def sync(self) -> sync_types.BlockingRunSet:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def _runs(self) -> Runs:
         runs = current().bindings.get(Runs)

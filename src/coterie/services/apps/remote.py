@@ -100,7 +100,9 @@ class RemoteHandle(Synchronous, Generic[R]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingRemoteHandle[R]: ...
+        def sync(self) -> sync_types.BlockingRemoteHandle[R]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def __repr__(self) -> str:
         return f"<{self._provided.describe(self.id)}>"
@@ -189,7 +191,9 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
     if TYPE_CHECKING:
 
         @property
-        def sync(self) -> sync_types.BlockingRemoteWorkflow[P, R]: ...
+        def sync(self) -> sync_types.BlockingRemoteWorkflow[P, R]:
+            """The same object for code that is not `async`. Its methods block."""
+            ...
 
     def __repr__(self) -> str:
         return f"<remote workflow {self.__qualname__}>"

@@ -168,7 +168,7 @@ def test_two_fields_with_one_number_are_refused() -> None:
     [msgspec.defstruct("EchoEchoRequest", []), msgspec.defstruct("Record", [("a_b", int), ("aB", int)])],
 )
 def test_two_things_with_one_name_are_refused(record: type) -> None:
-    with pytest.raises(InvalidConfiguration, match="the same in protobuf"):
+    with pytest.raises(InvalidConfiguration, match="the same protobuf name"):
         ProtoSchema("shop", [describe(echoing(record))])
 
 

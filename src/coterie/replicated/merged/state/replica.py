@@ -252,7 +252,8 @@ class Replica(Durable):
                 for record in redo(own, self.logged, logged, self._disk.new_writer):
                     await deliver(record)
                 _log.error(
-                    "the engine was restored or replaced, so %s was reset to the engine's copy. Changes since the backup are lost, except for %d that this node had yet to deliver. %s",
+                    "the engine was restored or replaced, so %s was reset to the engine's copy. Changes "
+                    "since the backup are lost, except for %d that this node had yet to deliver. %s",
                     self, len(self.own), await self._disk.back_up(self.name),
                 )  # fmt: skip
                 undelivered = []
