@@ -80,7 +80,7 @@ def test_a_failure_reaches_hooks_errbacks_the_backend_and_the_run(shop: Any) -> 
     assert shop.lines(result.id) == ["hook ValueError('no good') True"]
     (run,) = runs_of(shop, "broken", "failed")
     with pytest.raises(RemoteError, match="no good") as raised:
-        shop.worker.task("broken").handle(run.id).sync.result()
+        shop.worker._broker.task("broken").handle(run.id).sync.result()
     assert raised.value.type_name == "ValueError"
 
     async def diagnose() -> list[str]:

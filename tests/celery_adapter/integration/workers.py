@@ -107,13 +107,13 @@ def started_worker(shop: Any, *options: str, **variables: str) -> Iterator[Worke
 
 
 def runs_of(shop: Any, task: str, *statuses: str) -> list[Any]:
-    return list(shop.worker.task(task).sync.find(*statuses))
+    return list(shop.worker._broker.task(task).sync.find(*statuses))
 
 
 def run_of(shop: Any, task: str, result: Any) -> Any:
     """Return the handle of the only run that belongs to Celery's `result`."""
     (run_id,) = until(lambda: {run.id for run in runs_of(shop, task) if run.id.startswith(result.id)})
-    return shop.worker.task(task).sync.handle(run_id)
+    return shop.worker._broker.task(task).sync.handle(run_id)
 
 
 def final_statuses(shop: Any, task: str) -> list[str]:

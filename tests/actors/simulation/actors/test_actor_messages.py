@@ -362,7 +362,7 @@ async def stream(self: Any) -> Any:
         (Actor[Principal], {}, {}, "all have defaults"),
         (Actor[int], {"remind": method}, {}, "hides Actor.remind"),
         (Actor[int], {"follow": stream}, {}, "is a stream"),
-        (Actor[int], {"plain": lambda self: 1}, {}, "not `async def`"),
+        (Actor[int], {"plain": lambda self: 1}, {}, "must be `async def`"),
         (Actor[int], {"on_activate": lambda self: 1}, {}, "must be an `async def`"),
         (Actor[int], {"__init__": lambda self, key: None}, {}, "must not require arguments"),
         (Actor[int], {}, {"idle": 1}, "no option 'idle'"),

@@ -103,7 +103,7 @@ def test_the_topics_command_shows_lag_tails_and_replays(run: Any) -> None:
     work(lambda read: read == {"one": 1, "two": 2, "three": 2, "others": 3})
     assert "readers 1 3 3 0 - none" in " ".join(run(*POSTS, "--interval", "0").split())
     assert "10m" in run(*replay, "yesterday", fails=True)
-    assert "between 0 and 1" in run(*replay, "0", "--partition", "2", fails=True)
+    assert "partitions 0 to 1" in run(*replay, "0", "--partition", "2", fails=True)
     assert "did you mean readers" in run("replay", *POSTS, "--group", "reader", "--from", "0", fails=True)
 
 

@@ -202,7 +202,7 @@ async def tamper(it: Shop, attack: str) -> None:
         ("entries/0", "entry 0, the event '0', was changed"),
         ("tiles/0/0", "entry 0 does not match its hash"),
         ("tiles/1/0", "tiles/1/0 does not match its hash"),
-        ("shadow", "stands among its records"),
+        ("shadow", "among its records"),
         ("hide", "entry 7 is no longer found by its id"),
         ("redirect", "entry 7 is no longer found by its id"),
         ("cut", "it has 299 entries, and a checkpoint has 300"),
@@ -457,7 +457,11 @@ def test_a_wrong_declaration_is_refused(topic: Any, options: Any, complaint: str
 
 @pytest.mark.parametrize(
     ("file", "complaint"),
-    [("key", "is for other.example"), ("policy", "another key"), ("", "invalid private key")],
+    [
+        ("key", "is for other.example"),
+        ("policy", "does not match the ledger's key"),
+        ("", "invalid private key"),
+    ],
 )
 async def test_a_node_that_could_never_seal_does_not_start(tmp_path: Path, file: str, complaint: str) -> None:
     it, _ = shop(tmp_path), shop(tmp_path / "other", origin="other.example")

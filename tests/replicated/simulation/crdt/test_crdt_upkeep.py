@@ -155,7 +155,7 @@ async def a_clock_a_year_ahead_wins_nothing() -> None:
             (error,) = [each.getMessage() for each in log.buffer if "clock" in each.msg]
             assert "31,536,000 s ahead of" in error
 
-            wrong.clock.ahead_s = 0
+            wrong._clock.ahead_s = 0
             assert nodes.block(2).messenger.clock.skew_s == 0
             async with nodes.caller():
                 await nodes.maps[nodes.app].put("k", "by a caller", durable=True)

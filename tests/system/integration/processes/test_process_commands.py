@@ -76,7 +76,7 @@ def test_the_status_shows_each_node(shared: Any) -> None:
         node["facts"]["ready"] and node["facts"]["blocks"]["membership"]["members"] == 2 for node in nodes
     )
     lines = coterie("status", TARGET, cwd=shared.folder).stdout.splitlines()
-    assert lines[0].split()[:3] == ["node", "state", "answers"]
+    assert lines[0].split()[:3] == ["node", "state", "responding"]
     assert [line.split()[:3] for line in lines[1:]] == [
         ["sample-1", "serving", "yes"],
         ["sample-2", "serving", "yes"],
@@ -147,7 +147,7 @@ def test_a_port_in_use_is_told(shared: Any, tmp_path: Path, option: str) -> None
     assert (done.returncode, error["code"]) == (2, "invalid_configuration")
     assert f"127.0.0.1:{port}" in error["message"]
     assert "is in use" in error["message"]
-    assert "a free port" in error["hint"]
+    assert "free port" in error["hint"]
 
 
 def test_the_command_line_beats_the_environment_beats_the_file(
