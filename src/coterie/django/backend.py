@@ -96,7 +96,7 @@ async def django_task(call: _Call) -> str:
     if call.path not in _registered:
         raise LookupError(f"this node has not imported a task {call.path}; define it in a tasks.py")
     step = step_here("a task of Django")
-    # Read the attempts directly, because `Query.reported` may replay a stale value.
+    # Read the attempts directly, because `Query._reported` may replay a stale value.
     earlier = await step.run.writer.reported(step.key, _attempts.name)
     attempts = [] if earlier is None else _attempts._codec.decode(earlier)
     attempts[_KEPT_ATTEMPTS - 1 :] = [_Attempt(current().node, _now())]

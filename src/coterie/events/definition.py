@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 
 from coterie._core.codec.payloads import PLAIN_PAYLOADS, PayloadHook, UndecodablePayload
 from coterie._core.codec.values import Codec, codec_for, type_name
-from coterie._core.concurrency.synchronous.misuse import needs_no_node
 from coterie._core.kernel.declarations import checked_name
 from coterie._core.ports.log import Record
 from coterie._core.ranges import Range
@@ -120,7 +119,7 @@ class TopicDefinition(Generic[E]):
             raise
 
     def _decode_plain(self, record: Record) -> E:
-        """Decode the event in a record whose payload codec has already been undone by `plain`."""
+        """Decode the event in a record whose payload codec has already been undone by `_plain`."""
         if self._native:
             return self._codec.decode(record.value)
         if not record.value and TOMBSTONE in record.headers:
@@ -144,9 +143,8 @@ class TopicDefinition(Generic[E]):
             return ""
         return "" if name in typed._types.codecs else name
 
-    @needs_no_node
     async def _decoded(self, record: Record, *, is_plain: bool = False) -> E:
-        """Like `decode` or `decode_plain`, but wait for the schema if the format has to look it up."""
+        """Like `_decode` or `_decode_plain`, but wait for the schema if the format has to look it up."""
         try:
             return await when_ready(self._decode_plain if is_plain else self._decode, record)
         except CoterieError:

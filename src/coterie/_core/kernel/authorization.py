@@ -41,7 +41,7 @@ Arguments: TypeAlias = Callable[[], Mapping[str, Any]]
 
 
 class Authorize(Protocol):
-    """The signature of `Authorizer.enforce`."""
+    """The signature of `Authorizer._enforce`."""
 
     def __call__(
         self,

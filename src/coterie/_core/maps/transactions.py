@@ -157,7 +157,7 @@ class Transaction:
         self.draft = draft
         """Internal to Coterie: the transaction's reads and writes, as Store keys and bytes."""
         self._resource: Resource | None = None
-        """The resource that `enlist` added, if any."""
+        """The resource that `_enlist` added, if any."""
         self._step = step
 
     @overload

@@ -65,14 +65,14 @@ class MapValues(Generic[V]):
         return self._payload_hook.encode(written)
 
     def _encode_plain(self, value: V) -> bytes:
-        """Like `encode`, but without the payload codec."""
+        """Like `_encode`, but without the payload codec."""
         try:
             return self._codec.encode_valid(value)
         except UNENCODABLE as error:
             raise InvalidArgument(f"a value cannot be stored in the map {self.name!r}: {error}") from error
 
     def _payload_of(self, entry: Entry) -> bytes:
-        """Return an entry's value in the form that `encode_plain` produces. Raises `UndecodablePayload`."""
+        """Return an entry's value in the form that `_encode_plain` produces. Raises `UndecodablePayload`."""
         return self._payload_hook.decode(without_deadline(entry.value))
 
     def _has_unknown_fields(self, stored: str) -> bool:

@@ -28,7 +28,7 @@ from ..runs.starting import Start, draft_start
 from ..system import SystemClock, SystemEntropy
 from ..tasks.handle import Handle, defer_as_caller
 from ..tasks.hooks import with_context
-from ..tasks.workflow import DeclaredWorkflow, Starter, declared_workflows
+from ..tasks.workflow import DeclaredWorkflow, Starter, Workflow
 from ..telemetry.tracing import forwarded_metadata, resumed
 
 __all__ = [
@@ -197,12 +197,12 @@ def stage(runtime: Runtime, draft: Draft, body: bytes) -> str:
                     raise NotFound(f"this version of the program declares no {envelope.name}")
                 destination.restore(content.payload).stage(draft)
                 return ""
-            workflow = declared_workflows(runtime.app).get(envelope.name)
+            workflow = runtime.app.declared(Workflow).get(envelope.name)
             if workflow is None:
                 raise NotFound(f"this version of the program declares no workflow {envelope.name!r}")
             if isinstance(content, _Start):
-                return _stage_start(draft, workflow, content).path
-            run = Handle(workflow, content.id)
+                return _stage_start(draft, workflow._definition, content).path
+            run = Handle(workflow._definition, content.id)
             run._staged(draft, content.message)
             return run.path
     finally:

@@ -39,7 +39,7 @@ class StepKind(ABC):
     _is_plain: bool = False
     """Whether the step is a plain `def`, which needs a thread."""
     _enters_hooks: bool = False
-    """Whether `attempt` applies `App.around_attempt` itself, also if the step is not plain."""
+    """Whether `_attempt` applies `App.around_attempt` itself, also if the step is not plain."""
 
     @abstractmethod
     def _attempt(self, step: RunningStep, given: Arguments) -> Coro[object]:

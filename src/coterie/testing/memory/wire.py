@@ -255,7 +255,7 @@ class Switchboard:
 
 
 class MemoryWire:
-    """`Wire` of one node. Made by `MemoryNetwork.wire`."""
+    """`Wire` of one node. Made by `MemoryNetwork._wire`."""
 
     def __init__(self, network: Switchboard, node: str) -> None:
         self.node = node

@@ -110,21 +110,21 @@ def _functions(old: App, new: App) -> Iterator[DeclarationChange]:
 
 
 def _workflows(old: App, new: App) -> Iterator[DeclarationChange]:
-    for name in declared_workflows(old).keys() - declared_workflows(new).keys():
+    before = declared_workflows(old)
+    after = declared_workflows(new)
+    for name in before.keys() - after.keys():
         version = name if "@" in name else f"{name}@1"
         reason = (
             "its unfinished runs need it: first release a version that starts none, and remove it when the "
             f"last one has ended: `coterie runs count TARGET --task {version}` counts them"
         )
-        yield DeclarationChange(
-            Compatibility.TWO_STEPS, f"the {declared_workflows(old)[name].kind} {name!r}", reason
-        )
-    for name in declared_workflows(new).keys() - declared_workflows(old).keys():
-        what = f"the {declared_workflows(new)[name].kind} {name!r}"
+        yield DeclarationChange(Compatibility.TWO_STEPS, f"the {before[name].kind} {name!r}", reason)
+    for name in after.keys() - before.keys():
+        what = f"the {after[name].kind} {name!r}"
         yield DeclarationChange(Compatibility.COMPATIBLE, what, "it is new: only new nodes run it")
-    for name in declared_workflows(old).keys() & declared_workflows(new).keys():
-        what = f"the {declared_workflows(new)[name].kind} {name!r}"
-        yield from _workflow(what, declared_workflows(old)[name], declared_workflows(new)[name])
+    for name in before.keys() & after.keys():
+        what = f"the {after[name].kind} {name!r}"
+        yield from _workflow(what, before[name], after[name])
 
 
 def _workflow(

@@ -24,7 +24,7 @@ _BRIDGES = frozenset({"run_coroutine_threadsafe", "call_soon_threadsafe", "run_u
 
 
 class _Handle(Protocol):
-    presence: Presence
+    _presence: Presence
 
 
 def needs_no_node(method: F) -> F:
