@@ -269,7 +269,7 @@ def test_an_invalid_queue_is_refused(options: Any, told: str) -> None:
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ({"queue": App("other").queue("other")}, "is not declared by the app"),
+        ({"queue": App("other").queue("other")}, "is not declared by the running app"),
         ({"priority": 1}, "need a queue"),
         ({"queue": printers, "priority": 10}, "from -9 to 9, got 10"),
         ({"queue": fair}, "has a per_key limit"),

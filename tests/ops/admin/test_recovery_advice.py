@@ -230,7 +230,7 @@ async def test_a_parked_tick_repeats_its_effects_only_with_restart(cluster: Clus
     await asyncio.sleep(200)
     (schedule,) = (await schedules(runtime)).schedules
     (tick,) = schedule.history
-    with pytest.raises(InvalidArgument, match="excludes"):
+    with pytest.raises(InvalidArgument, match="cannot be combined"):
         await unpark_tick(runtime, "leap_day", tick.tick, how="end", restart=True)
     for restart, marks in ((False, "x"), (True, "xx")):
         await unpark_tick(runtime, "leap_day", tick.tick, restart=restart)

@@ -224,7 +224,7 @@ async def test_a_refused_commit_is_not_applied_even_if_the_cause_cannot_be_read(
         await txn.get(accounts, "b")
         raise LookupError("neither is there")
 
-    lease = Lease(checks=(Check("lock", 3),), fences=())
+    lease = Lease(_checks=(Check("lock", 3),), fences=())
     for write in (accounts.put("a", 1, fence=lease), accounts.delete("a", fence=lease), decide()):
         home.use(Mute())
         with pytest.raises((Unavailable, Conflict)) as raised:

@@ -353,7 +353,7 @@ async def test_a_caller_disconnects_from_a_listener_that_breaks_the_protocol(wir
     async with server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         while answers:
-            with pytest.raises(Unavailable, match=r"frame|began with") as caught:
+            with pytest.raises(Unavailable, match=r"frame|must be a welcome") as caught:
                 await call(wires.channel(address))
             assert caught.value.outcome == "not_applied"
             await eventually(lambda: heard)

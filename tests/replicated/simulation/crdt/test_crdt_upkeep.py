@@ -161,7 +161,7 @@ async def a_clock_a_year_ahead_wins_nothing() -> None:
                 await nodes.maps[nodes.app].put("k", "by a caller", durable=True)
             assert await nodes.values(1) == ["by a caller"] * 3
             ((*_, content),) = nodes.block(0).storage.logs["m"].view.get("m/k")
-            assert int.from_bytes(content[: crdt.paths.STAMP_BYTES]) / 1000 < wrong.clock.time() + 10
+            assert int.from_bytes(content[: crdt.paths.STAMP_BYTES]) / 1000 < wrong._clock.time() + 10
     finally:
         logging.getLogger("coterie.replication").removeHandler(log)
 

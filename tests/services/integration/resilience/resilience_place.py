@@ -32,7 +32,7 @@ async def calling(app: App, cluster: Cluster) -> AsyncIterator[Connection]:
 
 def samples(source: Any, metric: str) -> Sequence[Any]:
     """Return the samples of a metric of a node, or of the runtime of a connection."""
-    families = getattr(source, "metrics", source).collect()
+    families = getattr(source, "_metrics", source).collect()
     return next(family.samples for family in families if family.name == metric)
 
 

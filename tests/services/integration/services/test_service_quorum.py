@@ -93,7 +93,7 @@ async def test_a_quorum_calls_exactly_the_requested_number_of_nodes(place: Place
 
 async def test_without_agreement_the_error_lists_each_reply(place: Place) -> None:
     shelf = await serve(place, Shelf(1), Shelf(2), Shelf(3))
-    with pytest.raises(Conflict, match=r"no 2 of 3 nodes gave the same answer") as caught:
+    with pytest.raises(Conflict, match=r"fewer than 2 of 3 nodes gave the same answer") as caught:
         await shelf.quorum(2, of=3).read("a")
     for value in (1, 2, 3):
         assert f"'a': {value}" in str(caught.value)

@@ -108,18 +108,26 @@ async def test_arguments_travel_by_name(old: Place) -> None:
 @pytest.mark.parametrize(
     ("call", "error", "says"),
     [
-        (lambda shop: shop.charge("a", 1, 5), NotFound, r"no Shop.charge\(order, tip, cents\) here"),
+        (
+            lambda shop: shop.charge("a", 1, 5),
+            NotFound,
+            r"cannot accept the call Shop.charge\(order, tip, cents\)",
+        ),
         (lambda shop: shop.charge("a", tip=0), NotFound, r"has Shop.charge\(order, cents=\.\.\.\)"),
         (lambda shop: shop.discount("a"), NotFound, "has no method 'Shop.discount'"),
         (lambda shop: shop.sell(NewKind.RECORD), InvalidArgument, "parameter `kind`"),
-        (lambda shop: anext(shop.items(3, skip=1)), NotFound, r"no Shop.items\(count, skip\) here"),
+        (
+            lambda shop: anext(shop.items(3, skip=1)),
+            NotFound,
+            r"cannot accept the call Shop.items\(count, skip\)",
+        ),
         (lambda shop: anext(shop.log("a")), NotFound, "has no method 'Shop.log'"),
         (
             lambda shop: shop.save([NewItem("a", price=5)]),
             NotFound,
             "has a field 'price', which this version does not declare",
         ),
-        (lambda shop: quorum(shop, 1, of=1).charge("a", 1), Exception, "no 1 of 1 nodes"),
+        (lambda shop: quorum(shop, 1, of=1).charge("a", 1), Exception, "fewer than 1 of 1 nodes"),
     ],
 )
 async def test_a_call_that_no_node_understands_is_refused(

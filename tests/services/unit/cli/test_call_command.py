@@ -77,7 +77,7 @@ def test_the_call_command_names_the_engine_where_it_found_no_node(run: Run) -> N
         "0.1",
     )
     assert ran.returncode == 1
-    assert ran.stderr.startswith("error: no node of sample runs on sqlite:///other.db\n")
+    assert ran.stderr.startswith("error: no node of sample is running on sqlite:///other.db\n")
     assert "name the engine of the nodes that run: --engine or COTERIE_ENGINE" in ran.stderr
 
 

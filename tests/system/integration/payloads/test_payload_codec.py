@@ -481,6 +481,6 @@ class Reversing:
 codec = Reversing()
 settings.configure(COTERIE_PAYLOAD_CODEC="__main__.codec")
 from coterie.django import app
-assert b"selsaem" in app.map("notes", str).encode("measles")
+assert b"selsaem" in app.map("notes", str)._encode("measles")
 """
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
