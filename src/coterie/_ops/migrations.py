@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from coterie._core.engines import find_storage, load_reference
-from coterie._core.engines.sqlite.config import SqliteConfig
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.default_engine import default_file, require_engine
@@ -28,13 +27,13 @@ async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]
     plans = [await schema.plan() for schema in _schemas(app, config).values()]
     pending = [description for plan in plans for description in plan.descriptions]
     # An engine with outdated routines cannot be opened, and opening a missing one would create it.
-    if not (pending or _lacks_file(app, config) or await lacks_schema(app, config)):
+    if not (pending or await lacks_schema(app, config)):
         await _check_format(app, config)
     return pending
 
 
 async def lacks_schema(app: Declarations, config: NodeConfig) -> bool:
-    """Return whether the engine keeps its data in a schema, and that has not been created yet."""
+    """Return whether the engine keeps its data in tables, and they have not been created yet."""
     schema = _schemas(app, config).get(_store_url(app, config))
     return schema is not None and (await schema.plan()).is_empty
 
@@ -82,11 +81,6 @@ def _schemas(app: Declarations, config: NodeConfig) -> dict[str, SchemaMigration
         if descriptor.migrations:
             schemas[url] = load_reference(descriptor, descriptor.migrations)(url)
     return schemas
-
-
-def _lacks_file(app: Declarations, config: NodeConfig) -> bool:
-    url = _store_url(app, config)
-    return find_storage(url).name == "sqlite" and not SqliteConfig.from_url(url).path.exists()
 
 
 async def _check_format(app: Declarations, config: NodeConfig) -> None:

@@ -230,7 +230,7 @@ class EngineDescriptor(msgspec.Struct, frozen=True, kw_only=True):
     describe: str = ""
     """Reference to a `DescribeEngine`, if `open` creates something on the server. `coterie check` uses it."""
     migrations: str = ""
-    """Reference to a `SchemaMigrations` class that takes the URL, if the engine's own layout has changed."""
+    """Reference to a `SchemaMigrations` class that takes the URL, if the engine has tables of its own."""
     purpose: str = ""
     """For an engine without a Store or Log: what it is for. Shown as a hint if it is used as the engine."""
     open_participant: str = ""

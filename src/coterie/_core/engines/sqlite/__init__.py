@@ -23,5 +23,6 @@ __all__ = ["ENGINE"]
 ENGINE = EngineDescriptor(
     name="sqlite",
     open="coterie._core.engines.sqlite.engine:open_engine",
+    migrations="coterie._core.engines.sqlite.migrations:SqliteMigrations",
     guarantees="coterie._core.engines.sqlite.guarantees:CONFIGURATIONS",
 )

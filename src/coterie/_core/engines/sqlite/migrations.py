@@ -1,0 +1,21 @@
+"""Tells `coterie migrate` whether a SQLite engine exists, without creating its file."""
+
+from __future__ import annotations
+
+from ...ports.engine import SchemaPlan
+from .config import SqliteConfig
+
+__all__ = ["SqliteMigrations"]
+
+
+class SqliteMigrations:
+    """Implements `SchemaMigrations`. The tables have not changed since the previous release."""
+
+    def __init__(self, url: str) -> None:
+        self._path = SqliteConfig.from_url(url).path
+
+    async def plan(self) -> SchemaPlan:
+        return SchemaPlan(is_empty=not self._path.exists())
+
+    async def apply(self) -> None:
+        """Do nothing, because no migration is ever pending."""
