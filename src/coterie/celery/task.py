@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from coterie import App, Retry
 from coterie._core.codec import Codec, codec_for
+from coterie._core.concurrency.synchronous.presence import Presence
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.ports.context import current
 from coterie._core.runs.client import Runs
@@ -47,7 +48,7 @@ class CeleryTask(TaskDefinition[[CeleryMessage], str]):
         self.name: str = run_name(name)
         self.base: str = self.name
         self.errors: ErrorRegistry = app._errors
-        self.presence = app._presence
+        self.presence: Presence = app._presence
         self.pool = EXTERNAL
         self.is_built_in: bool = name.startswith("celery.")
         self._find_unknown = None

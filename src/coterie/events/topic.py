@@ -415,7 +415,7 @@ class TopicDestination(Destination):
     """A topic as the destination of rows in the outbox table of the application's SQL database."""
 
     def __init__(self, topic: BaseTopic[Any]) -> None:
-        self.name = topic.name
+        self.name: str = topic.name
         self._topic = topic
 
     def __repr__(self) -> str:

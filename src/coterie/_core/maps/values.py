@@ -44,6 +44,7 @@ class MapValues(Generic[V]):
     """The part of a `StrongMap` that encodes and checks its values."""
 
     def __init__(self, name: str, tp: type[V], payload_hook: PayloadHook) -> None:
+        """Only Coterie calls this constructor."""
         self.name = name
         """The name under which it is declared."""
         self.type = tp

@@ -39,7 +39,7 @@ class _Cluster:
         self.config = config
         self._admin = TopicAdmin(config)
         # The owner's settings decide how durable records are, so this promises the least.
-        self.log = KafkaLog(config, self._admin, guarantees(replicas=1, synced=False))
+        self.log: KafkaLog = KafkaLog(config, self._admin, guarantees(replicas=1, synced=False))
         self._groups: dict[str, KafkaGroup] = {}
 
     def group(self, name: str) -> KafkaGroup:

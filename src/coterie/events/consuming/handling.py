@@ -94,7 +94,7 @@ class EventHandler:
         self._counter = counter
         self._logged_types: set[str] = set()
         self._function = self._with_hooks(subscription._transaction or subscription.handler)
-        self.in_shared_commit = self._with_hooks(subscription.handler)
+        self.in_shared_commit: Callable[..., Awaitable[None]] = self._with_hooks(subscription.handler)
         """The handler as a function of the event and a transaction."""
 
     def _with_hooks(self, function: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
