@@ -46,7 +46,7 @@ EXTRAS += [
 NEED_A_PROJECT = {
     f"coterie.django.{name}"
     for name in ("admin", "admin_actions", "backend", "models", "setup", "simulation", "upgrading")
-} | {"coterie.testing.races.runner"}
+} | {"coterie.django.management.commands.migrate", "coterie.testing.races.runner"}
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-all` installs that."""
 LATE_IMPORTS = {

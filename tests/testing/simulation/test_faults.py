@@ -102,7 +102,7 @@ def test_a_dns_fault_points_a_name_to_a_dead_address_for_a_while() -> None:
         seed = next(seed for seed in range(100) if "gets no answer" not in silence(world, seed))
         injected = CLASSES["dns"](world, Tape(seed)._stream("dns"), ("a",))
         assert injected is not None
-        assert injected.what == "the name of a leads nowhere"
+        assert injected.what == "the name of a does not resolve"
         assert await resolved("a") not in {each.stack.address for each in world.hosts.values()}
         assert "gets no answer" in silence(world, seed)  # While it leads astray it does not do so again.
         assert injected.undo is not None

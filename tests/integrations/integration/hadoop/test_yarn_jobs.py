@@ -182,7 +182,7 @@ async def a_job_that_somebody_kills_fails_its_step(stage: Stage) -> None:
 
 
 async def bad_commands_are_explained(stage: Stage) -> None:
-    with pytest.raises(JobFailed, match=r"(?s)submitted no job.*Input path does not exist"):
+    with pytest.raises(JobFailed, match=r"(?s)did not submit a job.*Input path does not exist"):
         await (await stage.begin(*stage.site.wordcount, TAGGED, "/nothing", "/unused")).result()
     with pytest.raises(JobFailed, match="not found"):
         await (await stage.begin("no-such-program", "{tags}")).result()

@@ -96,7 +96,7 @@ def hunt(name: str) -> Found:
 
 def row(classic: Classic, recipe: str = "") -> str:
     """Return the line of the table for a classic; the recipe is what was found when it was written."""
-    link = f"[`{classic.name}.py`](../tests/testing/simulation/bugs/{classic.name}.py)"
+    link = f"[`{classic.name}.py`](../../tests/testing/simulation/bugs/{classic.name}.py)"
     return f"| {link} | {classic.title} | {recipe} | {classic.repair} |"
 
 

@@ -38,7 +38,7 @@ def test_a_correct_program_tolerates_faults_of_external_systems(program: str) ->
         pytest.param(
             "pays_outside",
             "stand-in",
-            "the stand-in on api.provider.example has raised AssertionError",
+            "the stand-in on api.provider.example raised AssertionError",
             marks=pytest.mark.slow,
         ),
         ("fake_mailer", "key", "nobody_is_welcomed_twice"),

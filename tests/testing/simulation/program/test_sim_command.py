@@ -163,8 +163,8 @@ def test_sim_reports_an_inconclusive_result(capsys: pytest.CaptureFixture[str]) 
     [
         (("counters.py:idle",), "the app 'idle' of counters.py:idle has no workload"),
         (("counters.py:idle",), "@sim.workload"),
-        (("counters.py:right", "--faults", "fire"), "no class of faults 'fire'; there are partition,"),
-        (("counters.py:right", "--weak", "knees"), "no weakness 'knees'; there are stale-reads,"),
+        (("counters.py:right", "--faults", "fire"), "unknown class of faults 'fire'; choose from partition,"),
+        (("counters.py:right", "--weak", "knees"), "unknown weakness 'knees'; choose from stale-reads,"),
         (("counters.py:right", "--time", "soon"), "must be a duration from 1s to 24h"),
         (("counters.py:right", "--replay", "x"), "invalid universe 'x'"),
         (("counters.py:right", "--replay", "1:none.json"), "the edits in none.json cannot be read"),

@@ -59,7 +59,7 @@ def test_an_exception_fails_the_universe_wherever_it_is(part: str, monkeypatch: 
     monkeypatch.setenv("RAISES", part)
     result = universe(duration_s=20)  # It ends with the first exception.
     assert (result.verdict, result.promise) == (Verdict.VIOLATED, f"exception in {PARTS[part]}")
-    assert result.message.startswith(f"{PARTS[part]} on node-1 has raised ZeroDivisionError")
+    assert result.message.startswith(f"{PARTS[part]} on node-1 raised ZeroDivisionError")
     assert "raising.py" in result.detail.splitlines()[1]
     assert "_ = 1 // 0" in result.detail
 
