@@ -37,7 +37,9 @@ export const viewOf = (finding) => linkOf(finding).view ?? "overview";
 export function verdict(findings) {
   const urgent = findings.filter(needsYou).length;
   const healing = findings.length - urgent;
-  const first = urgent ? `${count(urgent, "thing needs", "things need")} you.` : "Nothing needs your attention.";
+  const first = urgent
+    ? `${count(urgent, "thing needs", "things need")} you.`
+    : "Nothing needs your attention.";
   return healing
     ? `${first} ${count(healing, "problem should resolve itself", "problems should resolve themselves")}.`
     : first;

@@ -39,6 +39,6 @@ def test_nothing_is_written_if_a_file_exists(link: bool, tmp_path: Path) -> None
         mine.write_text("mine")
     done = command("init", "shop", folder=tmp_path)
     assert done.returncode == 1
-    assert "would replace shop/test_tasks.py" in done.stderr
+    assert "already exist: shop/test_tasks.py" in done.stderr
     assert sorted(tmp_path.rglob("*")) == [mine.parent, mine]
     assert link or mine.read_text() == "mine"

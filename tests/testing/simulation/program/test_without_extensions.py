@@ -88,7 +88,9 @@ def test_a_program_is_simulated(folder: Path) -> None:
 @pytest.mark.slow
 def test_a_program_is_reviewed_and_compared(folder: Path) -> None:
     assert "1 strong" in python(folder, "-m", "coterie", "check", "plain.py")
-    assert "nothing" in python(folder, "-m", "coterie", "check", "plain.py", "--against", "plain.py")
+    assert "no change affects" in python(
+        folder, "-m", "coterie", "check", "plain.py", "--against", "plain.py"
+    )
 
 
 @pytest.mark.slow
