@@ -152,7 +152,7 @@ async def test_a_node_that_answers_calls_but_no_gossip_is_suspected() -> None:
     async with Clinic(app_with_peers(), 2) as clinic:
         await clinic.nodes[1].runtime.block(DetectionBlock).close()
         clinic.nodes[1].runtime.on_datagram = lambda _body, _peer: None
-        await clinic.finds("node_suspected", "a-2 answers")
+        await clinic.finds("node_suspected", "a-2 responds")
 
 
 @pytest.mark.slow
