@@ -24,10 +24,12 @@ async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]
     """Describe the pending migrations, and create nothing. Raises `CorruptData` as `migrate` does."""
     if not _has_engine(app, config):
         return []
-    plans = [await schema.plan() for schema in _schemas(app, config).values()]
-    pending = [description for plan in plans for description in plan.descriptions]
+    plans = {url: await schema.plan() for url, schema in _schemas(app, config).items()}
+    pending = [description for plan in plans.values() for description in plan.descriptions]
+    store_plan = plans.get(_store_url(app, config))
+    is_missing = store_plan is not None and store_plan.is_empty
     # An engine with outdated routines cannot be opened, and opening a missing one would create it.
-    if not (pending or await lacks_schema(app, config)):
+    if not (pending or is_missing):
         await _check_format(app, config)
     return pending
 

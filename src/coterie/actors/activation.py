@@ -434,7 +434,7 @@ class Activation:
         if is_unfinished:
             await self._interrupt(turn, error)
         if is_panic(error):
-            error = RuntimeError(f"{turn.method.spec.target} has raised {error!r}")
+            error = RuntimeError(f"{turn.method.spec.target} raised {error!r}")
         if not isinstance(error, Exception):
             raise error
         if turn.intent is not None and turn.intent.sent:

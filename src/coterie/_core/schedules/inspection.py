@@ -62,7 +62,7 @@ async def schedule_states(schedules: Iterable[Schedule]) -> list[ScheduleState]:
 
 
 async def _state(schedule: Schedule) -> ScheduleState:
-    runs = schedule._declared.runs()
+    runs = schedule._workflow_definition.runs()
     record = await schedule._read()
     decided = runs.clock.time() if record is None or record.paused else record.tick
     nodes = frozenset(node.name for node in runs.nodes)

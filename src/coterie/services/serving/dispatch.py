@@ -294,7 +294,7 @@ class CallDispatcher:
     def _as_failure(self, hosted: HostedMethod, stray: BaseException, here: Call) -> RemoteError:
         """Turn a method's panic or unrequested cancellation into a `RemoteError`, and count the failure."""
         name = type(stray).__name__
-        what = f"has raised {name}" if is_panic(stray) else "awaited a task or future that was cancelled"
+        what = f"raised {name}" if is_panic(stray) else "awaited a task or future that was cancelled"
         error = RemoteError(f"{hosted.spec.target} {what}", type_name=name)
         self._failed(hosted, error, here)
         return error
