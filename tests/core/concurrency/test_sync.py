@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 import textwrap
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
@@ -312,3 +313,14 @@ def test_a_blocking_method_can_be_patched_and_is_offered_by_dir() -> None:
     with patch.object(send_mail.sync, "start") as start:
         assert send_mail.sync.start is start
     assert send_mail.sync.start is not start
+
+
+def test_a_handle_is_freed_without_the_garbage_collector_after_it_has_used_sync() -> None:
+    @App("freed").task
+    def send_mail(address: str) -> None: ...
+
+    handle = send_mail.handle("first")
+    assert handle.sync.id == "first"
+    reference = weakref.ref(handle)
+    del handle
+    assert reference() is None
