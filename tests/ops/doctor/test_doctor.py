@@ -78,10 +78,14 @@ class Clinic(Cluster):
         return [each.check for each in await self.findings()]
 
     async def finds(self, check: str, text: str = "", runtime: Runtime | None = None) -> Finding:
+        deadline = time.monotonic() + 120
         while True:
-            for each in await self.findings(runtime):
+            findings = await self.findings(runtime)
+            for each in findings:
                 if each.check == check and text in each.summary:
                     return each
+            seen = [f"{each.check}: {each.summary}" for each in findings]
+            assert time.monotonic() < deadline, f"expected {check} with {text!r}, got {seen}"
             await asyncio.sleep(0.05)
 
     async def recovers(self, check: str) -> None:
