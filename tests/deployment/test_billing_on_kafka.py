@@ -205,6 +205,17 @@ class Oracle:
         await until(lambda: self._busy_members() == count, every_s=0.5)
         await self.wait_until_billed()
 
+    async def wait_until_committed(self) -> None:
+        """Wait until Kafka's group has committed an offset beyond the current end of each partition."""
+        partitions = [TopicPartition("orders", number) for number in range(PARTITIONS)]
+        with closing(Consumer(self._kafka.admin_options | {"group.id": GROUP})) as consumer:
+            ends = [consumer.get_watermark_offsets(each)[1] for each in partitions]
+
+            def has_committed() -> bool:
+                return all(each.offset > ends[each.partition] for each in consumer.committed(partitions))
+
+            await until(has_committed, every_s=0.5)
+
     def _busy_members(self) -> int:
         group = self._kafka.admin.describe_consumer_groups([GROUP])[GROUP].result()
         return sum(1 for member in group.members if member.assignment.topic_partitions)
@@ -243,6 +254,9 @@ async def run_nodes_through_faults(project: Project, kafka: SecuredKafka, oracle
 
     await kafka.cluster.restart(0)
     await oracle.wait_until_billed()
+    # The restart may have ended the nodes' sessions, and Kafka accepts no offsets until they have rejoined.
+    await oracle.wait_until_committed()
+    await oracle.wait_for_members(2)
 
     for node in nodes:
         await project.stop(node)
