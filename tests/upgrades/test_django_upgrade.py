@@ -82,16 +82,23 @@ class Project:
         variables = environment("", old=self.old)
         variables |= {"DJANGO_SETTINGS_MODULE": "settings", "COTERIE_HTTP": "off"}
         command = [sys.executable, "-m", *words]
-        return subprocess.Popen(command, cwd=self.folder, env=variables, stderr=subprocess.PIPE, text=True)
+        return subprocess.Popen(
+            command,
+            cwd=self.folder,
+            env=variables,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
 
     def manage(self, *words: str, status: int = 0) -> str:
         process = self.start("django", *words)
         try:
-            errors = process.communicate(timeout=60)[1]
+            output = process.communicate(timeout=60)[0]
         finally:
             process.kill()
-        assert process.returncode == status, errors
-        return errors
+        assert process.returncode == status, output
+        return output
 
     @contextmanager
     def running(self, *words: str) -> Iterator[None]:
@@ -102,7 +109,7 @@ class Project:
             if self.old:
                 process.kill()
             process.terminate()
-            print(process.communicate()[1])
+            print(process.communicate()[0])
 
     def notes(self, at_least: int) -> list[str]:
         file = self.folder / "notes"
@@ -149,11 +156,12 @@ def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path) -> None:
 
 
 @pytest.mark.in_ci
-def test_djangos_check_includes_the_engine(tmp_path: Path, database: str) -> None:
+def test_djangos_check_and_plan_include_the_engine(tmp_path: Path, database: str) -> None:
     project = Project(tmp_path, old=False)
     project.manage("migrate")
     project.manage("migrate", "--check")
     execute(database, "UPDATE coterie.meta SET routines = 1")
+    assert "stored procedures" in project.manage("migrate", "--plan")
     assert "stored procedures" in project.manage("migrate", "--check", status=1)
     assert not (tmp_path / ".coterie").exists()
 

@@ -1,4 +1,4 @@
-"""Makes `migrate --check` include the engine. That option sends no `pre_migrate` signal."""
+"""Makes `migrate --check` and `--plan` include the engine. Those options send no `pre_migrate` signal."""
 
 from __future__ import annotations
 
@@ -32,7 +32,12 @@ else:
 class Command(_Migrate):
     def handle(self, *args: Any, **options: Any) -> str | None:
         output = super().handle(*args, **options)
-        if options.get("check_unapplied") and (pending := pending_in_engine(options["database"])):
-            self.stderr.write(f"Coterie's engine has pending migrations: {'; '.join(pending)}")
+        is_check = options.get("check_unapplied")
+        if not (is_check or options.get("plan")):
+            return output
+        pending = pending_in_engine(options["database"])
+        if pending:
+            self.stdout.write(f"Coterie's engine has pending migrations: {'; '.join(pending)}")
+        if pending and is_check:
             sys.exit(1)
         return output
