@@ -17,7 +17,7 @@ Read the modules in this order:
     replay      hands each record to the branch that asks for it, or detects that the code has diverged
     pages       how the records of one execution are stored
     journal     where the records are stored, and which node may write them
-    remember    records a value from outside Coterie under a key
+    remembered  records a value from outside Coterie under a key
     supervisor  decides whether a failed attempt is retried
 
 See docs/decisions: 53 (executions) and 86 (keys and replays).
@@ -30,7 +30,7 @@ from .outages import OUTAGES, is_cancelled, is_outage, is_panic, outage_backoff_
 from .pages import EFFECT, TRIES, Tries, read_tries
 from .raised import deserialize_error, serialize_error
 from .records import OperationId, RecordKind, classes_in, digest_of
-from .remember import Key, digest_of_key, remember
+from .remembered import Key, digest_of_key, remember
 from .replay import diverged
 from .steps import (
     PLAIN,
