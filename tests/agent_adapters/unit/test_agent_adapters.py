@@ -28,7 +28,7 @@ from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import Cancelled, InvalidConfiguration, Parked, RemoteError
 from coterie.testing import Cluster, run_workflow
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # The frameworks take seconds to import.
+pytestmark = pytest.mark.slow  # The frameworks take seconds to import.
 
 Framework = Callable[..., Ask]
 on_each = pytest.mark.parametrize("framework", [on_pydantic_ai, on_openai_agents, on_langchain])

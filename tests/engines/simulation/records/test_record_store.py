@@ -24,7 +24,6 @@ def now() -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("ranges", [False, True], ids=["stamps", "ranges"])
 @pytest.mark.parametrize("check", StoreSuite().checks(), ids=lambda check: check.name)
 @virtual
