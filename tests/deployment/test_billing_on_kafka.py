@@ -256,7 +256,6 @@ async def run_nodes_through_faults(project: Project, kafka: SecuredKafka, oracle
     await oracle.wait_until_billed()
     # The restart may have ended the nodes' sessions, and Kafka accepts no offsets until they have rejoined.
     await oracle.wait_until_committed()
-    await oracle.wait_for_members(2)
 
     for node in nodes:
         await project.stop(node)
