@@ -160,6 +160,17 @@ async def test_the_doctor_reports_one_failing_schedule_among_many() -> None:
 
 
 @virtual
+async def test_a_program_and_an_operator_get_the_same_error_for_an_unknown_id() -> None:
+    message = "the workflow letter has no schedule 'two'"
+    async with Post() as c:
+        await c.letters.add("one", "ada", every_s=10)
+        with pytest.raises(NotFound, match=message):
+            await c.letters.get("two")
+        with pytest.raises(NotFound, match=message):
+            await pause_schedule(c.nodes[0].runtime, "letter:two")
+
+
+@virtual
 async def test_the_number_of_stored_schedules_is_limited() -> None:
     async with Post(limit=70) as c:
         await asyncio.gather(*(c.letters.add(str(n % 70), "ada", every_s=1e6) for n in range(140)))

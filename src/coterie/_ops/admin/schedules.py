@@ -79,7 +79,7 @@ async def find_schedule(runtime: Runtime, name: str) -> Schedule:
     if (stored := runtime.app.declared(Schedules).get(workflow)) is not None:
         if definition := await stored._definition_of(id_):
             return StoredSchedule(stored._target, id_, definition)
-        raise NotFound(f"the {stored._target._definition.kind} {workflow} has no schedule {id_!r}")
+        raise stored._not_found(id_)
     near = most_similar(name, known)
     hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
     if near:
