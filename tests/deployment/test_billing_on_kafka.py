@@ -1,8 +1,10 @@
 """The Django project of examples/kafka bills each event once, on a company's Kafka with minimal rights.
 
 While the shop keeps sending, nodes behind PgBouncer take over the group of a plain client. They go through a
-rolling release, a kill and a restart of the broker, and hand the group back. The plain client and the nodes
-never run together, because delivery would then be only at least once.
+rolling release, a kill and a restart of the broker, and hand the group back.
+
+The guide promises the plain client only at-least-once delivery if it runs together with the nodes, or gets
+the group back with a lag. So they never run together, and the shop pauses while the nodes stop.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import os
 import subprocess
 import sys
 import threading
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
@@ -205,14 +208,15 @@ class Oracle:
         await until(lambda: self._busy_members() == count, every_s=0.5)
         await self.wait_until_billed()
 
-    async def wait_until_committed(self) -> None:
-        """Wait until Kafka's group has committed an offset beyond the current end of each partition."""
+    async def wait_for_no_lag(self) -> None:
+        """Wait until all orders are billed, and Kafka's group has committed the end of each partition."""
+        await self.wait_until_billed(more_orders=0)
         partitions = [TopicPartition("orders", number) for number in range(PARTITIONS)]
         with closing(Consumer(self._kafka.admin_options | {"group.id": GROUP})) as consumer:
             ends = [consumer.get_watermark_offsets(each)[1] for each in partitions]
 
             def has_committed() -> bool:
-                return all(each.offset > ends[each.partition] for each in consumer.committed(partitions))
+                return all(each.offset >= ends[each.partition] for each in consumer.committed(partitions))
 
             await until(has_committed, every_s=0.5)
 
@@ -237,7 +241,10 @@ async def check_the_commands(project: Project) -> None:
     assert "Nothing needs your attention. 2 nodes answered." in await project.manage("coterie", "doctor")
 
 
-async def run_nodes_through_faults(project: Project, kafka: SecuredKafka, oracle: Oracle) -> None:
+async def run_nodes_through_faults(
+    project: Project, kafka: SecuredKafka, oracle: Oracle
+) -> list[subprocess.Popen[bytes]]:
+    """Return the nodes that are running in the end."""
     old_nodes = [await project.start_node(), await project.start_node()]
     await oracle.wait_for_members(2)
     await check_the_commands(project)
@@ -254,11 +261,7 @@ async def run_nodes_through_faults(project: Project, kafka: SecuredKafka, oracle
 
     await kafka.cluster.restart(0)
     await oracle.wait_until_billed()
-    # The restart may have ended the nodes' sessions, and Kafka accepts no offsets until they have rejoined.
-    await oracle.wait_until_committed()
-
-    for node in nodes:
-        await project.stop(node)
+    return nodes
 
 
 async def test_nodes_take_over_a_group_survive_faults_and_hand_it_back(tmp_path: Path) -> None:
@@ -279,9 +282,14 @@ async def test_nodes_take_over_a_group_survive_faults_and_hand_it_back(tmp_path:
             async with repeating(shop.sell, every_s=0.1):
                 async with PlainClient(kafka, database).running():
                     await oracle.wait_until_billed()
-                await run_nodes_through_faults(project, kafka, oracle)
-                async with PlainClient(kafka, database).running():
-                    await oracle.wait_until_billed()
+                nodes = await run_nodes_through_faults(project, kafka, oracle)
+
+            await oracle.wait_for_no_lag()
+            for node in nodes:
+                await project.stop(node)
+            async with repeating(shop.sell, every_s=0.1), PlainClient(kafka, database).running():
+                await oracle.wait_until_billed()
+
             # This node bills the last orders, and sends any invoices that the others left in the outbox.
             shop.sell()
             node = await project.start_node()
@@ -289,7 +297,7 @@ async def test_nodes_take_over_a_group_survive_faults_and_hand_it_back(tmp_path:
             await until(lambda: oracle.published_invoices() >= oracle.stored_invoices(), every_s=0.5)
             await project.stop(node)
 
-            assert sorted(oracle.billed()) == sorted(shop.expected)
+            assert Counter(oracle.billed()) == Counter(shop.expected)
             assert oracle.published_invoices() == oracle.stored_invoices()
             assert kafka.denials() == []
             assert not [log for log in project.logs.values() if PASSWORD in log.read_text()]
