@@ -1,8 +1,8 @@
 """Unions of dataclasses or pydantic models, which msgspec cannot decode by itself.
 
 `decodable` replaces such a union by a `Choice`, for which msgspec calls a hook. The writer adds the class
-name to each object. If the name is missing, as in handwritten JSON, the object's fields must identify the
-class.
+name to each object. If the name is missing, as in handwritten JSON, a `Literal` field or else the set of the
+object's fields must identify the class.
 """
 
 from __future__ import annotations
@@ -10,14 +10,16 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import get_origin
+from enum import Enum
+from functools import lru_cache
+from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 from msgspec import inspect
 
 from .defaults import with_explicit_defaults
-from .descriptions import TYPE_KEY, Choice, ChoiceType, described, is_model, parts
-from .unknown import field_finder
+from .descriptions import TYPE_KEY, Choice, ChoiceType, described, fields_of, is_model, names_in_data, parts
+from .unknown import field_finder, known_fields
 
 __all__ = ["choose", "tagged", "tagged_classes"]
 
@@ -72,6 +74,9 @@ def choose(choice: Choice, data: object, read: Callable[[object, object], object
     if choice.others is not None:
         with suppress(msgspec.ValidationError):
             return read(data, choice.others)
+    identified = _identified_by_tag(choice, data) if isinstance(data, dict) else None
+    if identified is not None:  # Fields that the writer has added are ignored, as they are without a union.
+        return read(data, identified)
     fitting = []
     for tp in choice.objects.values():
         find = field_finder(described(tp))
@@ -82,3 +87,48 @@ def choose(choice: Choice, data: object, read: Callable[[object, object], object
         problem = "several" if fitting else "none"
         raise ValueError(f"The value fits {problem} of {', '.join(choice.objects)}; name one in `{TYPE_KEY}`")
     return fitting[0]
+
+
+def _identified_by_tag(choice: Choice, data: dict[str, object]) -> object | None:
+    """Return the class that a field such as `type: Literal["placed"]` identifies, or None if there is none.
+
+    Raises `ValueError` if such fields rule out every class.
+    """
+    possible: dict[object, set[str]] = {}
+    all_tags: set[str] = set()
+    for tp in choice.objects.values():
+        literals = _literal_fields(tp)
+        tags = literals.keys() & data.keys()
+        all_tags |= tags
+        if all(data[tag] in literals[tag] for tag in tags):
+            possible[tp] = tags
+    if not possible:
+        found = " and ".join(f"`{tag}` {data[tag]!r:.60}" for tag in sorted(all_tags))
+        raise ValueError(f"None of {', '.join(choice.objects)} allows {found}")
+    for tp, tags in possible.items():
+        fields_of_others = {name for other in possible if other is not tp for name in _field_names(other)}
+        has_tagged_rival = any(possible[other] for other in possible if other is not tp)
+        if tags - fields_of_others and not has_tagged_rival:
+            return tp
+    return None
+
+
+@lru_cache(maxsize=1024)
+def _field_names(tp: object) -> frozenset[str]:
+    return frozenset(known_fields(described(tp)) or ())
+
+
+@lru_cache(maxsize=1024)
+def _literal_fields(tp: Any) -> dict[str, tuple[object, ...]]:
+    """Return the values that each `Literal` field of a class allows, by the field's name in the data."""
+    if not is_model(tp):
+        fields = fields_of(described(tp))
+        return {each.name: each.type.values for each in fields if isinstance(each.type, inspect.LiteralType)}
+    literals: dict[str, tuple[object, ...]] = {}
+    for name, field in tp.model_fields.items():
+        if get_origin(field.annotation) is Literal:  # Unlike msgspec, pydantic allows members of an enum.
+            values = tuple(
+                each.value if isinstance(each, Enum) else each for each in get_args(field.annotation)
+            )
+            literals |= {each: values for each in names_in_data(tp, name)[0] if isinstance(each, str)}
+    return literals
