@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -64,8 +64,11 @@ _LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 encode: Callable[[object], bytes] = msgspec.msgpack.Encoder().encode
 
 
-class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
-    """An event's value together with its metadata."""
+class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True, dict=True):
+    """An event's value together with its metadata.
+
+    A handler gets an equal event in every attempt, so it may pass the event to a task or a transaction.
+    """
 
     value: E
     key: str
@@ -77,7 +80,10 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
     partition: int
     offset: int
     attempt: int = 1
-    """The number of this attempt to handle the event. Attempts that fail due to an outage do not count."""
+    """The number of this attempt to handle the event. Attempts that fail due to an outage do not count.
+
+    The number is not a part of the event's value. In a copy, such as the argument of a task, it is 1.
+    """
     headers: Mapping[str, str] = {}
     """The headers as strings. For a repeated name, this has the last value."""
     raw_headers: tuple[tuple[str, bytes], ...] = ()
@@ -87,6 +93,17 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True):
     def raw_key(self) -> bytes:
         """The key as the bytes that were published."""
         return as_bytes(self.key)
+
+
+_attempt_field: Callable[[Event[Any]], int] = vars(Event)["attempt"].__get__
+
+
+def _attempt_of(event: Event[Any]) -> int:
+    """Return the number that `event_of` has put beside the fields, which are all that is encoded."""
+    return vars(event).get("attempt") or _attempt_field(event)
+
+
+Event.attempt = property(_attempt_of)  # type: ignore[assignment]
 
 
 def journal_of(event: Stored) -> int:
@@ -176,14 +193,16 @@ def event_of(value: E, topic: str, partition: int, stored: Stored, attempt: int 
     if id_ and (had_none or APPLICATION_ID in dict(shown)):
         shown.remove((ID, id_))
     headers = [(unescaped(name), text) for name, text in shown]
-    return Event(
+    event = Event(
         value=value,
         key=record.key,
         id=id_ or default_id(topic, partition, stored.offset, stored),
         time=datetime.fromtimestamp(min(max(time_of(stored), 0), _LAST_TIME), UTC),
         partition=partition,
         offset=journal_of(stored) if stored.offset >= 0 else offset_of(stored),
-        attempt=attempt,
         headers=dict(headers),
         raw_headers=tuple([(name, as_bytes(text)) for name, text in headers]),
     )
+    if attempt > 1:
+        vars(event)["attempt"] = attempt
+    return event

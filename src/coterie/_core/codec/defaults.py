@@ -8,7 +8,7 @@ Pydantic writes all fields.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
 from itertools import repeat
@@ -19,7 +19,7 @@ from msgspec import inspect
 
 from .descriptions import described, fields_of, parts
 
-__all__ = ["PLAIN", "may_omit", "with_explicit_defaults"]
+__all__ = ["PLAIN", "field_values", "may_omit", "with_explicit_defaults"]
 
 PLAIN = frozenset({int, str, bool, float, bytes, type(None)})
 
@@ -46,7 +46,7 @@ def with_explicit_defaults(value: object, may_be_plain: bool = True) -> Any:
         twin, names, nested, never_none = found
         if not nested and getattr(value, "__dict__", {}).keys() >= names:
             return value
-        held = [getattr(value, name, msgspec.UNSET) for name in twin.__struct_fields__]
+        held = field_values(value, twin.__struct_fields__)
         for at in nested:
             held[at] = with_explicit_defaults(held[at])
         for at in never_none:  # With `note: str = None`, a reader would reject the default, so leave it out.
@@ -61,6 +61,13 @@ def with_explicit_defaults(value: object, may_be_plain: bool = True) -> Any:
     if isinstance(value, list | tuple | set | frozenset):
         return _write_each(value, may_be_plain)
     return value
+
+
+def field_values(record: object, names: Iterable[str]) -> list[object]:
+    """Return what the encoder sees in the fields `names`, which are all the fields of `record`."""
+    if isinstance(record, msgspec.Struct):
+        return list(msgspec.structs.astuple(record))
+    return [getattr(record, name, msgspec.UNSET) for name in names]
 
 
 def _write_each(values: Collection[object], may_be_plain: bool) -> tuple[object, ...]:

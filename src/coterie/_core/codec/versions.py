@@ -7,7 +7,8 @@ import hashlib
 import inspect
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextvars import ContextVar
 from functools import lru_cache, partial
 from itertools import takewhile
 from types import EllipsisType, FunctionType
@@ -15,12 +16,19 @@ from typing import Any, get_origin
 
 import msgspec
 
-from .defaults import PLAIN
+from .defaults import PLAIN, field_values
 from .descriptions import UNSET_KEY, is_model, parts
 from .unknown import Find, field_finder, field_place
 from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
 
-__all__ = ["UnknownFields", "canonical", "canonical_digest", "fields_with_defaults", "text_digest"]
+__all__ = [
+    "DIGEST_CHOOSER",
+    "UnknownFields",
+    "canonical",
+    "canonical_digest",
+    "fields_with_defaults",
+    "text_digest",
+]
 
 _NEAR = 8
 """How many neighbouring list elements are searched for the previous state of a changed element."""
@@ -29,6 +37,14 @@ _MAX_TRACKED_KEYS = 10_000
 _decode = msgspec.msgpack.Decoder().decode
 _encode = msgspec.msgpack.Encoder().encode
 _canonical = msgspec.msgpack.Encoder(enc_hook=encode_hook, order="deterministic").encode
+
+DIGEST_CHOOSER: ContextVar[Callable[[object, Callable[[object], bytes]], bytes] | None] = ContextVar(
+    "coterie_digest_chooser", default=None
+)
+"""Lets code replay a journal in which the previous release digested some values differently.
+
+The function gets a value as dicts and lists, and a function that digests such data. It returns the digest.
+"""
 
 
 class UnknownFields:
@@ -189,7 +205,15 @@ def canonical(value: object) -> bytes:
 
 def canonical_digest(value: object, size: int = 8) -> bytes:
     """Return a `size`-byte digest of `canonical(value)`."""
-    return hashlib.blake2b(canonical(value), digest_size=size).digest()
+    data = _without_defaults(value)
+    choose = DIGEST_CHOOSER.get()
+    if choose is None:
+        return _digest(data, size)
+    return choose(data, partial(_digest, size=size))
+
+
+def _digest(data: object, size: int) -> bytes:
+    return hashlib.blake2b(_canonical(data), digest_size=size).digest()
 
 
 def text_digest(text: str) -> str:
@@ -217,7 +241,7 @@ def _without_defaults(value: Any) -> object:
         cls: Any = type(value)
         info = _described(cls)
         tag = getattr(info, "tag", None)
-        given = [(field, getattr(value, field.name)) for field in info.fields]
+        given = list(zip(info.fields, field_values(value, (each.name for each in info.fields)), strict=True))
         if getattr(info, "array_like", False) or isinstance(value, tuple):
             while given and _is_fixed_default(*given[-1]):
                 given.pop()
@@ -254,7 +278,7 @@ def _record_defaults(value: Any, names: dict[str, bool]) -> None:
     elif isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value):
         cls: Any = type(value)
         info = _described(cls)
-        inside = [getattr(value, field.name) for field in info.fields]
+        inside = field_values(value, (field.name for field in info.fields))
         defaults = list(map(_is_default, info.fields, inside))
         if getattr(info, "array_like", False):
             first = 0 if info.tag is None else 1

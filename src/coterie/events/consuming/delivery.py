@@ -25,6 +25,7 @@ from coterie.errors import Diverged, Parked
 
 from .checkpoints import EventExecution, ProgressCheckpoint, done_step
 from .handling import EventHandler, SplitBatch
+from .old_digests import matching_old_digests
 from .progress import GroupProgress, KeyQueue, events_of
 from .shared_commits import Rerun, SharedCommits
 
@@ -204,7 +205,9 @@ class Deliverer:
             if verdict is not None:
                 raise Refused(verdict)
             attempt = execution.pages.tries.failures + 1
-            await execution.run(partial(self.handler.call, self._partition, scope, attempt))
+            takes_events = self._subscription._gives in {"event", "event batch"}
+            with matching_old_digests(execution.pages.records if takes_events else (), attempt):
+                await execution.run(partial(self.handler.call, self._partition, scope, attempt))
             # The next suspect may kill the node before the cursor is saved.
             if deaths and not self._is_transactional:
                 done = await done_step(checkpoint.journal, scope.events).add_to(Commit())
