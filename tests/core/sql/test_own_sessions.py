@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +31,10 @@ class Customer(Base):
     __tablename__ = "customers"
     name: orm.Mapped[str] = orm.mapped_column(sa.String(50), primary_key=True)
     is_deleted: orm.Mapped[bool] = orm.mapped_column(default=False)
+
+
+class Declined(Exception):
+    pass
 
 
 class Site:
@@ -164,6 +168,143 @@ async def test_a_caught_error_does_not_let_a_transaction_succeed_without_its_wri
     async with site.running():
         with pytest.raises(InvalidArgument, match="begin_nested"):
             await call()
+    assert site.names == []
+
+
+@contextmanager
+def rolling_back(session: orm.Session) -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        session.rollback()
+        raise
+
+
+async def test_a_helper_that_rolls_back_keeps_the_real_error_and_its_retries(urls: Urls) -> None:
+    site = Site(urls)
+    errors = [site.app.error(Declined)(), ConnectionError("the mail server is busy")]
+    logged: list[str] = []
+
+    def register(session: orm.Session) -> None:
+        customer = Customer(name="ann")
+        try:
+            with rolling_back(session):
+                session.add(customer)
+                session.commit()
+                session.add(Customer(name="bob"))
+                raise errors.pop()
+        finally:
+            logged.append(customer.name)  # The commit has expired it, so this reads the row.
+            logged.append(session.get_bind().name)
+
+    task = site.task(register, Retry(base_s=0))
+    async with site.running():
+        with pytest.raises(Declined):
+            await task()
+    assert logged == ["ann", urls[0].get_backend_name()] * 2
+    assert site.names == []
+
+
+async def test_a_helper_that_rolls_back_after_a_failed_flush_keeps_that_error(urls: Urls) -> None:
+    site = Site(urls)
+
+    def register(session: orm.Session) -> None:
+        session.execute(sa.insert(Customer).values(name="ann"))
+        with rolling_back(session):
+            session.add(Customer(name="ann"))
+            session.commit()
+
+    task = site.task(register)
+    async with site.running():
+        with pytest.raises(CoterieError, match="IntegrityError"):
+            await task()
+
+
+def add_and_commit(session: orm.Session, _held: sa.Connection) -> None:
+    session.add(Customer(name="audit"))
+    session.commit()
+
+
+def insert(session: orm.Session, _held: sa.Connection) -> None:
+    session.execute(sa.insert(Customer).values(name="audit"))
+
+
+def insert_on_the_connection(session: orm.Session, held: sa.Connection) -> None:
+    held.execute(sa.insert(Customer).values(name="audit"))
+    session.commit()
+
+
+@pytest.mark.parametrize("write", [add_and_commit, insert, insert_on_the_connection])
+async def test_a_write_after_a_rollback_is_refused_and_names_the_cause(
+    urls: Urls, write: Callable[[orm.Session, sa.Connection], None]
+) -> None:
+    site = Site(urls)
+    site.app.error(Declined)
+
+    def register(session: orm.Session) -> None:
+        held = session.connection()
+        try:
+            raise Declined
+        except Declined:
+            session.rollback()
+            write(session, held)
+            raise
+
+    task = site.task(register)
+    async with site.running():
+        with pytest.raises(InvalidArgument, match=r"after a rollback\(\) due to Declined"):
+            await task()
+    assert site.names == []
+
+
+@pytest.mark.servers("postgres")
+@pytest.mark.parametrize("urls", ["postgresql+psycopg", "postgresql+asyncpg"], indirect=True)
+async def test_a_helpers_own_retry_after_a_deadlock_runs_the_whole_function_again(urls: Urls) -> None:
+    site = Site(urls)
+    statements = ["SELECT 1", "DO $$ BEGIN RAISE deadlock_detected; END $$"]
+
+    def register(session: orm.Session) -> None:
+        session.add(Customer(name="ann"))
+        session.commit()
+        while True:
+            with suppress(sa.exc.DBAPIError), rolling_back(session):
+                session.execute(sa.text(statements[-1]))
+                return
+            del statements[1:]
+            session.add(Customer(name="bob"))
+            session.commit()
+
+    task = site.task(register)
+    async with site.running():
+        await task()
+    assert site.names == ["ann"]
+
+
+async def test_get_bind_returns_the_engine_and_the_session_stays_in_the_transaction(urls: Urls) -> None:
+    site = Site(urls)
+    engine = getattr(site.engine, "sync_engine", site.engine)
+    binds: list[object] = []
+    sa.event.listen(site.listened, "after_begin", lambda _s, _t, open_: open_.exec_driver_sql("SELECT 1"))
+
+    def register(session: orm.Session) -> None:
+        binds.extend([session.get_bind(), session.get_bind(sa.inspect(Customer))])
+        options = session.connection(execution_options={"logging_token": "acme"}).get_execution_options()
+        assert options["logging_token"] == "acme"
+        session.execute(sa.insert(Customer).values(name="ann"), bind_arguments={"bind": session.get_bind()})
+        session.add(Customer(name="bob"))
+        session.commit()
+        raise KeyError
+
+    async def ask(session: aio.AsyncSession) -> None:
+        binds.append(session.get_bind())
+
+    task = site.task(register)
+    async with site.running():
+        with pytest.raises(CoterieError, match="KeyError"):
+            await task()
+        if site.is_async:
+            await site.db.transaction(ask)()
+    assert binds == [engine] * (3 if site.is_async else 2)
     assert site.names == []
 
 

@@ -154,7 +154,7 @@ async def test_misuse_of_an_sql_step_is_refused_and_rolled_back(urls: Urls) -> N
     async with shop.running():
         for what, message in {
             "commit": "cannot be stored",  # It only flushes.
-            "rollback": "rolls back if",
+            "rollback": "has returned after a rollback",
             "handle": "await it" if shop.is_async else "only change its own database",
             "result": "cannot be stored",
         }.items():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar, Token
@@ -23,7 +24,7 @@ _log = logging.getLogger("coterie.tables")
 
 _STEP = "coterie_step"
 """The key in `Session.info` of the `StepSession` that controls the session."""
-_REPLACED = ("begin", "close", "commit", "invalidate", "reset", "rollback")
+_REPLACED = ("begin", "close", "commit", "connection", "invalidate", "reset", "rollback")
 """The methods that a session gets back when its step ends."""
 _SUBTASK_WAIT_S = 5.0
 
@@ -146,6 +147,8 @@ class StepSession:
         self.connection = connection
         self.has_committed = False
         self._was_rolled_back = False
+        self._cause_of_rollback: BaseException | None = None
+        self._has_joined = False
         self._after_commit: tuple[Call, Token[Call]] | None = None
         self._errors: list[BaseException] = []
         self._task = asyncio.current_task() if sessions.is_async else None
@@ -158,17 +161,21 @@ class StepSession:
         self._transaction = self._session.get_transaction() or self._session.begin()
         self._own_get_bind: Callable[..., Any] = self._session.get_bind
         self._own_begin = self._session.begin
+        self._own_connection: Callable[..., sa.Connection] = self._session.connection
         self._session.info[_STEP] = self
         self._token = _RUNNING.set(self)
         vars(self._session).update(
             begin=self._begin,
             close=self._close,
             commit=self._commit,
+            connection=self._connection,
             get_bind=self._get_bind,
             invalidate=self._rollback,
             reset=self._close,
             rollback=self._rollback,
         )
+        if sessions.is_async:  # Async code calls this one where no I/O is possible, and no statement follows.
+            vars(self.given)["get_bind"] = self._engine_for
 
     def end(self) -> None:
         """Close the session. It refuses any further statement."""
@@ -214,18 +221,31 @@ class StepSession:
     def check_open(self) -> None:
         """Raise `InvalidArgument` if the function has ended its transaction, or is still using it."""
         self._check_one_user()
-        is_open = self._transaction.is_active and self.connection.get_transaction() is self._root
-        if self._was_rolled_back or not is_open:
+        self._check_not_rolled_back("has returned")
+        if not self._transaction.is_active or self.connection.get_transaction() is not self._root:
             raise InvalidArgument(
                 f"{self._name} has returned, but a rollback, an error or a commit had ended its transaction",
                 hint="let the error end the function, or catch it outside of `with session.begin_nested():`",
             )
 
+    def _check_not_rolled_back(self, action: str) -> None:
+        """Refuse to continue after `rollback()`, because nothing that follows could be committed."""
+        if not self._was_rolled_back:
+            return
+        cause = self._cause_of_rollback
+        if cause is not None and classify_error(cause) in {DriverErrorKind.AWAY, DriverErrorKind.CONTENTION}:
+            raise cause  # The whole function runs again, which a helper's own retry could not achieve.
+        reason = "" if cause is None else f" due to {type(cause).__name__}"
+        raise InvalidArgument(
+            f"{self._name} {action} after a rollback(){reason}, which had ended its transaction",
+            hint="raise the error again; or to undo only a part, use `with session.begin_nested():`",
+        ) from cause
+
     def commit(self) -> None:
         """Commit the transaction, between the application's `before_commit` and `after_commit` listeners."""
         session = self._session
         del vars(session)["commit"]
-        session.connection(bind_arguments={"bind": self.connection})  # The function may not have used it.
+        self._join()  # The function may not have used it.
         session.expire_on_commit = False  # The session is closed next.
         try:
             session.commit()
@@ -259,16 +279,17 @@ class StepSession:
     # The replacements for the session's methods.
 
     def _commit(self) -> None:
+        self._check_not_rolled_back("calls commit()")
         self._session.flush()
         if self._session.expire_on_commit and not self.sessions.is_async:  # Async code cannot load lazily.
             self._session.expire_all()
 
-    def _rollback(self) -> NoReturn:
-        self._was_rolled_back = True
-        raise InvalidArgument(
-            "rollback() is not allowed in a transaction of Coterie, which rolls back if its function raises",
-            hint="to undo only a part, use `with session.begin_nested():`",
-        )
+    def _rollback(self) -> None:
+        """Doom the attempt. An error here would replace the one that the caller is about to raise again."""
+        if not self._was_rolled_back:
+            self._was_rolled_back = True
+            self._cause_of_rollback = sys.exception()
+            self._session.autoflush = False  # A real rollback would have discarded the pending changes.
 
     def _close(self) -> None:
         """Do nothing, because closing would discard the step's changes."""
@@ -276,12 +297,41 @@ class StepSession:
     def _begin(self, nested: bool = False) -> object:
         return self._own_begin(nested=True) if nested else _Block(self)
 
-    def _get_bind(self, *args: Any, **kwargs: Any) -> sa.Connection:
+    def _connection(
+        self, bind_arguments: dict[str, Any] | None = None, execution_options: dict[str, Any] | None = None
+    ) -> sa.Connection:
+        self._check_not_rolled_back("uses its session")
         self._check_one_user()
+        self._engine_for(**bind_arguments or {})
+        if execution_options:  # The session would ignore them if `get_bind` has been called before.
+            self.connection.execution_options(**execution_options)
+        return self._join()
+
+    def _join(self) -> sa.Connection:
+        """Make the session use the step's connection wherever it would otherwise connect to the engine."""
+        self._has_joined = True
+        return self._own_connection({"bind": self.connection})
+
+    def _get_bind(self, *args: Any, **kwargs: Any) -> sa.Engine | sa.Connection:
+        """Return the engine, as in a request. The session calls this with arguments for each statement."""
+        self._check_one_user()
+        engine = self._engine_for(*args, **kwargs)
+        is_statement = bool(args or kwargs)
+        can_still_read = getattr(kwargs.get("clause"), "is_select", False) and not self._errors
+        if is_statement and not can_still_read:  # An error handler may log an attribute that has expired.
+            self._check_not_rolled_back("uses its session")
+        if not self._transaction.is_active:  # Given the engine, the session could open another connection.
+            return self.connection if is_statement else engine
+        if not self._has_joined:
+            self._join()
+        return engine
+
+    def _engine_for(self, *args: Any, **kwargs: Any) -> sa.Engine:
+        """Return the step's engine. Raises `InvalidArgument` if the session would choose another database."""
         chosen = self._own_get_bind(*args, **kwargs).engine
         if chosen is not self.connection.engine:
             _check_equivalent(chosen, self.connection.engine)
-        return self.connection
+        return self.connection.engine
 
 
 def _refuse_statement(*_args: object, **_kwargs: object) -> NoReturn:
@@ -305,8 +355,7 @@ class _Block:
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
         if exc_type is None:
             self.commit()
-            return
-        with suppress(InvalidArgument):  # The block's own error is more useful.
+        else:
             self.rollback()
 
 
