@@ -13,14 +13,15 @@ PRETTIER := $(NPM_TOOL)/prettier --log-level warn --print-width 110 --object-wra
 PYTEST := $(BIN)/python -m pytest --dist worksteal
 # Each worker collects all tests, so `make test` has only one for each core. The slower tests spend most of
 # their time waiting, so they get more workers than a small machine has cores.
-PYTEST_WAITING := $(PYTEST) -n 4
+PYTEST_WAITING := $(PYTEST) -n 4 --durations 25
 
 # The parts of scripts/install.sh that each target needs. A file in .venv records that a part is installed.
 installed = $(1:%=.venv/.installed-%)
 PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/python-\1/p' pyproject.toml)
-FOR_SLOW := console-tools system-packages tls-servers $(lastword $(PYTHONS)) $(addprefix server-,pgbouncer redis)
+FOR_SLOW := console-tools previous-release system-packages tls-servers $(lastword $(PYTHONS)) \
+  $(addprefix server-,pgbouncer redis)
 FOR_ALL := $(FOR_SLOW) more-system-packages $(PYTHONS) anvil celery-tests celery-versions client-generators \
-  compose integrations ledger-verifiers oldest-sqlalchemy previous-release promtool varnish \
+  compose integrations ledger-verifiers oldest-sqlalchemy promtool varnish \
   $(addprefix server-,cassandra consul etcd etcdutl hadoop kafka lambda rabbitmq spark valkey zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 

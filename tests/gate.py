@@ -108,6 +108,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if servers_of(item):
             item.add_marker(pytest.mark.flaky(reruns=1, rerun_except=NOT_TESTED))
+    # The deployment tests mostly wait. If they start first, other tests run in the meantime.
+    deployment = config.rootpath / "tests" / "deployment"
+    items.sort(key=lambda item: not item.path.is_relative_to(deployment))
     if (tier := config.getoption("tier")) != "all":
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
         items[:] = [item for item in items if tier_of(item) == tier]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 TESTS = """
 import time
@@ -125,3 +125,9 @@ def test_a_tier_does_not_import_a_file_of_another_tier(tier: str, tmp_path: Path
     printed = run(tier, tmp_path, files={"events/test_sample.py": text})
     assert "not_installed" not in printed
     assert "1  whole files" in printed
+
+
+def test_the_deployment_tests_start_first(tmp_path: Path) -> None:
+    text = "def test_plain(): pass"
+    printed = run("all", tmp_path, files={"core/test_core.py": text, "deployment/test_sample.py": text})
+    assert re.findall(r"PASSED tests/(\w+)", printed) == ["deployment", "core"]
