@@ -11,7 +11,7 @@ import os
 import traceback
 from base64 import b64decode
 from collections.abc import Generator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any, NamedTuple, cast
 
 import kombu
@@ -30,6 +30,7 @@ from kombu.utils.imports import symbol_by_name
 from msgspec.structs import replace
 
 from coterie._core.runs.causes import clipped
+from coterie._core.sql.once import ONCE, Body, Once
 from coterie._core.sql.steps import SqlStep
 from coterie._core.system.clock import SystemClock
 from coterie._core.telemetry.logs import redact
@@ -138,16 +139,18 @@ class _ResultCodec(NamedTuple):
 def as_origin(task: Any, ticket: Ticket, headers: Mapping[str, Any]) -> Generator[Origin, None, None]:
     """Mark `task` as the sender of the messages that are published within this block.
 
-    If the task is a `@db.transaction`, it commits only once, even if it is delivered again.
+    The caller must have entered `committing_once`.
     """
     origin = Origin(ticket.key, headers)
     transaction = transaction_of(task)
-    with ExitStack() as stack:
-        if transaction is not None:
-            once = transaction._once(f"{task.name} {ticket.key}", ticket.path, _ResultCodec(task.backend))
-            origin.transaction = stack.enter_context(once)
-        stack.callback(ORIGIN.reset, ORIGIN.set(origin))
+    if transaction is not None:
+        once = origin.transaction = cast("Once", ONCE.get())
+        once.body = Body(transaction, f"{task.name} {ticket.key}", _ResultCodec(task.backend))
+    token = ORIGIN.set(origin)
+    try:
         yield origin
+    finally:
+        ORIGIN.reset(token)
 
 
 def raw_message(delivery: Deliver) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from coterie._core.codec import text_digest
 from coterie._core.ranges import DAY_S
 from coterie._core.runs.columns import OPAQUE
-from coterie._core.sql.steps import Once
+from coterie._core.sql.once import Once
 from coterie._core.storage.names import quoted
 from coterie._core.system.entropy import SystemEntropy
 

@@ -18,6 +18,7 @@ import msgspec
 from celery import signals, states
 from msgspec.structs import replace
 
+from coterie._core.sql.once import committing_once
 from coterie.errors import CoterieError
 
 from .broker import Broker
@@ -90,6 +91,7 @@ class Reporter:
         if ticket is None:
             return
         scope = ExitStack()
+        scope.enter_context(committing_once(ticket.key, ticket.path))
         origin = scope.enter_context(as_origin(task, ticket, dict(vars(task.request))))
         self._running[ticket] = _RunningTask(origin, scope)
         self.report(Began(ticket))

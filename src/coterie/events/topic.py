@@ -35,7 +35,7 @@ from coterie._core.codec.records import record_decoder
 from coterie._core.codec.values import UNENCODABLE
 from coterie._core.concurrency.synchronous.blocking import Synchronous
 from coterie._core.concurrency.synchronous.misuse import needs_no_node
-from coterie._core.concurrency.synchronous.plain import as_async, is_plain, runs_on_a_thread
+from coterie._core.concurrency.synchronous.plain import as_async, is_plain
 from coterie._core.effects.steps import recording
 from coterie._core.effects.supervisor import RetryPolicy
 from coterie._core.kernel.authorization import Authorize
@@ -555,10 +555,9 @@ class Subscription(Synchronous, Generic[E]):
         """Only Coterie calls this constructor."""
         if is_plain(handler) and _takes_transaction(handler):
             raise InvalidConfiguration(f"a handler that takes a transaction must be `async def`: {handler!r}")
+        self._declared = handler
         handler = as_async(handler)
         checked_function(f"the handler of {topic!r}", handler, "event")
-        self._needs_thread: bool = runs_on_a_thread(handler) or getattr(handler, "_is_plain", False)
-        """Whether the handler is a plain `def`, with or without `@db.transaction`."""
         self.topic: BaseTopic[E] = topic
         self.group: str = _checked_group(group, topic)
         self.name: str = f"{group}/{topic.name}"

@@ -6,6 +6,7 @@ import inspect
 from typing import Any, TypeVar, get_args, get_origin
 
 from coterie._core.codec.annotations import with_types
+from coterie._core.concurrency.synchronous.plain import FunctionWrapper
 from coterie.errors import InvalidConfiguration
 
 __all__ = ["method_of", "substituted", "typevars_of"]
@@ -20,6 +21,11 @@ def method_of(cls: type[object], name: str) -> Any:
     value = inspect.getattr_static(cls, name)
     if isinstance(value, staticmethod | classmethod | property | type):
         return None
+    if isinstance(value, FunctionWrapper):
+        raise InvalidConfiguration(
+            f"{cls.__name__}.{name} is a @db.transaction, which cannot be a public method",
+            hint="call the transaction from an ordinary method, and rename it with a leading underscore",
+        )
     if inspect.isfunction(value) and not hasattr(value, "__wrapped__"):
         return value
     function = inspect.unwrap(value)

@@ -115,6 +115,15 @@ def test_two_tasks_sent_from_async_code_both_arrive(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
+def test_the_transactions_that_a_task_calls_commit_once_in_a_real_worker(tmp_path: Path) -> None:
+    site = Site(tmp_path)
+    site.manage("migrate")
+    site.manage("shell", "-c", "from library.tasks import shelve_three_ways as task; task.delay()")
+    with site.started(*WORKER):
+        wait_until(lambda: "done 1" in site.books())
+    assert site.books() == ["awaited 1", "blocking 1", "called 1", "done 1"]
+
+
 def test_celerys_commands_work(tmp_path: Path) -> None:
     site = Site(tmp_path)
     site.manage("migrate")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import decimal
 from collections.abc import Awaitable, Coroutine, Generator, Mapping
+from contextlib import contextmanager
 from contextvars import Context, ContextVar, Token, copy_context
 from functools import lru_cache
 from typing import Any, Protocol, TypeAlias, TypeVar
@@ -37,6 +38,7 @@ __all__ = [
     "enter",
     "is_detached",
     "leave",
+    "marking_acted",
     "own_context",
     "principal_in",
     "refuse_lost_context",
@@ -337,3 +339,15 @@ async def acting(change: Awaitable[T]) -> T:
         call.changing -= 1
     call.acted = True
     return result
+
+
+@contextmanager
+def marking_acted(call: Call) -> Generator[None, None, None]:
+    """Like `acting`, for a change that a thread makes inside the `with` block."""
+    try:
+        yield
+    except BaseException as error:
+        if outcome_of(error) is not Outcome.NOT_APPLIED:
+            call.acted = True
+        raise
+    call.acted = True

@@ -6,6 +6,7 @@ import inspect
 import struct
 import sys
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, Protocol
 
 import msgspec
@@ -20,6 +21,7 @@ __all__ = [
     "JOBS",
     "MAX_BYTES",
     "NUMBER",
+    "RUNNING_JOB",
     "SLICE_S",
     "Job",
     "JobReply",
@@ -42,6 +44,7 @@ class _Declared(Protocol):
     result: Codec[Any]
     errors: ErrorRegistry
     presence: Presence
+    repeatable: bool
     timeout_s: float | None
 
     @property
@@ -74,6 +77,8 @@ class Job:
 
 JOBS: dict[str, Job] = {}
 """All jobs that this process has registered, by id."""
+RUNNING_JOB: ContextVar[Job | None] = ContextVar("coterie_running_job", default=None)
+"""In a worker, the job that the running code belongs to."""
 
 
 class WorkerProgram(msgspec.Struct, frozen=True):

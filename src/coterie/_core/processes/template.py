@@ -27,6 +27,7 @@ import msgspec
 from ..codec import ENCODER
 from ..concurrency.patches import run_in_forked_children
 from ..concurrency.synchronous import Presence
+from ..concurrency.synchronous.plain import enter_hooks
 from ..effects.error_registry import cut_traceback
 from ..effects.raised import preserve_error
 from ..errors import InvalidArgument, NotRunning, TooLarge
@@ -36,7 +37,18 @@ from ..system import SystemClock
 from ..telemetry.log_output import configure
 from ..telemetry.logs import add_context
 from ..telemetry.tracing import resumed
-from .jobs import JOBS, MAX_BYTES, NUMBER, SLICE_S, Job, JobReply, JobRequest, WorkerProgram, framed
+from .jobs import (
+    JOBS,
+    MAX_BYTES,
+    NUMBER,
+    RUNNING_JOB,
+    SLICE_S,
+    Job,
+    JobReply,
+    JobRequest,
+    WorkerProgram,
+    framed,
+)
 
 __all__ = ["main", "reply_to"]
 
@@ -170,13 +182,11 @@ def _limited(memory_mb: int) -> ExitStack:
 
 
 def _managed(job: Job) -> Callable[..., object]:
-    """Wrap a job's function to run in a separate context, inside the app's per-call context managers."""
-    around = job.declared.presence.around
+    """Wrap a job's function to run in a separate context, inside the hooks of `App.around_attempt`."""
 
     def call(*args: object, **kwargs: object) -> object:
-        with ExitStack() as stack:
-            for manager in around:
-                stack.enter_context(manager())
+        RUNNING_JOB.set(job)
+        with enter_hooks(job.declared.presence):
             return job.function(*args, **kwargs)
 
     return lambda *args, **kwargs: own_context().run(call, *args, **kwargs)

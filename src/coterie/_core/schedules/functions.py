@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import cast
 
-from ..concurrency.synchronous.plain import runs_on_a_thread
 from ..effects import Failed
 from ..effects.retry import Retry
 from ..locks.lease import Lease
@@ -72,9 +71,7 @@ class TickTask(TaskDefinition[[float], None], StepKind):
         self._call = function
 
     def step_of(self, arguments: bytes) -> StepCall:
-        call = self.as_step(cast("Callable[..., object]", self), Arguments((), self._decode(arguments)))
-        call.is_on_the_loop = not runs_on_a_thread(self._call)
-        return call
+        return self.as_step(cast("Callable[..., object]", self), Arguments((), self._decode(arguments)))
 
     def _parks(self, failed: Failed, *, has_effects: bool) -> bool:
         return has_effects and self.crashed == "again"

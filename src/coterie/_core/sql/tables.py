@@ -259,7 +259,7 @@ class Tables(BaseTables, Generic[S]):
     ) -> Any:
         """Declare a function that takes a session, and whose changes to the tables commit exactly once.
 
-        Use the function as a step, an undo, a task or a handler, or await it inside one of those. Callers
+        Use the function as a step, an undo, a task or a handler, or call it inside one of those. Callers
         leave out the session. The transaction commits when the function returns and rolls back when it
         raises. After a deadlock or a serialization failure, the function runs again. A step that has failed
         has certainly not committed, and never will.

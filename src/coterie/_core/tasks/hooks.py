@@ -73,9 +73,9 @@ class ContextDeclarations(Declarations):
                 tenant.set(run.attributes.get("tenant") if run else None)
                 yield
 
-        The hook runs where your function does: on the event loop, on its thread, or in its worker process.
-        It also wraps any other plain `def` that Coterie calls on a thread, such as a service's method. `run`
-        is None outside a run. Context variables that the hook sets end with the attempt.
+        The hook runs once, where your function does: on the event loop, on its thread, or in its worker
+        process. It also wraps any other plain `def` that Coterie calls on a thread, such as a service's
+        method. `run` is None outside a run. Context variables that the hook sets end with the attempt.
 
         If the hook raises, the attempt fails, unless it is a transaction that has committed. The hook sees
         the function's error, but cannot suppress it. It may also be a function that returns a context

@@ -38,12 +38,10 @@ class StepKind(ABC):
     """
     _is_plain: bool = False
     """Whether the step is a plain `def`, which needs a thread."""
-    _enters_hooks: bool = False
-    """Whether `_attempt` applies `App.around_attempt` itself, also if the step is not plain."""
 
     @abstractmethod
     def _attempt(self, step: RunningStep, given: Arguments) -> Coro[object]:
-        """Make one attempt, and return the result."""
+        """Make one attempt, and return the result. Whatever calls the application's code enters its hooks."""
 
     async def _settle(self, step: RunningStep, cause: Cause) -> bool:
         """Give up on the step because of `cause`, and return whether it may have left an effect."""

@@ -7,19 +7,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from typing import Any
 
 import msgspec
 
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.codec.values import UNREADABLE
-from coterie._core.concurrency.synchronous.plain import inside_hooks, runs_on_a_thread
+from coterie._core.concurrency.synchronous.plain import as_async, runs_on_a_thread, with_hooks
 from coterie._core.concurrency.thread_slots import SlotQueue
 from coterie._core.effects.supervisor import Again
 from coterie._core.kernel.operations import Operation
 from coterie._core.kernel.runtime import Runtime
-from coterie._core.ports.context import CURRENT, Call, Isolated, Metadata
+from coterie._core.ports.context import CURRENT, Call, Metadata
 from coterie._core.ports.log import Stored
 from coterie._core.ports.store import Put
 from coterie._core.telemetry.logs import unexpected
@@ -88,26 +87,20 @@ class EventHandler:
         self.meter: Meter = runtime.bindings[Meter, subscription]
         self.threads: SlotQueue | None = None
         """Where the calls of a plain handler wait for a thread. None for an `async` handler."""
-        if subscription._needs_thread:
+        if runs_on_a_thread(subscription._declared):
             self.threads = SlotQueue(runtime.thread_slots, _SHARE_OF_THREADS)
         self._runtime = runtime
         self._counter = counter
         self._logged_types: set[str] = set()
-        self._function = self._with_hooks(subscription._transaction or subscription.handler)
-        self.in_shared_commit: Callable[..., Awaitable[None]] = self._with_hooks(subscription.handler)
+        self._function = self._with_hooks(subscription._transaction or subscription._declared)
+        self.in_shared_commit: Callable[..., Awaitable[None]] = self._with_hooks(subscription._declared)
         """The handler as a function of the event and a transaction."""
 
     def _with_hooks(self, function: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
-        """Apply `App.around_attempt`, unless a thread does that. The handler of a view is Coterie's own."""
-        presence = self._runtime.app._presence
-        subscription = self.subscription
-        if not presence.around or subscription._gives == "range" or runs_on_a_thread(subscription.handler):
-            return function
-
-        async def with_hooks(*arguments: object) -> None:
-            await Isolated(inside_hooks(presence, partial(function, *arguments)))
-
-        return with_hooks
+        """Apply `App.around_attempt`, if the app has hooks. The handler of a view is Coterie's own."""
+        if self._runtime.app._presence.around and self.subscription._gives != "range":
+            return with_hooks(function)
+        return as_async(function)
 
     def count(self, what: str, events: int = 1) -> None:
         """Count events as `handled`, `failed`, `dead`, `skipped` or `lost`."""

@@ -6,24 +6,29 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-__all__ = ["is_in_transaction", "open_transaction"]
+__all__ = ["is_in_transaction", "is_in_transaction_of", "open_transaction"]
 
-_OPEN: ContextVar[list[bool] | None] = ContextVar("coterie_open_transaction", default=None)
-"""Holds a mutable flag, because a task that is created inside a transaction may outlive it."""
+_OPEN: ContextVar[list[object] | None] = ContextVar("coterie_open_transaction", default=None)
+"""Holds the database until the transaction ends, because a task that is created inside may outlive it."""
 
 
 @contextmanager
-def open_transaction() -> Generator[None, None, None]:
+def open_transaction(database: object) -> Generator[None, None, None]:
     """Record that the code in the `with` block runs inside a transaction that Coterie has begun."""
-    is_open = [True]
-    token = _OPEN.set(is_open)
+    still_open = [database]
+    token = _OPEN.set(still_open)
     try:
         yield
     finally:
-        is_open.clear()
+        still_open.clear()
         _OPEN.reset(token)
 
 
 def is_in_transaction() -> bool:
     """Return whether the calling code runs inside a transaction that Coterie has begun."""
     return bool(_OPEN.get())
+
+
+def is_in_transaction_of(database: object) -> bool:
+    """Like `is_in_transaction`, for one database."""
+    return _OPEN.get() == [database]

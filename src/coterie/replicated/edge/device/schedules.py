@@ -38,7 +38,7 @@ class _LocalSchedule(Schedule):
     """Calls a scheduled function at most once for each tick, in a task of `background`."""
 
     def __init__(self, schedule: Schedule, runtime: Runtime, background: Background) -> None:
-        super().__init__(schedule.name, schedule.function, schedule._timing, schedule.policy)
+        super().__init__(schedule.name, schedule._declared, schedule._timing, schedule.policy)
         self._runtime = runtime
         self._background = background
         self._running: dict[float, asyncio.Task[None]] = {}

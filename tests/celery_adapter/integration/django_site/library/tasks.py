@@ -1,5 +1,6 @@
 """Groups stand for books here, so that the app needs no migrations."""
 
+import asyncio
 import os
 import time
 from pathlib import Path
@@ -45,6 +46,22 @@ def shelve_once(self, title="untitled", retries=0, then=None):
         shelve_once.delay(then)
     if self.request.retries < retries:
         raise self.retry(countdown=0)
+
+
+shelve_atomically = db.transaction(add_book)
+
+
+@shared_task(bind=True)
+def shelve_three_ways(self):
+    async def shelve_from_async_code():
+        await shelve_atomically("awaited")
+
+    shelve_atomically("called")
+    shelve_atomically.sync("blocking")
+    asyncio.run(shelve_from_async_code())
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    add_book("done")
 
 
 @shared_task

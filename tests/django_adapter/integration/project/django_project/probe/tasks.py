@@ -69,6 +69,18 @@ def misbehave(how: str) -> None:
                 Product.objects.create(sku="nothing", stock=None)
 
 
+@db.transaction
+def note_twice(word: str) -> None:
+    note.function(word)
+    if word == "first":
+        transaction.on_commit(lambda: note_twice("after the commit"))
+
+
+@app.task(retry=ONCE)
+def note_with_a_hook() -> None:
+    note_twice("first")
+
+
 @db.transaction(isolation="SERIALIZABLE")
 def isolation() -> str:
     with connection.cursor() as cursor:

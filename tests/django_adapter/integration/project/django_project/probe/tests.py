@@ -129,6 +129,10 @@ class Commits(WithCluster, TransactionTestCase):
     def test_a_step_has_its_isolation(self) -> None:
         assert tasks.isolation.sync() == ("serializable" if connection.vendor == "postgresql" else "")
 
+    def test_an_on_commit_hook_may_call_another_transaction(self) -> None:
+        tasks.note_with_a_hook.sync()
+        assert notes() == ["after the commit", "first"]
+
 
 class WithoutCluster(SimpleTestCase):
     def test_nothing_reaches_the_engine(self) -> None:

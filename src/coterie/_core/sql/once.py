@@ -1,0 +1,84 @@
+"""Names the transactions of code that may run again without a journal, as a Celery task does.
+
+Like a message in a journal, a call is identified by its function, its arguments, and how often the code has
+made that same call. The identity is the key of the call's row in `coterie_step`. No node is needed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from itertools import count
+from typing import Any, NamedTuple, Protocol
+
+from ..effects import digest_of
+from ..errors import InvalidArgument
+from ..replay.commands import Arguments
+
+__all__ = ["ONCE", "Body", "Once", "committing_once"]
+
+
+class ResultFormat(Protocol):
+    """Encodes the result of a transaction, so that a later attempt can read it from the step's record."""
+
+    def encode(self, result: Any, /) -> bytes: ...
+
+    def decode(self, encoded: bytes, /) -> object: ...
+
+
+class Body(NamedTuple):
+    """A `@db.transaction` that makes up the whole work. Its record has the key `key`."""
+
+    step: object
+    key: str
+    results: ResultFormat
+
+
+class Once:
+    """One attempt at the work `key`. Its records are kept for as long as the run with the path `run`."""
+
+    def __init__(self, key: str, run: str) -> None:
+        self.key = key
+        self.run = run
+        self.body: Body | None = None
+        self.has_committed = False
+        """Whether `body` has returned, either with its own result or with that of an earlier attempt."""
+        self._numbers: defaultdict[str, Iterator[int]] = defaultdict(count)
+        self._failed_keys: defaultdict[str, list[str]] = defaultdict(list)
+
+    @contextmanager
+    def key_of(self, name: str, given: Arguments) -> Generator[str, None, None]:
+        """Yield the key for a call of the transaction `name`.
+
+        If the call fails, the next equal call gets its key. Otherwise a call that succeeded at its second try
+        would have another key than in an attempt where the first try succeeds.
+        """
+        digest = digest_of((given.positional, given.keywords))
+        if not digest:
+            raise InvalidArgument(
+                f"a retry could not recognize this call of {name}, because its arguments cannot be encoded",
+                hint="instead of an ORM object, pass its primary key",
+            )
+        call = f"{self.key} {name} {digest.hex()}"
+        failed_keys = self._failed_keys[call]
+        key = failed_keys.pop() if failed_keys else f"{call} {next(self._numbers[call])}"
+        try:
+            yield key
+        except BaseException:
+            failed_keys.append(key)
+            raise
+
+
+ONCE: ContextVar[Once | None] = ContextVar("coterie.tables.once", default=None)
+
+
+@contextmanager
+def committing_once(key: str, run: str) -> Generator[None, None, None]:
+    """Make the `with` block an attempt at the work `key`. See `Once`."""
+    token = ONCE.set(Once(key, run))
+    try:
+        yield
+    finally:
+        ONCE.reset(token)
