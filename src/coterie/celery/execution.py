@@ -142,9 +142,11 @@ def as_origin(task: Any, ticket: Ticket, headers: Mapping[str, Any]) -> Generato
     The caller must have entered `committing_once`.
     """
     origin = Origin(ticket.key, headers)
+    once = cast("Once", ONCE.get())
+    once.is_first_attempt = not (headers.get("retries") or headers["delivery_info"].get("redelivered"))
     transaction = transaction_of(task)
     if transaction is not None:
-        once = origin.transaction = cast("Once", ONCE.get())
+        origin.transaction = once
         once.body = Body(transaction, f"{task.name} {ticket.key}", _ResultCodec(task.backend))
     token = ORIGIN.set(origin)
     try:

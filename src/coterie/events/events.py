@@ -94,6 +94,10 @@ class Event(msgspec.Struct, Generic[E], frozen=True, kw_only=True, dict=True):
         """The key as the bytes that were published."""
         return as_bytes(self.key)
 
+    def __repr__(self) -> str:
+        fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in self.__struct_fields__)
+        return f"Event({fields})"
+
 
 _attempt_field: Callable[[Event[Any]], int] = vars(Event)["attempt"].__get__
 

@@ -14,6 +14,7 @@ from celery import Celery
 from core.sql.test_own_sessions import Customer, Site
 from sqlalchemy import orm
 
+from coterie import Retry
 from coterie.celery import CeleryWorker
 from coterie.errors import InvalidArgument
 
@@ -33,7 +34,7 @@ async def run(site: Site, attempt: Callable[[Any, int], None], *, messages: int 
         if str(order) in errors:
             raise errors.pop(order)
         number = session.query(Customer).count()
-        session.add(Customer(name=f"{number} {order}"))
+        session.add(Customer(name=f"{number} {order}"[:50]))
         return number
 
     celery = Celery("shop", broker="coterie://", set_as_current=False)
@@ -78,7 +79,7 @@ async def test_a_call_that_succeeded_at_its_second_try_is_not_repeated(site: Sit
     assert site.names == ["0 busy"]
 
 
-async def test_a_call_that_a_retry_could_not_recognize_is_refused(site: Site) -> None:
+async def test_a_call_that_cannot_be_recognized_is_refused_only_in_a_retry(site: Site) -> None:
     errors: list[str] = []
 
     def attempt(charge: Any, _retries: int) -> None:
@@ -88,5 +89,47 @@ async def test_a_call_that_a_retry_could_not_recognize_is_refused(site: Site) ->
             errors.append(str(error))
 
     await run(site, attempt)
-    assert "pass its primary key" in errors[0]
-    assert site.names == []
+    (error,) = errors
+    assert "pass its primary key" in error
+    assert len(site.names) == 1
+
+
+async def test_a_result_that_cannot_be_stored_is_refused_only_in_a_retry(site: Site) -> None:
+    results: list[object] = []
+
+    @site.db.transaction
+    def register(session: orm.Session) -> Any:
+        session.add(Customer(name="ann"))
+        return Customer
+
+    def attempt(_charge: Any, _retries: int) -> None:
+        try:
+            results.append(register())
+        except InvalidArgument as error:
+            results.append(error.message)
+
+    await run(site, attempt)
+    assert results == [
+        Customer,
+        "register has already committed, but its result could not be stored",
+    ]
+
+
+async def test_a_bound_task_that_is_a_transaction_can_be_called_by_a_task_of_coterie(site: Site) -> None:
+    celery = Celery("shop", broker="coterie://", set_as_current=False)
+    errors = [ConnectionError()]
+
+    @celery.task(bind=True, shared=False)
+    @site.db.transaction
+    def register(session: orm.Session, _task: Any, name: str) -> None:
+        session.add(Customer(name=name))
+
+    @site.app.task(retry=Retry(base_s=0))
+    def register_all() -> None:
+        register("ann")
+        if errors:
+            raise errors.pop()
+
+    async with site.running():
+        await register_all()
+    assert site.names == ["ann"]

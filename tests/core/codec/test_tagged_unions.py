@@ -48,7 +48,7 @@ class Long:
     reason: str
 
 
-class Kind(enum.Enum):
+class Kind(enum.StrEnum):
     PAID = "paid"
     REFUNDED = "refunded"
 
@@ -71,9 +71,8 @@ def read(tp: Any, **data: object) -> object:
 
 
 @pytest.mark.parametrize("tag", ["placed", "created"])
-@pytest.mark.parametrize("other", [Cancelled, Untagged])
-def test_unknown_fields_are_ignored_at_every_depth(tag: Any, other: Any) -> None:
-    value = read(Placed | other, type=tag, channel="web", lines=[{"sku": "tea", "gift": True}])
+def test_unknown_fields_are_ignored_at_every_depth(tag: Any) -> None:
+    value = read(Placed | Cancelled, type=tag, channel="web", lines=[{"sku": "tea", "gift": True}])
     assert value == Placed(tag, [Line("tea")])
 
 
@@ -92,6 +91,11 @@ def test_a_literal_that_the_classes_share_is_no_tag() -> None:
     assert read(Short | Long, version=1, order="A1", reason="late") == Long(1, "A1", "late")
     with pytest.raises(InvalidArgument, match="fits none"):
         read(Short | Long, version=1, order="A1", amount=5)
+
+
+def test_a_literal_that_only_one_class_has_is_no_tag() -> None:
+    with pytest.raises(InvalidArgument, match="fits none"):
+        read(Placed | Untagged, type="placed", lines=[], amount=5)
 
 
 def test_an_error_names_the_tag_or_the_field_that_is_wrong() -> None:

@@ -80,6 +80,42 @@ async def test_a_thread_of_the_application_enters_the_hooks_for_its_transaction(
     assert site.names == ["acme0"]
 
 
+@pytest.mark.parametrize("how", ["awaited", "on a thread"])
+async def test_a_hook_does_not_replace_the_tenant_that_the_caller_has_set(urls: Urls, how: str) -> None:
+    site = Site(urls)
+    add = numbered_rows(site)
+
+    @site.app.around_attempt
+    def restore_tenant(_run: object) -> Any:
+        tenant.set("default")
+        yield
+
+    @site.app.task
+    async def bill() -> str:
+        tenant.set("acme")
+        return await (add() if how == "awaited" else asyncio.to_thread(add))
+
+    async with site.running():
+        assert await bill() == "acme0"
+
+
+async def test_a_call_that_a_retry_could_take_for_another_is_refused(urls: Urls) -> None:
+    site = Site(urls)
+
+    @site.db.transaction
+    def add(session: orm.Session, customer: Any) -> None:
+        session.add(customer)
+
+    @site.app.task
+    def bill() -> None:
+        add(Customer(name="ann"))
+
+    async with site.running():
+        with pytest.raises(InvalidArgument, match="pass its primary key"):
+            await bill()
+    assert site.names == []
+
+
 async def test_a_retry_gets_the_error_that_the_first_attempt_has_acted_on(urls: Urls) -> None:
     site = Site(urls)
     add = numbered_rows(site)

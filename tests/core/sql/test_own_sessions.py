@@ -210,9 +210,13 @@ async def test_a_helper_that_rolls_back_after_a_failed_flush_keeps_that_error(ur
 
     def register(session: orm.Session) -> None:
         session.execute(sa.insert(Customer).values(name="ann"))
-        with rolling_back(session):
-            session.add(Customer(name="ann"))
-            session.commit()
+        try:
+            with rolling_back(session):
+                session.add(Customer(name="ann"))
+                session.commit()
+        finally:
+            session.get_bind(Customer)
+            session.execute(sa.text("SELECT 1"))
 
     task = site.task(register)
     async with site.running():
@@ -227,6 +231,7 @@ def add_and_commit(session: orm.Session, _held: sa.Connection) -> None:
 
 def insert(session: orm.Session, _held: sa.Connection) -> None:
     session.execute(sa.insert(Customer).values(name="audit"))
+    session.commit()
 
 
 def insert_on_the_connection(session: orm.Session, held: sa.Connection) -> None:
@@ -235,7 +240,7 @@ def insert_on_the_connection(session: orm.Session, held: sa.Connection) -> None:
 
 
 @pytest.mark.parametrize("write", [add_and_commit, insert, insert_on_the_connection])
-async def test_a_write_after_a_rollback_is_refused_and_names_the_cause(
+async def test_a_commit_after_a_rollback_is_refused_and_names_the_cause(
     urls: Urls, write: Callable[[orm.Session, sa.Connection], None]
 ) -> None:
     site = Site(urls)

@@ -19,7 +19,7 @@ from msgspec import inspect
 
 from .defaults import with_explicit_defaults
 from .descriptions import TYPE_KEY, Choice, ChoiceType, described, fields_of, is_model, names_in_data, parts
-from .unknown import field_finder, known_fields
+from .unknown import field_finder
 
 __all__ = ["choose", "tagged", "tagged_classes"]
 
@@ -92,30 +92,15 @@ def choose(choice: Choice, data: object, read: Callable[[object, object], object
 def _identified_by_tag(choice: Choice, data: dict[str, object]) -> object | None:
     """Return the class that a field such as `type: Literal["placed"]` identifies, or None if there is none.
 
-    Raises `ValueError` if such fields rule out every class.
+    A tag is a `Literal` field that every class has. Raises `ValueError` if the tags rule out every class.
     """
-    possible: dict[object, set[str]] = {}
-    all_tags: set[str] = set()
-    for tp in choice.objects.values():
-        literals = _literal_fields(tp)
-        tags = literals.keys() & data.keys()
-        all_tags |= tags
-        if all(data[tag] in literals[tag] for tag in tags):
-            possible[tp] = tags
+    literals = {tp: _literal_fields(tp) for tp in choice.objects.values()}
+    tags = sorted(set(data).intersection(*literals.values()))
+    possible = [tp for tp, allowed in literals.items() if all(data[tag] in allowed[tag] for tag in tags)]
     if not possible:
-        found = " and ".join(f"`{tag}` {data[tag]!r:.60}" for tag in sorted(all_tags))
+        found = " and ".join(f"`{tag}` {data[tag]!r:.60}" for tag in tags)
         raise ValueError(f"None of {', '.join(choice.objects)} allows {found}")
-    for tp, tags in possible.items():
-        fields_of_others = {name for other in possible if other is not tp for name in _field_names(other)}
-        has_tagged_rival = any(possible[other] for other in possible if other is not tp)
-        if tags - fields_of_others and not has_tagged_rival:
-            return tp
-    return None
-
-
-@lru_cache(maxsize=1024)
-def _field_names(tp: object) -> frozenset[str]:
-    return frozenset(known_fields(described(tp)) or ())
+    return possible[0] if tags and len(possible) == 1 else None
 
 
 @lru_cache(maxsize=1024)

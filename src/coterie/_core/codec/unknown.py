@@ -13,7 +13,7 @@ from .descriptions import LISTS, TYPE_KEY, UNSET_KEY, described, is_model, names
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
-__all__ = ["Find", "field_finder", "field_place", "known_fields"]
+__all__ = ["Find", "field_finder", "field_place"]
 
 Find: TypeAlias = Callable[[object], tuple[str, str] | None]
 """A function that finds the first unknown field in data that was decoded without a type.
@@ -76,7 +76,7 @@ def _new_finder(info: inspect.Type | None, begun: _Finders) -> Find | None:
         inside: Any = [(at, find) for at, tp in enumerate(types) if (find := _finder(tp, begun))]
         bounded = getattr(info, "array_like", False) and field_place(len(types)) not in begun.ignored
         return _in_tuple(inside, len(types) if bounded else None)
-    known = known_fields(info)
+    known = _known_fields(info)
     if known is None:
         return None
     inside = [(name, find) for name, tp in known.items() if (find := _finder(tp, begun))]
@@ -179,7 +179,7 @@ def _element_types(info: Any) -> tuple[inspect.Type, ...] | None:
     return None
 
 
-def known_fields(info: inspect.Type | None) -> Mapping[str, inspect.Type] | None:
+def _known_fields(info: inspect.Type | None) -> Mapping[str, inspect.Type] | None:
     """Return the field types of a class-like type, by encoded field name. None for other types."""
     if isinstance(info, inspect.CustomType):
         return _known_model_fields(info.cls) if is_model(info.cls) else None
@@ -192,7 +192,7 @@ def known_fields(info: inspect.Type | None) -> Mapping[str, inspect.Type] | None
 
 @functools.lru_cache(maxsize=1024)
 def _known_model_fields(cls: Any) -> Mapping[str, inspect.Type]:
-    """Like `known_fields`, for a pydantic model."""
+    """Like `_known_fields`, for a pydantic model."""
     # JSON output includes the computed fields, so a client may send them back.
     computed = cls.model_computed_fields
     known: dict[str, inspect.Type] = dict.fromkeys(

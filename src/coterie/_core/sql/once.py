@@ -13,10 +13,6 @@ from contextvars import ContextVar
 from itertools import count
 from typing import Any, NamedTuple, Protocol
 
-from ..effects import digest_of
-from ..errors import InvalidArgument
-from ..replay.commands import Arguments
-
 __all__ = ["ONCE", "Body", "Once", "committing_once"]
 
 
@@ -42,6 +38,8 @@ class Once:
     def __init__(self, key: str, run: str) -> None:
         self.key = key
         self.run = run
+        self.is_first_attempt = False
+        """If so, a call that cannot be recorded is still allowed. Most Celery tasks never run again."""
         self.body: Body | None = None
         self.has_committed = False
         """Whether `body` has returned, either with its own result or with that of an earlier attempt."""
@@ -49,18 +47,12 @@ class Once:
         self._failed_keys: defaultdict[str, list[str]] = defaultdict(list)
 
     @contextmanager
-    def key_of(self, name: str, given: Arguments) -> Generator[str, None, None]:
-        """Yield the key for a call of the transaction `name`.
+    def key_of(self, name: str, digest: bytes) -> Generator[str, None, None]:
+        """Yield the key for a call of the transaction `name`, whose arguments have this digest.
 
         If the call fails, the next equal call gets its key. Otherwise a call that succeeded at its second try
         would have another key than in an attempt where the first try succeeds.
         """
-        digest = digest_of((given.positional, given.keywords))
-        if not digest:
-            raise InvalidArgument(
-                f"a retry could not recognize this call of {name}, because its arguments cannot be encoded",
-                hint="instead of an ORM object, pass its primary key",
-            )
         call = f"{self.key} {name} {digest.hex()}"
         failed_keys = self._failed_keys[call]
         key = failed_keys.pop() if failed_keys else f"{call} {next(self._numbers[call])}"

@@ -229,7 +229,7 @@ class StepSession:
             )
 
     def _check_not_rolled_back(self, action: str) -> None:
-        """Refuse to continue after `rollback()`, because nothing that follows could be committed."""
+        """Refuse to commit or succeed after `rollback()`, because the changes would be lost silently."""
         if not self._was_rolled_back:
             return
         cause = self._cause_of_rollback
@@ -288,7 +288,8 @@ class StepSession:
         """Doom the attempt. An error here would replace the one that the caller is about to raise again."""
         if not self._was_rolled_back:
             self._was_rolled_back = True
-            self._cause_of_rollback = sys.exception()
+            # The greenlet of an async session does not see the exception that its caller is handling.
+            self._cause_of_rollback = sys.exception() or next(reversed(self._errors), None)
             self._session.autoflush = False  # A real rollback would have discarded the pending changes.
 
     def _close(self) -> None:
@@ -300,7 +301,6 @@ class StepSession:
     def _connection(
         self, bind_arguments: dict[str, Any] | None = None, execution_options: dict[str, Any] | None = None
     ) -> sa.Connection:
-        self._check_not_rolled_back("uses its session")
         self._check_one_user()
         self._engine_for(**bind_arguments or {})
         if execution_options:  # The session would ignore them if `get_bind` has been called before.
@@ -316,12 +316,14 @@ class StepSession:
         """Return the engine, as in a request. The session calls this with arguments for each statement."""
         self._check_one_user()
         engine = self._engine_for(*args, **kwargs)
-        is_statement = bool(args or kwargs)
-        can_still_read = getattr(kwargs.get("clause"), "is_select", False) and not self._errors
-        if is_statement and not can_still_read:  # An error handler may log an attribute that has expired.
-            self._check_not_rolled_back("uses its session")
-        if not self._transaction.is_active:  # Given the engine, the session could open another connection.
-            return self.connection if is_statement else engine
+        clause = kwargs.get("clause")
+        if clause is not None and isinstance(self._cause_of_rollback, sa.exc.DBAPIError):
+            # That error may have ended the transaction. Often this is only a handler that logs an attribute.
+            if not clause.is_dml:
+                raise self._cause_of_rollback
+            self._check_not_rolled_back("writes")
+        if not self._transaction.is_active:  # Given the engine, a statement could open another connection.
+            return self.connection if args or kwargs else engine
         if not self._has_joined:
             self._join()
         return engine

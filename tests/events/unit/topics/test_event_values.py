@@ -38,6 +38,7 @@ async def test_a_handler_may_pass_its_event_on_in_every_attempt() -> None:
         (started,) = await cluster.started(ship)
         passed = [started["event"], *await cluster.published(copies), await seen.get(given[0].id)]
     assert [event.attempt for event in given] == [1, 2, 3, 4]
+    assert "attempt=4" in repr(given[-1])
     assert [*given, *passed] == [given[0]] * 7
 
 

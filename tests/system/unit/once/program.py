@@ -83,12 +83,18 @@ def fail_once(cell: str) -> None:
 
 
 hooked_threads: ContextVar[tuple[int, ...]] = ContextVar("hooked_threads", default=())
+open_hooks: Counter[int] = Counter()
+"""By thread. This says nothing about the thread of the event loop, which runs many attempts at once."""
 
 
 @app.around_attempt
 def note_thread(_run: RunInfo | None) -> Iterator[None]:
     hooked_threads.set((*hooked_threads.get(), threading.get_ident()))
-    yield
+    open_hooks[threading.get_ident()] += 1
+    try:
+        yield
+    finally:
+        open_hooks[threading.get_ident()] -= 1
 
 
 @contextmanager
@@ -116,7 +122,9 @@ def noting_refusals(cell: str) -> Iterator[None]:
 
 def check_hooks_of_transaction(cell: str) -> None:
     """A transaction that a cell calls must be inside the hooks on its own thread."""
-    entered = hooked_threads.get().count(threading.get_ident())
+    thread = threading.get_ident()
+    is_on_the_loop = threading.current_thread() is threading.main_thread()
+    entered = hooked_threads.get().count(thread) if is_on_the_loop else open_hooks[thread]
     if entered > 1 or (not entered and place_of(cell).has_hooks):
         note(cell, f"hooks entered {entered} times around the transaction")
 
@@ -291,7 +299,7 @@ def outcome_of(notes: set[str], commits: int, starts: int, published: int) -> st
     problems = sorted(notes - {"finished"})
     if "finished" not in notes:
         problems.append("unfinished")
-    if (commits, starts, published) != (1, 1, 1):
+    if refusals or (commits, starts, published) != (1, 1, 1):
         problems.append(f"{commits} commits, {starts} starts, {published} events")
     return "; ".join(problems) or ONCE
 

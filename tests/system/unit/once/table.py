@@ -136,9 +136,11 @@ EXCEPTIONS = [
     ("service/stacked/maps service/wrapped/maps service/nested/maps", "refused: * 'self' has no type*"),
     ("actor/stacked/maps actor/wrapped/maps actor/nested/maps", "refused: * 'self' has no type*"),
     ("service/stacked/* service/nested/* actor/stacked/* actor/nested/*", "refused: * be a public method"),
-    ("actor/awaited/* actor/on_a_thread/* actor/wrapped/aio", ONCE),
+    ("service/wrapped/* actor/wrapped/aio", "refused: * its arguments cannot be encoded"),
+    ("actor/awaited/* actor/on_a_thread/*", ONCE),
     ("actor/*", "refused: * is not `async def`"),
     ("celery/stacked/aio celery/stacked/maps celery/nested/aio celery/nested/maps", "refused: * async code*"),
+    ("celery/in_atomic/django", "refused: * within an open one; unfinished; 1 commits, 1 starts, 1 events"),
     # A way of writing is refused everywhere.
     ("*/plain/aio */plain/maps", "refused: * is for async code, and would do nothing here"),
     ("*/in_atomic/django", "refused: * cannot run within an open one"),
