@@ -42,7 +42,7 @@ SERVERS = {*PROGRAMS, *PLATFORMS, "browser"}
 CORE_SERVERS = {"browser", "pgbouncer", "postgres"}
 SERVERS_IN_CI = CORE_SERVERS | {"redis"}
 FOLDERS_IN_CI = ("celery_adapter", "core", "deployment", "django_adapter", "ops/cli", "ops/console", "tidy")
-COSTLY_FOLDERS = {"conformance", "http", "integration", "property", "simulation"}
+COSTLY_FOLDERS = {"conformance", "http", "integration", "peers", "property", "services", "simulation"}
 """The folders of these names have so many quick tests that `make test` has no room for them."""
 
 _SLOW_FILE = re.compile(r'^pytestmark = (\[[^\]]*)?pytest\.mark\.(slow|exhaustive|servers\(")', re.MULTILINE)
