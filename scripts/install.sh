@@ -59,11 +59,10 @@ install_dev() {
     --group test --group dev --group bench --group docs --group engines
 }
 
-# The source of the previous release, whose data tests/upgrades migrates. A shallow clone does not have it.
+# The source of the previous release, beside which tests/upgrades runs this one. A shallow clone does not have it.
 install_previous_release() {
-  rm -rf "$VENV/previous-release" "$VENV/release-0.4"
-  git archive --prefix=release-0.4/ 0bae92d2:src | tar -x -C "$VENV"
-  git archive --prefix=previous-release/ 9b3267f2:src | tar -x -C "$VENV"
+  rm -rf "$VENV/previous-release"
+  git archive --prefix=previous-release/ 0bae92d2:src | tar -x -C "$VENV"
 }
 
 # The formatter, type checker and accessibility checker of the console.

@@ -12,7 +12,6 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import Literal
 
 import psycopg
 import servers
@@ -24,11 +23,11 @@ _DUMP = Path(__file__).with_name("bookshop.sql.gz")
 _SCHEMA = "previous_release"
 
 
-def environment(engine: str, *, old: bool | Literal["0.4"]) -> dict[str, str]:
+def environment(engine: str, *, old: bool) -> dict[str, str]:
     """Return the environment of a process that uses the previous release, or this one."""
     variables = os.environ | {"COTERIE_ENGINE": engine}
     if old:
-        source = Path(sys.prefix, "release-0.4" if old == "0.4" else "previous-release")
+        source = Path(sys.prefix, "previous-release")
         if not source.exists():
             not_tested("the previous release is not installed; run scripts/install.sh previous-release")
         variables["PYTHONPATH"] = str(source)

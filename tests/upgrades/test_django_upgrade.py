@@ -160,7 +160,7 @@ def test_djangos_check_and_plan_include_the_engine(tmp_path: Path, database: str
     project = Project(tmp_path, old=False)
     project.manage("migrate")
     project.manage("migrate", "--check")
-    execute(database, "UPDATE coterie.meta SET routines = 1")
+    execute(database, "UPDATE coterie.meta SET routines = 3")
     assert "stored procedures" in project.manage("migrate", "--plan")
     assert "stored procedures" in project.manage("migrate", "--check", status=1)
     assert not (tmp_path / ".coterie").exists()

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TypeVar
 
+import msgspec
 import pytest
 import servers
 from commands import Ran, coterie
@@ -17,9 +19,11 @@ from previous_release import BOOKSHOP, begin, dump, environment, execute, finish
 
 from coterie._core.node.engines import open_engine
 from coterie._core.system import SystemClock, SystemEntropy
-from coterie.engines.api import Commit, Put
+from coterie.engines.api import Commit, Put, Store
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+T = TypeVar("T")
 
 needs_postgres = pytest.mark.servers("postgres")
 
@@ -91,20 +95,80 @@ def test_an_old_web_process_can_start_runs_after_the_migration(empty: str) -> No
     assert node.returncode == 0
 
 
+def with_store(url: str, use: Callable[[Store], Awaitable[T]]) -> T:
+    async def open_and_use() -> T:
+        engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
+        try:
+            return await use(engine.store)
+        finally:
+            await engine.close()
+
+    return asyncio.run(open_and_use())
+
+
+def store(url: str, entries: dict[str, bytes]) -> None:
+    puts = tuple(Put(f"bookshop/{key}", value) for key, value in entries.items())
+    with_store(url, lambda opened: opened.commit(Commit(puts)))
+
+
 @pytest.mark.in_ci
 @pytest.mark.parametrize("command", ["runs", "migrate", "migrate --check"])
-def test_data_of_0_2_is_refused_with_the_way_to_upgrade_it(tmp_path: Path, command: str) -> None:
+@pytest.mark.parametrize(
+    ("entries", "way_forward"),
+    [
+        ({"format/4": b""}, "install Coterie 0.3"),
+        ({"format/5": b"", "format/release/0.3": b"0.2"}, "one minor release at a time, up to Coterie 0.4"),
+        (
+            {"format/5": b"", "format/release/0.6": b"0.5", "format/release/0.10": b"0.9"},
+            "Coterie 0.9 or 0.10",
+        ),
+    ],
+)
+def test_a_release_that_is_two_away_is_refused_with_the_way_forward(
+    tmp_path: Path, command: str, entries: dict[str, bytes], way_forward: str
+) -> None:
     url = f"sqlite:///{tmp_path}/bookshop.db"
-
-    async def write_the_marker_of_0_2() -> None:
-        engine = await open_engine(url, clock=SystemClock(), entropy=SystemEntropy())
-        await engine.store.commit(Commit((Put("bookshop/format/4", b""),)))
-        await engine.close()
-
-    asyncio.run(write_the_marker_of_0_2())
+    store(url, entries)
     refused = run(url, *command.split())
     assert refused.returncode != 0
-    assert "install Coterie 0.3" in refused.stderr
+    assert way_forward in " ".join(refused.stderr.split())
+
+
+@pytest.mark.in_ci
+def test_a_rollback_by_one_release_is_accepted(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/bookshop.db"
+    store(url, {"format/5": b"", "format/release/0.6": b"0.5"})
+    assert run(url, "migrate").returncode == 0
+    assert run(url, "runs").returncode == 0
+
+
+@pytest.mark.in_ci
+@pytest.mark.parametrize("command", ["migrate", "run --http=off"])
+def test_a_running_node_that_is_two_releases_behind_is_named(tmp_path: Path, command: str) -> None:
+    url = f"sqlite:///{tmp_path}/bookshop.db"
+    member = {"id": "1", "name": "forgotten", "address": "", "version": "0.3.0"}
+    store(url, {"format/5": b"", "member/1": msgspec.msgpack.encode(member)})
+    words = [sys.executable, "-m", "coterie", *command.split(), str(BOOKSHOP), f"--engine={url}"]
+    refused = subprocess.run(words, capture_output=True, text=True, check=False, cwd=tmp_path)
+    assert "forgotten still runs Coterie 0.3.0" in refused.stderr
+
+
+@pytest.mark.in_ci
+@pytest.mark.servers
+@pytest.mark.parametrize("by", ["migrate", "a node"])
+def test_every_engine_records_the_release_and_the_previous_one_still_runs(empty: str, by: str) -> None:
+    with running("serve", empty, old=True):
+        pass
+    if by == "migrate":
+        run(empty, "migrate")
+    else:
+        with running("serve", empty, old=False):
+            pass
+    marker = with_store(empty, lambda opened: opened.get("bookshop/format/release/0.5"))
+    assert marker.value == b"0.4"
+    with running("serve", empty, old=True) as node:
+        pass
+    assert node.returncode == 0
 
 
 @pytest.mark.in_ci
@@ -120,11 +184,10 @@ def test_a_check_creates_no_file(tmp_path: Path) -> None:
 
 @pytest.mark.in_ci
 @needs_postgres
-def test_old_data_is_refused_until_it_is_migrated(old: str) -> None:
-    before = dump(old)
-    assert "coterie migrate" in run(old, "runs").stderr
+def test_a_check_changes_nothing_and_a_migration_is_applied_once(old: str) -> None:
+    before = dump(old, "--schema-only")
     assert run(old, "migrate", "--check").returncode == 1
-    assert dump(old) == before
+    assert dump(old, "--schema-only") == before
 
     assert run(old, "migrate").returncode == 0
     assert run(old, "migrate", "--check").returncode == 0
@@ -159,6 +222,8 @@ def test_two_migrations_take_turns(old: str) -> None:
         ("migrate", "UPDATE meta SET format = 99", "a newer version"),
         ("runs", "UPDATE meta SET format = 6", "install Coterie 0.3"),
         ("migrate", "UPDATE meta SET format = 6", "install Coterie 0.3"),
+        ("runs", "UPDATE meta SET routines = 2", "up to Coterie 0.4"),
+        ("migrate", "UPDATE meta SET routines = 2", "up to Coterie 0.4"),
         ("runs", "ALTER SEQUENCE version RESTART", "behind their tables"),
         ("migrate", "ALTER SEQUENCE version RESTART", "behind their tables"),
     ],
@@ -188,11 +253,10 @@ def test_nothing_is_copied_into_a_schema_with_outdated_sequences(old: str, tmp_p
 
 
 @needs_postgres
-def test_outdated_stored_procedures_are_refused_until_they_are_replaced(postgres_url: str) -> None:
+def test_outdated_stored_procedures_are_replaced(postgres_url: str) -> None:
     run(postgres_url, "migrate")
     current = dump(postgres_url, "--schema-only")
-    execute(postgres_url, "UPDATE meta SET routines = 0; ALTER ROUTINE end_session SET work_mem = '5MB'")
-    assert "coterie migrate" in run(postgres_url, "runs").stderr
+    execute(postgres_url, "UPDATE meta SET routines = 3; ALTER ROUTINE end_session SET work_mem = '5MB'")
     assert run(postgres_url, "migrate", "--check").returncode == 1
     run(postgres_url, "migrate")
     assert dump(postgres_url, "--schema-only") == current

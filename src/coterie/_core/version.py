@@ -1,5 +1,8 @@
 """The version of Coterie."""
 
-__all__ = ["__version__"]
+__all__ = ["PREVIOUS_RELEASE", "__version__"]
 
-__version__ = "0.4.0"
+__version__ = "0.5.0.dev0"
+
+PREVIOUS_RELEASE = "0.4"
+"""The only older release that may run beside this one, and whose data this one accepts."""

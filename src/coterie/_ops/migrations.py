@@ -1,20 +1,22 @@
 """Finds the pending migrations of an app's engines, and applies them. Nodes never import this module.
 
-The records of the previous release have the current format, so only PostgreSQL's routines are replaced. See
-decision 101.
+The records of the previous release have the current format, so only PostgreSQL's schema has anything to
+migrate. See decision 101.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from coterie._core.cluster.members import check_releases, read_members
 from coterie._core.engines import find_storage, load_reference
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.default_engine import default_file, require_engine
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.engine import SchemaMigrations
-from coterie._core.storage.versions import FORMAT, stored_format, wrong_format
+from coterie._core.ports.store import Commit
+from coterie._core.storage.versions import markers, verify_markers
 from coterie._core.system import SystemClock, SystemEntropy
 
 __all__ = ["lacks_schema", "migrate", "pending_migrations", "schema_script"]
@@ -28,9 +30,8 @@ async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]
     pending = [description for plan in plans.values() for description in plan.descriptions]
     store_plan = plans.get(_store_url(app, config))
     is_missing = store_plan is not None and store_plan.is_empty
-    # An engine with outdated routines cannot be opened, and opening a missing one would create it.
-    if not (pending or is_missing):
-        await _check_format(app, config)
+    if not is_missing:  # Opening the engine would create it.
+        await _check_data(app, config)
     return pending
 
 
@@ -43,7 +44,7 @@ async def lacks_schema(app: Declarations, config: NodeConfig) -> bool:
 async def schema_script(app: Declarations, config: NodeConfig) -> str:
     """Return the SQL of the engines' pending migrations, or an empty string."""
     plans = [await schema.plan() for schema in _schemas(app, config).values()]
-    return "\n".join(f"BEGIN;\n{plan.sql}\nCOMMIT;" for plan in plans if plan.sql)
+    return "\n".join(plan.sql for plan in plans if plan.sql)
 
 
 async def migrate(app: Declarations, config: NodeConfig, report: Callable[[str], object]) -> list[str]:
@@ -58,9 +59,9 @@ async def migrate(app: Declarations, config: NodeConfig, report: Callable[[str],
         descriptions = (await schema.plan()).descriptions
         if descriptions:
             report(f"Applying {'; '.join(descriptions)}")
-            await schema.apply()
+            await schema.apply(report)
             applied += descriptions
-    await _check_format(app, config)
+    await _check_data(app, config, records_release=True)
     return applied
 
 
@@ -85,12 +86,14 @@ def _schemas(app: Declarations, config: NodeConfig) -> dict[str, SchemaMigration
     return schemas
 
 
-async def _check_format(app: Declarations, config: NodeConfig) -> None:
-    """Open the engine, which creates its tables if it has none, and check the format of the app's data."""
+async def _check_data(app: Declarations, config: NodeConfig, *, records_release: bool = False) -> None:
+    """Open the engine, which creates its tables if it has none, and check that this release may use it."""
     engine = await open_engine(_store_url(app, config), clock=SystemClock(), entropy=SystemEntropy())
     try:
-        found = None if engine.store is None else await stored_format(engine.store, app.name)
+        store = engine.store
+        if store is not None and await verify_markers(store, app.name):
+            check_releases(await read_members(store, app.name))
+            if records_release:
+                await store.commit(Commit(markers(app.name)))
     finally:
         await engine.close()
-    if found is not None and found != FORMAT:
-        raise wrong_format(app.name, found)

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterable
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from ..errors import InvalidConfiguration
 from ..kernel.runtime import Runtime
-from ..ports.store import Change, ChangeBatch
+from ..ports.engine import skipped_release_hint
+from ..ports.store import Change, ChangeBatch, Store
+from ..storage.reading import read_all
+from ..storage.versions import release_of
+from ..version import PREVIOUS_RELEASE, __version__
 
 __all__ = [
     "Announcement",
@@ -18,7 +24,9 @@ __all__ = [
     "MemberEvent",
     "MemberState",
     "MemberView",
+    "check_releases",
     "members_of",
+    "read_members",
 ]
 
 T = TypeVar("T")
@@ -174,6 +182,22 @@ def members_of(runtime: Runtime) -> list[Member]:
     """Return the members, sorted by name."""
     members = runtime.bindings[MemberView].members.values()
     return sorted(members, key=lambda member: (member.name, member.id))
+
+
+async def read_members(store: Store, app: str) -> list[Member]:
+    """Return the members of an app, for a caller that has no runtime."""
+    return [_decode(entry.value) for entry in await read_all(store, f"{app}/member/")]
+
+
+def check_releases(members: Iterable[Member]) -> None:
+    """Raise `InvalidConfiguration` if a member runs a release of Coterie that is too old for this one."""
+    for member in members:
+        if member.version and release_of(member.version) < release_of(PREVIOUS_RELEASE):
+            raise InvalidConfiguration(
+                f"the node {member.name} still runs Coterie {member.version}, which cannot run beside "
+                f"Coterie {__version__}",
+                hint=skipped_release_hint(),
+            )
 
 
 _decode = msgspec.msgpack.Decoder(Member).decode

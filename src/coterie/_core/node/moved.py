@@ -13,7 +13,7 @@ from ..errors import Conflict, Fenced, Outcome, Unavailable
 from ..ports.participant import Branch, is_host
 from ..ports.store import ABSENT, ChangeBatch, Check, Commit, Entry, Page, Put, Store, StoreGuarantees, Watch
 from ..sql.engine_record import engine_id_key
-from ..storage.versions import format_key, move_key
+from ..storage.versions import markers_prefix, move_key
 
 __all__ = ["Ends", "Move", "MovedStore", "is_engine_metadata", "read_move", "serve_moved", "write_move"]
 
@@ -38,7 +38,7 @@ _decode = record_decoder(Move, "a move")
 
 def is_engine_metadata(app: str, key: str) -> bool:
     """Return whether `key` holds metadata about this engine, which a copy must omit."""
-    return key in {format_key(app), move_key(app), engine_id_key(app)}
+    return key.startswith(markers_prefix(app)) or key in {move_key(app), engine_id_key(app)}
 
 
 async def read_move(store: Store, app: str) -> Move | None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Protocol, runtime_checkable
 
 import msgspec
 
+from ..version import PREVIOUS_RELEASE
 from .clock import Clock
 from .entropy import Entropy
 from .log import Log, LogGuarantees
@@ -31,6 +32,7 @@ __all__ = [
     "SchemaPlan",
     "format_hint",
     "mask_url",
+    "skipped_release_hint",
 ]
 
 _HOST = r"(?:[\w.%-]*+|\[[\w:.%]++\])(?::\d++)?"
@@ -184,7 +186,7 @@ class SchemaPlan(msgspec.Struct, frozen=True):
 
     descriptions: tuple[str, ...] = ()
     sql: str = ""
-    """The statements that apply the migrations. They belong in one transaction."""
+    """A script for `psql` that applies the migrations. It may be run again after an interruption."""
     is_empty: bool = False
     """Whether there are no tables yet. Opening the engine would create them."""
 
@@ -196,15 +198,23 @@ class SchemaMigrations(Protocol):
         """Return the pending migrations, and change nothing."""
         ...
 
-    async def apply(self) -> None:
-        """Apply the pending migrations atomically. Raises `Conflict` if nodes have to be stopped first."""
+    async def apply(self, report: Callable[[str], object]) -> None:
+        """Apply the pending migrations while nodes are running. `report` is told what they wait for."""
         ...
 
 
 UPGRADE_THROUGH_0_3 = (
     "for data of Coterie 0.2, stop the app, install Coterie 0.3, and run `coterie migrate TARGET` or, in "
-    "Django, `manage.py migrate`. Then do the same with this version. Older data needs an empty engine"
+    "Django, `manage.py migrate`. Then do the same with each later release. Older data needs an empty engine"
 )
+
+
+def skipped_release_hint() -> str:
+    """Say what to do with data or nodes that are more than one release behind."""
+    return (
+        f"upgrade one minor release at a time, up to Coterie {PREVIOUS_RELEASE}: for each, run `coterie "
+        "migrate TARGET` or, in Django, `manage.py migrate`, and replace all processes. Then install this one"
+    )
 
 
 def format_hint(found: int, *, current: int) -> str:

@@ -19,7 +19,7 @@ __all__ = ["migrate_command"]
 def migrate_command(program: CliProgram, *, check: bool = False, sql: bool = False) -> None:
     """Migrate the stored data of TARGET to this version of Coterie.
 
-    For a new minor version, first read the changelog, and take a backup.
+    Run it before you replace any process. The nodes of the previous release keep working during and after it.
     If the command is interrupted, run it again. It does nothing if the data is up to date.
 
     Options:

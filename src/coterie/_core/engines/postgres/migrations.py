@@ -1,7 +1,10 @@
-"""The migrations of the engine's schema. Only `coterie migrate` imports this module.
+"""The migrations of the engine's schema, which never hold up work. Only `coterie migrate` imports this.
 
-The tables are those of the previous release. Functions and procedures hold no data, so they are simply
-replaced by the current ones.
+A statement that waits for a lock makes all later users of its table wait too. So each statement gives up
+after a moment, and is tried again. Indexes are built concurrently. Every statement may be repeated, and the
+last one raises the schema's revision, so an interrupted migration simply starts over.
+
+Functions and procedures hold no data, so they are replaced by the current ones.
 """
 
 # ruff: noqa: S608 - the statements are put together from constants
@@ -9,19 +12,21 @@ replaced by the current ones.
 from __future__ import annotations
 
 import asyncio
+import itertools
+import math
 import re
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import asyncpg
 
-from ...errors import Outcome, PermissionDenied, Unavailable
+from ...errors import InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 from ...ports.engine import SchemaPlan
 from .config import PostgresConfig
 from .connection import connect, error_of
-from .schema import check_sequences, lock_key, wrong_format
-from .scripts import FORMAT, ROUTINES_REVISION, in_schema, read_routines
+from .schema import check_release, check_sequences, lock_key
+from .scripts import ROUTINES_REVISION, in_schema, read_routines, read_script
 
 __all__ = ["PostgresMigrations"]
 
@@ -38,48 +43,96 @@ DO $grant$ DECLARE v record; BEGIN
   END LOOP;
 END $grant$;
 """
-_ROUTINE = re.compile(r"^CREATE (FUNCTION|PROCEDURE) coterie\.(\w+)", re.MULTILINE)
-_LOCK_TIMEOUT = "SET LOCAL lock_timeout = '10s';\n"
+_ROUTINE = re.compile(r"^CREATE (FUNCTION|PROCEDURE|VIEW) coterie\.(\w+)", re.MULTILINE)
+_INDEX = re.compile(r"CREATE (?:UNIQUE )?INDEX CONCURRENTLY IF NOT EXISTS (\w+)")
+_INDEX_STATE = """
+SELECT indisvalid AS is_valid,
+  (SELECT min(pid) FROM pg_stat_progress_create_index WHERE index_relid = indexrelid) AS builder
+FROM pg_index WHERE indexrelid = to_regclass($1)
+"""
+_DROP_INVALID_INDEX = """\
+SELECT 'DROP INDEX CONCURRENTLY {index}' FROM pg_index
+  WHERE indexrelid = to_regclass('{index}') AND NOT indisvalid \\gexec
+"""
+_TAG = "/* migrating coterie */ "
+"""Begins the statements of a migration. Behind a pooler, only their text identifies their server process."""
+_BLOCKERS = f"""
+SELECT DISTINCT blocking AS pid, blocker.usename, blocker.application_name, blocker.state,
+  blocker.backend_type, date_part('epoch', now() - blocker.xact_start) AS age_s
+FROM pg_stat_activity waiter
+CROSS JOIN unnest(pg_blocking_pids(waiter.pid)) AS blocking
+LEFT JOIN pg_stat_activity blocker ON blocker.pid = blocking
+WHERE waiter.datname = current_database() AND waiter.wait_event_type = 'Lock'
+  AND starts_with(waiter.query, '{_TAG}')
+ORDER BY age_s DESC NULLS LAST
+"""
+_LOCK_TIMEOUTS_MS = (50,) * 9 + (400,)
+"""For successive attempts. On a busy site, transactions may overlap for longer than the short timeout."""
+_PAUSE_S = 0.5
+_WATCH_S = 0.02
+_REPORT_S = 10.0
+_TRY_AGAIN = (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError, asyncpg.UniqueViolationError)
+"""The errors of a statement that has met the application's transactions, or another migration."""
 
 
 class PostgresMigrations:
-    """Implements `SchemaMigrations`. All changes are made in one transaction."""
+    """Implements `SchemaMigrations`. `additions` takes the place of `sql/additions.sql`, for tests."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, additions: str | None = None) -> None:
         self._config = PostgresConfig.from_url(url)
+        script = read_script("additions.sql") if additions is None else additions
+        self._additions = _statements_in(in_schema(script, self._config.schema))
 
     async def plan(self) -> SchemaPlan:
         async with self._connected() as connection:
             return await self._plan(connection)
 
-    async def apply(self) -> None:
-        async with self._connected() as connection, connection.transaction(isolation="read_committed"):
-            await connection.execute("SET LOCAL statement_timeout = '1h'; SET LOCAL lock_timeout = 0")
-            await connection.execute(f"SELECT pg_advisory_xact_lock({lock_key(self._config.schema)})")
-            plan = await self._plan(connection)
-            if plan.sql:
-                await connection.execute(plan.sql)
+    async def apply(self, report: Callable[[str], object]) -> None:
+        async with self._connected() as connection, self._connected() as observer:
+            if not (await self._plan(connection)).sql:
+                return
+            applier = _Applier(connection, observer, self._config.schema, report)
+            for statement in self._additions:
+                index = _INDEX.match(statement)
+                if index is None:
+                    await applier.commit(statement)
+                else:
+                    await applier.build_index(index[1], statement)
+            await applier.commit(self._routines())
 
     async def _plan(self, connection: Any) -> SchemaPlan:
         schema = self._config.schema
         if not await connection.fetchval("SELECT to_regclass($1) IS NOT NULL", f"{schema}.meta"):
             return SchemaPlan(is_empty=True)
         meta = await connection.fetchrow(f"SELECT * FROM {schema}.meta")
-        if meta["format"] != FORMAT:
-            raise wrong_format(self._config, meta["format"])
+        check_release(self._config, meta)
         await check_sequences(self._config, connection.fetch)
         if meta["routines"] >= ROUTINES_REVISION:
             return SchemaPlan()
+        description = f"revision {ROUTINES_REVISION}: new stored procedures and views"
+        return SchemaPlan((description,), self._script())
+
+    def _script(self) -> str:
+        schema = self._config.schema
+        parts = ["-- Run this with `psql --set ON_ERROR_STOP=1`. If a lock times out, run it again.\n"]
+        for statement in (*self._additions, self._routines()):
+            index = _INDEX.match(statement)
+            if index is None:
+                parts.append(_in_transaction(statement, schema, _LOCK_TIMEOUTS_MS[0]))
+            else:
+                parts.append(_DROP_INVALID_INDEX.format(index=f"{schema}.{index[1]}") + statement)
+        return "\n".join(parts)
+
+    def _routines(self) -> str:
+        """Return the statements that replace the routines, and then declare the migration complete."""
         routines = read_routines()
         names = " ".join(name for _, name in _ROUTINE.findall(routines))
         statements = [
-            _LOCK_TIMEOUT,
             _ROUTINE.sub(r"CREATE OR REPLACE \1 coterie.\2", routines),
             _GRANT_ROUTINES.replace("{names}", names),
-            f"UPDATE coterie.meta SET routines = {ROUTINES_REVISION};",
+            f"UPDATE coterie.meta SET routines = greatest(routines, {ROUTINES_REVISION});",
         ]
-        description = f"routines {ROUTINES_REVISION}: stored procedures are replaced"
-        return SchemaPlan((description,), in_schema("".join(statements), schema))
+        return in_schema("".join(statements), self._config.schema)
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[Any]:
@@ -98,3 +151,110 @@ class PostgresMigrations:
             raise Unavailable(f"{config.server_name}: {error}", hint="run the command again") from error
         finally:
             connection.terminate()
+
+
+def _statements_in(script: str) -> list[str]:
+    without_comments = re.sub(r"--.*", "", script)
+    return [f"{each.strip()};" for each in without_comments.split(";") if each.strip()]
+
+
+def _in_transaction(statements: str, schema: str, lock_timeout_ms: int) -> str:
+    """Return a transaction that takes turns with other migrations, and waits only briefly for any lock."""
+    return (
+        "BEGIN ISOLATION LEVEL READ COMMITTED;\n"
+        f"SET LOCAL lock_timeout = {lock_timeout_ms};\n"
+        "SET LOCAL statement_timeout = 0;\n"
+        f"SELECT pg_advisory_xact_lock({lock_key(schema)});\n"
+        f"{statements}\n"
+        "COMMIT;"
+    )
+
+
+class _Applier:
+    """Repeats statements on `connection` until they succeed. `observer` finds out what they wait for."""
+
+    def __init__(self, connection: Any, observer: Any, schema: str, report: Callable[[str], object]) -> None:
+        self._connection = connection
+        self._observer = observer
+        self._schema = schema
+        self._report = report
+        self._time = asyncio.get_running_loop().time
+        self._reported_at = -math.inf
+
+    async def commit(self, statements: str) -> None:
+        """Run statements in one transaction.
+
+        It is sent as one message, so that its locks do not depend on this process staying alive.
+        """
+        for lock_timeout_ms in itertools.cycle(_LOCK_TIMEOUTS_MS):
+            with suppress(*_TRY_AGAIN):
+                await self._execute(_in_transaction(statements, self._schema, lock_timeout_ms))
+                return
+            await self._connection.execute("ROLLBACK")
+            await asyncio.sleep(_PAUSE_S)
+
+    async def build_index(self, name: str, statement: str) -> None:
+        """Build an index concurrently. That waits for older transactions, but makes no other wait."""
+        index = f"{self._schema}.{name}"
+        if not self._connection.is_pooled:  # A pooler would pass these settings on to its other clients.
+            await self._connection.execute("SET lock_timeout = 0; SET statement_timeout = 0")
+        while True:
+            state = await self._connection.fetchrow(_INDEX_STATE, index)
+            if state is not None and state["is_valid"]:
+                return
+            try:
+                if state is None:
+                    self._report(f"Building the index {index}")
+                    await self._execute(statement)
+                    continue
+                if state["builder"] is None:  # An interrupted build has left an index that is not usable.
+                    await self._execute(f"DROP INDEX CONCURRENTLY IF EXISTS {index}")
+                    continue
+                self._report_wait(f"the process {state['builder']}, which is building the index {index}")
+            except _TRY_AGAIN as error:
+                self._report_wait(f"another attempt at the index {index}: {error}")
+            except asyncpg.QueryCanceledError as error:
+                raise InvalidConfiguration(
+                    f"the index {index} was not completed: {error}",
+                    hint="behind a pooler, statement_timeout applies. Migrate on a direct connection",
+                ) from error
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _execute(self, sql: str) -> None:
+        executing = asyncio.ensure_future(self._connection.execute(in_schema(_TAG, self._schema) + sql))
+        try:
+            for checks in itertools.count():
+                await asyncio.wait([executing], timeout=_WATCH_S if checks < 10 else _PAUSE_S)
+                if executing.done():
+                    return executing.result()
+                await self._report_blocker()
+        finally:
+            executing.cancel()
+            await asyncio.gather(executing, return_exceptions=True)
+
+    async def _report_blocker(self) -> None:
+        if self._time() < self._reported_at + _REPORT_S:
+            return
+        with suppress(asyncpg.InsufficientPrivilegeError):  # Some hosts hide the activity views.
+            blocker = await self._observer.fetchrow(in_schema(_BLOCKERS, self._schema))
+            if blocker is not None:
+                self._report_wait(_describe(blocker))
+
+    def _report_wait(self, what: str) -> None:
+        if self._time() >= self._reported_at + _REPORT_S:
+            self._reported_at = self._time()
+            self._report(f"Work continues, while the migration waits for {what}")
+
+
+def _describe(blocker: Any) -> str:
+    """Describe a row of `_BLOCKERS`. The server hides most details of another user's process."""
+    pid = blocker["pid"]
+    if not pid:
+        return "a prepared transaction, which pg_prepared_xacts lists"
+    details = [blocker["usename"] or blocker["backend_type"], blocker["application_name"], blocker["state"]]
+    if blocker["age_s"] is not None:
+        details.append(f"open for {blocker['age_s']:.0f} s")
+    return (
+        f"the transaction of process {pid} ({', '.join(filter(None, details))}). "
+        f"To end it: SELECT pg_terminate_backend({pid})"
+    )

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from ...errors import CorruptData, InvalidConfiguration, Outcome, Unavailable
-from ...ports.engine import format_hint
+from ...ports.engine import format_hint, skipped_release_hint
+from ...version import PREVIOUS_RELEASE
 from .config import PostgresConfig
 from .database import PostgresDatabase
 from .guarantees import DurabilitySettings
-from .scripts import FORMAT, MIN_ROUTINES_REVISION, in_schema, read_routines, read_script
+from .scripts import FORMAT, MIN_ROUTINES_REVISION, PREVIOUS_REVISION, in_schema, read_routines, read_script
 
-__all__ = ["check_sequences", "inspect", "lock_key", "prepare", "wrong_format"]
+__all__ = ["check_release", "check_sequences", "inspect", "lock_key", "prepare"]
 
 _SETTINGS = """
 SELECT current_setting('server_version_num')::int AS version, current_setting('server_encoding') AS encoding,
@@ -94,8 +95,7 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
     if not made:
         await database.execute(_creation_script(config.schema), deadline)
     [meta] = await database.query("SELECT * FROM coterie.meta")
-    if meta["format"] != FORMAT:
-        raise wrong_format(config, meta["format"])
+    check_release(config, meta)
     if meta["routines"] < MIN_ROUTINES_REVISION:
         raise CorruptData(
             f"the stored procedures in the schema {config.schema} of {config.server_name} must have at least "
@@ -110,13 +110,20 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
         await database.execute(in_schema(script, config.schema), deadline)
 
 
-def wrong_format(config: PostgresConfig, found: int) -> CorruptData:
-    """Return the error for a schema whose format is not the current one."""
-    return CorruptData(
-        f"the schema {config.schema} of {config.server_name} was written by another version of Coterie "
-        f"(format {found}, this one knows {FORMAT}). Nothing was changed",
-        hint=format_hint(found, current=FORMAT),
-    )
+def check_release(config: PostgresConfig, meta: Mapping[str, int]) -> None:
+    """Raise `CorruptData` if the row of `meta` shows a schema that this release cannot even migrate."""
+    schema = f"the schema {config.schema} of {config.server_name}"
+    if meta["format"] != FORMAT:
+        raise CorruptData(
+            f"{schema} was written by another version of Coterie (format {meta['format']}, this one knows "
+            f"{FORMAT}). Nothing was changed",
+            hint=format_hint(meta["format"], current=FORMAT),
+        )
+    if meta["routines"] < PREVIOUS_REVISION:
+        raise CorruptData(
+            f"{schema} was last migrated by a release before Coterie {PREVIOUS_RELEASE}. Nothing was changed",
+            hint=skipped_release_hint(),
+        )
 
 
 async def check_sequences(config: PostgresConfig, fetch: Callable[[str], Awaitable[list[Any]]]) -> None:

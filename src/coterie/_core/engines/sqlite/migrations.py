@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from ...ports.engine import SchemaPlan
 from .config import SqliteConfig
 
@@ -17,5 +19,5 @@ class SqliteMigrations:
     async def plan(self) -> SchemaPlan:
         return SchemaPlan(is_empty=not self._path.exists())
 
-    async def apply(self) -> None:
+    async def apply(self, report: Callable[[str], object]) -> None:
         """Do nothing, because no migration is ever pending."""

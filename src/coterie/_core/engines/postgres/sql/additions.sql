@@ -1,0 +1,9 @@
+-- What `coterie migrate` adds to the tables of the previous release. tables.sql must have the same.
+--
+-- Each statement runs by itself while nodes are working, and runs again after an interruption. So write only:
+--
+--     ALTER TABLE coterie.run_rows ADD COLUMN IF NOT EXISTS name type;
+--     CREATE TABLE IF NOT EXISTS coterie.name (...);
+--     CREATE INDEX CONCURRENTLY IF NOT EXISTS name ON coterie.run_rows (...);
+--
+-- After a release, delete the statements.
