@@ -10,7 +10,7 @@ import pytest
 
 from coterie import App
 from coterie._core.node import Node, NodeConfig
-from coterie._core.node.settings import resolve
+from coterie._core.node.settings import resolve, warn_of_old_name
 from coterie._ops.cli.up import node_config
 from coterie.errors import InvalidConfiguration
 
@@ -65,8 +65,6 @@ def test_no_message_shows_a_secret(tmp_path: Path) -> None:
     ("content", "message"),
     [
         ("node.nmae = 'x'", "unknown key 'nmae'.*did you mean 'name'"),
-        ("work.workers = 3", "the setting workers was renamed to processes"),
-        ("retention.runs_s = 7200", "the setting runs_s was renamed to keep_runs_s"),
         ("node.name = 3", "name must be text, got 3"),
         ("node.lease_s = 'soon'", "lease_s must be a number, got 'soon'"),
         (
@@ -139,9 +137,15 @@ def test_a_name_cannot_control_a_terminal() -> None:
         NodeConfig(name="a\x1b[2J")
 
 
-def test_an_old_variable_is_refused_unless_the_new_one_is_set_too(tmp_path: Path) -> None:
+def test_a_renamed_setting_keeps_working_with_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_of_old_name.cache_clear()
     environment = {"COTERIE_RUNS_S": "7200"}
-    with pytest.raises(InvalidConfiguration, match="COTERIE_RUNS_S was renamed to COTERIE_KEEP_RUNS_S"):
-        resolve({}, environment, tmp_path)
+    (tmp_path / "coterie.toml").write_text("work.workers = 3")
+    config, _ = resolve({}, environment, tmp_path)
+    assert (config.keep_runs_s, config.processes) == (7200, 3)
+    assert "COTERIE_RUNS_S was renamed to COTERIE_KEEP_RUNS_S" in caplog.text
+    assert "coterie.toml was renamed to processes" in caplog.text
     config, _ = resolve({}, environment | {"COTERIE_KEEP_RUNS_S": "9000"}, tmp_path)
     assert config.keep_runs_s == 9000

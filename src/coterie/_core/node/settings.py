@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import codecs
 import dataclasses
+import functools
+import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -33,7 +35,9 @@ from ..ranges import check_known
 from .default_engine import with_default_engine
 from .extensions import Extensible, Extension
 
-__all__ = ["Setting", "all_options", "configured", "settings_of"]
+__all__ = ["Setting", "all_options", "configured", "settings_of", "warn_of_old_name"]
+
+_log = logging.getLogger("coterie")
 
 
 class Setting(msgspec.Struct, frozen=True):
@@ -99,7 +103,7 @@ def resolve(
             raise InvalidConfiguration(
                 f"--{name.replace('_', '-')} belongs to an extension that the app does not use"
             )
-    _refuse_old_variables(environ)
+    environ = _with_new_variables(environ)
     file = read_file(path, extensions, strict=strict)
     settings = {name: _find(option, command_line, environ, file, path) for name, option in options.items()}
     try:
@@ -114,12 +118,21 @@ def resolve(
     return config, list(settings.values())
 
 
-def _refuse_old_variables(environ: Mapping[str, str]) -> None:
-    """Both names may be set during a rolling upgrade, in which old and new nodes share an environment."""
+def _with_new_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
+    """Translate old names. Both may be set during an upgrade, in which two releases share an environment."""
     for old, new in RENAMED.items():
         variable = f"COTERIE_{old.upper()}"
-        if variable in environ and OPTIONS[new].environment not in environ:
-            raise InvalidConfiguration(f"{variable} was renamed to {OPTIONS[new].environment}")
+        new_variable = OPTIONS[new].environment
+        if variable in environ and new_variable not in environ:
+            warn_of_old_name(variable, new_variable)
+            environ = {**environ, new_variable: environ[variable]}
+    return environ
+
+
+@functools.cache
+def warn_of_old_name(old: str, new: str) -> None:
+    """Log once that a setting has been given by its former name."""
+    _log.warning("the setting %s was renamed to %s, and the next release will not accept it", old, new)
 
 
 def _find(
@@ -249,6 +262,10 @@ def read_file(
     given = {name: dict(_table(content, name, path)) for name in tables}
     found = {key: value for key, value in content.items() if key not in tables}
     for name, table in given.items():
+        for old, new in RENAMED.items():
+            if old in table and places[new] == name:
+                warn_of_old_name(f"{old} in {path}", new)
+                table.setdefault(new, table.pop(old))
         for key in list(table):
             if key in places or name != "gateway":  # The gateway checks its other keys when it starts.
                 _check_key_table(key, name, places, (), path)
@@ -270,8 +287,6 @@ def _check_key_table(
     key: str, table: str, places: Mapping[str, str], others: tuple[str, ...], path: Path
 ) -> None:
     """Raise `InvalidConfiguration` unless `key` is a setting of `table`. The error may suggest `others`."""
-    if key in RENAMED and key not in places:
-        raise InvalidConfiguration(f"{path}: the setting {key} was renamed to {RENAMED[key]}")
     where = f"under [{table}]" if table else "above all tables"
     check_known(key, (*others, *places), f"{path} has an unknown key {key!r} {where}")
     if (home := places.get(key, table)) != table:
