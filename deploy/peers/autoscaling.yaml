@@ -20,5 +20,5 @@ spec:
         serverAddress: http://prometheus.monitoring:9090
         # Every node reports the backlog of the whole app, so this takes the maximum, and not the sum.
         # Leave out any queue whose own limit holds it back: more nodes would not help it.
-        query: max(coterie_workflows_queued{job="shop",queue="default"})
-        threshold: "100" # One node for each 100 runs that wait.
+        query: sum(max by (queue) (coterie_workflows_queued{job="shop"})) + sum(coterie_workflow_runs{job="shop"})
+        threshold: "100" # One node for each 100 runs that wait or are running.

@@ -14,7 +14,7 @@ from ..replay.definition import Definitions
 from ..runs.causes import Cause
 from ..runs.client import Runs
 from ..runs.filters import Filter
-from ..runs.queues import DEFAULT, Queue
+from ..runs.queues import DEFAULT, TICKS, Queue
 from ..runs.search import waiting_since
 from ..runs.state import RunRecord, Status
 from ..tasks.block import RUNS
@@ -82,7 +82,7 @@ class BacklogSampler:
         parked = await runs.storage.count(Filter(statuses=(Status.PARKED,)))
         self._parked[()] = parked.total()
         declared = runs.runtime.app.declared(Queue)
-        waiting = {name: await waiting_since(runs, name, _MAX_QUEUED) for name in declared}
+        waiting = {name: await waiting_since(runs, name, _MAX_QUEUED) for name in await self._queue_names()}
         waiting.setdefault(DEFAULT, []).extend(await waiting_since(runs, "", _MAX_QUEUED))
         now = runs.clock.time()
         for name, since in waiting.items():
@@ -93,6 +93,12 @@ class BacklogSampler:
             if queue.concurrency is not None:
                 taken = await runs.storage.slots(name)
                 self.slots[name] = Usage("workflow_queue", name, len(taken), queue.concurrency)
+
+    async def _queue_names(self) -> list[str]:
+        """Return the queues to count. Nobody declares Celery's, and one that has emptied must fall to 0."""
+        names = {*self._runs.runtime.app.declared(Queue), *(name for (name,) in self._queued)}
+        names.update(ready.queue for ready in await self._runs.storage.ready_queues())
+        return sorted(names - {"", TICKS.name})
 
     def collect(self) -> Iterable[Family]:
         """Yield the latest samples."""
