@@ -2,13 +2,16 @@
 
 import gc
 
-from ._ops import cli
+from ._core.system.signals import obey_sigterm
 
 __all__ = ["main"]
 
 
 def main() -> None:
     """Run the command line, and exit."""
+    obey_sigterm()  # First, because the imports take a while.
+    from ._ops import cli
+
     gc.freeze()  # What was loaded stays: searching it for garbage would only take time.
     cli.main()
 

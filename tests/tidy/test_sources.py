@@ -50,6 +50,7 @@ NEED_A_PROJECT = {
 NEEDS_SPARK = "coterie.integrations.spark"
 """Only `make test-all` installs that."""
 LATE_IMPORTS = {
+    "__main__.py": {"_ops"},
     "_core/engines/__init__.py": {"importlib.metadata"},
     "_core/node/app.py": {"coterie._ops.mount"},
     "_core/node/blocks.py": {"sql.block", "worker.block"},

@@ -121,7 +121,8 @@ class Range:
 
 
 def _bound(bound: float | str, owner: object) -> float:
-    return getattr(owner, bound) if isinstance(bound, str) else bound
+    value = getattr(owner, bound) if isinstance(bound, str) else bound
+    return math.inf if value is None else value  # A field that is not set limits nothing.
 
 
 def _format_bound(bound: float | str, owner: object) -> str:

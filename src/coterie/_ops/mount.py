@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
+from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.concurrency.threads import ProgramThreads
 from coterie._core.effects.outcomes import correct_outcome
 from coterie._core.errors import NotRunning
@@ -19,6 +20,7 @@ from coterie._core.node.extensions import Extensible
 from coterie._core.node.node import Node
 from coterie._core.node.settings import resolve
 from coterie._core.ports.context import CURRENT, Call
+from coterie._core.system.signals import on_stop_signal
 from coterie._core.telemetry.log_output import configure
 
 from .http import Gateway, GatewayConfig
@@ -209,8 +211,19 @@ class MountedNode:
             if self._gateway is not None and not self._ended:
                 self._ended = True
                 self._gateway.end_streams()
-                await self._node.drain()
+                await self._drain()
                 await self._node.close()
+
+    async def _drain(self) -> None:
+        """Drain the node, unless the server gets another signal."""
+        draining = asyncio.create_task(self._node.drain())
+        try:
+            with on_stop_signal(partial(asyncio.get_running_loop().call_soon_threadsafe, draining.cancel)):
+                await asyncio.wait([draining])
+            if not draining.cancelled():
+                draining.result()
+        finally:
+            await cancel_and_wait([draining])
 
     async def _serve_lifespan(self, receive: Receive, send: Send) -> None:
         while True:

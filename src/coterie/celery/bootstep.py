@@ -124,7 +124,7 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
     def shutdown(self, _consumer: object) -> None:
         if self._by_pid.pop(os.getpid(), None) is None:
             return
-        if not self._node.wait_for_exit():
+        if not self._node.wait_for_exit(is_cold=_is_set(state.should_terminate)):
             self._requests.store_receipts()
         self._requests.close()
         self._reporter.close()
@@ -206,5 +206,9 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
 
 
 def _is_stopping() -> bool:
-    # Each flag holds an exit status, which may be 0.
-    return any(flag is not None and flag is not False for flag in (state.should_stop, state.should_terminate))
+    return _is_set(state.should_stop) or _is_set(state.should_terminate)
+
+
+def _is_set(flag: object) -> bool:
+    """Return whether one of Celery's flags holds an exit status, which may be 0."""
+    return flag is not None and flag is not False

@@ -79,7 +79,7 @@ class _Message(msgspec.Struct, frozen=True, tag=True, array_like=True):
 class Started(_Message, frozen=True):
     """Tells the worker that its node has joined the cluster, or has failed to start with `error`."""
 
-    drain_s: float = 0
+    drain_s: float | None = None
     error: str = ""
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import signal
 import socket
@@ -21,12 +22,14 @@ from coterie._core.concurrency.forks import keep_from_children, keep_signals_fro
 from coterie._core.concurrency.loops import run_async
 from coterie._core.concurrency.native import is_under_gevent
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
 from coterie._core.ports.engine import HasConnectionPool
 from coterie._core.processes.jobs import NUMBER, framed
 from coterie._core.ranges import DAY_S
 from coterie._core.runs.client import Runs
 from coterie._core.runs.exceptions import RunSuspended
 from coterie._core.runs.external_pool import ExternalPool
+from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.state import RunRecord, Status
 from coterie._core.runs.writer import RunWriter
 from coterie._core.telemetry.log_output import configure
@@ -69,6 +72,7 @@ _ACKNOWLEDGE_S = 0.02
 _MIN_DRAIN_S = 5.0
 """The minimum time that a stopping node gets to store task outcomes after its worker has exited."""
 _RETIRE_POLL_S = 0.01
+_DRAIN_POLL_S = 0.1
 _START_ATTEMPTS = 100
 _START_PAUSE_S = 3.0
 
@@ -91,6 +95,8 @@ class _Worker:
     def __init__(self, options: WorkerOptions, writer: asyncio.StreamWriter, reports: int) -> None:
         self.is_stopping = asyncio.Event()
         self.has_exited = asyncio.Event()
+        self.is_hurried = False
+        self._pid = os.getppid()
         self.options = options
         self._writer = writer
         self._reports = socket.socket(fileno=reports)
@@ -114,6 +120,17 @@ class _Worker:
         for engine in runtime.ports.engines:
             if isinstance(engine, HasConnectionPool):
                 engine.limit_connections(max(self.options.concurrency, runtime.config.threads))
+
+    def on_signal(self, number: int) -> None:
+        """Begin to stop. As for Celery, SIGQUIT means a cold shutdown."""
+        self.is_stopping.set()
+        if number == signal.SIGQUIT:
+            self.is_hurried = True
+
+    @property
+    def has_died(self) -> bool:
+        """Whether the worker's main process is gone, so that nobody is left to kill this one."""
+        return os.getppid() != self._pid
 
     def _silent_s(self) -> float:
         if self.options.is_solo and self._delivered:
@@ -273,7 +290,7 @@ async def _serve(broker: Broker, options: WorkerOptions, descriptors: Descriptor
     # A process manager may signal all processes of the service at once.
     keep_signals_from_children((signal.SIGTERM, signal.SIGINT, signal.SIGQUIT))
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
-        asyncio.get_running_loop().add_signal_handler(number, worker.is_stopping.set)
+        asyncio.get_running_loop().add_signal_handler(number, worker.on_signal, number)
     try:
         node = await _start(broker, worker)
     except CoterieError as error:
@@ -322,12 +339,27 @@ async def _start(broker: Broker, worker: _Worker) -> Node:
 
 
 async def _drain_with(worker: _Worker, node: Node) -> None:
-    """Drain the node once its Celery worker begins to stop, until `drain_s` after the worker has exited."""
+    """Drain the node once its Celery worker begins to stop. Any limit counts from the worker's exit."""
     await worker.is_stopping.wait()
     worker.send(Stop())
     draining = asyncio.create_task(node.drain(DAY_S))
+    time = asyncio.get_running_loop().time
     try:
         await worker.has_exited.wait()
-        await asyncio.wait([draining], timeout=max(node.config.drain_s, _MIN_DRAIN_S))
+        exited_at = time()
+        while not draining.done() and time() < exited_at + _patience_s(worker, node):
+            await asyncio.wait([draining], timeout=_DRAIN_POLL_S)
     finally:
         await cancel_and_wait([draining])
+
+
+def _patience_s(worker: _Worker, node: Node) -> float:
+    """Return how long the node may wait for its work after the worker has exited."""
+    local = node.runtime.bindings[Runs].worker
+    runs = [] if local is None else local.active_runs()
+    if worker.is_hurried:
+        has_outcomes_to_store = any(each.routing.pool == EXTERNAL for each in runs)
+        return _MIN_DRAIN_S if has_outcomes_to_store else 0.0
+    if node.config.drain_s is not None:
+        return max(node.config.drain_s, _MIN_DRAIN_S)
+    return math.inf if runs and not worker.has_died else DEFAULT_DRAIN_S

@@ -15,6 +15,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from coterie import Workflow
 from coterie._core.runs.ready_queues import EXTERNAL
+from coterie._core.system.signals import obey_sigterm
 from coterie.errors import InvalidConfiguration
 
 from .project import SIMULATED, app, app_name
@@ -81,6 +82,7 @@ class CoterieConfig(AppConfig):
                 "coterie.django was imported before the setting COTERIE_APP was known",
                 hint="import it later, and not in the settings",
             )
+        obey_sigterm()  # A server or a worker installs its own handler later, and `migrate` never does.
         pre_migrate.connect(_before_migrate, sender=self)
         app._presence.discover = self._discover
         app._presence.before_connect = self._before_connect

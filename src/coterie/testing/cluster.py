@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Mapping
-from contextlib import AbstractContextManager, AsyncExitStack, contextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -47,6 +47,7 @@ __all__ = ["Cluster"]
 E = TypeVar("E")
 
 _POLL_S = 0.005
+_GRACE_S = 30.0
 
 
 class _LinkedLog:
@@ -378,10 +379,14 @@ class Cluster:
             CURRENT.reset(token)
 
     async def stop(self, index: int) -> Node:
-        """Stop a node as SIGTERM would: it drains and leaves the cluster."""
+        """Stop a node as SIGTERM would: it drains and leaves the cluster.
+
+        As under Kubernetes, its tasks and steps get a grace period of 30 seconds.
+        """
         node = self.nodes.pop(index)
         self._use_first_node()
-        await node.drain()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(node.drain(), _GRACE_S)
         await node.close()
         self.network.kill(node.name)
         return node

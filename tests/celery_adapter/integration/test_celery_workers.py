@@ -31,6 +31,7 @@ from celery_adapter.integration.workers import (
     until,
 )
 
+from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
 from coterie.errors import RemoteError
 
 pytestmark = pytest.mark.slow
@@ -151,6 +152,41 @@ def test_a_worker_whose_node_is_killed_finishes_its_tasks_and_stops(shop: Any, p
         check_recovery(shop)
     assert final_statuses(shop, "hold") == ["done"]
     assert sorted(shop.lines("began")) == ["late", "plain", "sale"]
+
+
+def test_a_stopping_worker_finishes_a_long_task_of_coterie(shop: Any) -> None:
+    with started_worker(shop) as worker:
+        run = shop.hold_natively.sync.start("export")
+        until(lambda: shop.lines("began"))
+        worker.process.terminate()
+        with pytest.raises(subprocess.TimeoutExpired):
+            worker.process.wait(DEFAULT_DRAIN_S + 5)
+        shop.write("released")
+        assert worker.process.wait(PATIENCE_S) == 0
+    assert run.status().status == "done"
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])
+def test_a_second_signal_or_a_cold_shutdown_does_not_wait_for_a_task_of_coterie(
+    shop: Any, number: int, capfd: pytest.CaptureFixture[str]
+) -> None:
+    logged: list[str] = []
+
+    def has_logged(text: str) -> bool:
+        logged.append(capfd.readouterr().err)
+        return text in "".join(logged)
+
+    with started_worker(shop) as worker:
+        shop.hold_natively.sync.start("export")
+        until(lambda: shop.lines("began"))
+        worker.process.send_signal(number)
+        if number == signal.SIGTERM:
+            until(lambda: has_logged("waits for these runs: hold_natively/"))
+            # Until its own pool has stopped, Celery ignores a further SIGTERM.
+            until(lambda: worker.process.terminate() or worker.process.poll() is not None)
+        worker.process.wait(PATIENCE_S)
+        assert has_exited(worker.node)
+    assert has_logged("steps start over: hold_natively/")
 
 
 @pytest.mark.exhaustive

@@ -237,6 +237,11 @@ class Runtime:
         """Wait for accepted work to finish, for at most `timeout_s`."""
         await asyncio.gather(*(_within(timeout_s, block.drain(timeout_s)) for block in self._serving))
 
+    async def finish_steps(self) -> None:
+        """After `drain`, wait for the tasks and steps that are still running, however long they take."""
+        for block in self._serving:
+            await block._finish_steps()
+
     async def leave(self) -> None:
         """Release what the blocks hold in the Store, to the extent that the Store responds in time."""
         self.threads.close()
@@ -357,6 +362,9 @@ class Block:
 
     async def drain(self, timeout_s: float) -> None:
         """Wait for accepted work to finish, for at most `timeout_s`."""
+
+    async def _finish_steps(self) -> None:
+        """Implement `Runtime.finish_steps`."""
 
     async def leave(self) -> None:
         """Release what the node holds in the Store, so that other nodes need not wait for its leases."""

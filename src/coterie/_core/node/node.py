@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NoReturn
 from ..errors import CoterieError, InvalidConfiguration
 from ..kernel.operations import Observer
 from ..kernel.runtime import Block, Ports, Runtime
-from ..kernel.settings.config import NodeConfig
+from ..kernel.settings.config import DEFAULT_DRAIN_S, NodeConfig
 from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
 from ..version import __version__
@@ -139,12 +139,22 @@ class Node:
         balancers have time to notice. The delay counts towards `timeout_s`.
 
         Args:
-            timeout_s: The most seconds to wait. By default, the setting `drain_s`.
+            timeout_s: The most seconds to wait. By default, the setting `drain_s`. If that is not set either,
+                requests and event handlers get 20 s, and tasks and steps take as long as they need.
         """
         if self._draining or not self._started:
             return self.pending
         self._draining = True
-        timeout_s = self.config.drain_s if timeout_s is None else timeout_s
+        if timeout_s is None:
+            timeout_s = self.config.drain_s
+        if timeout_s is None:
+            await self._drain_within(max(DEFAULT_DRAIN_S, 2 * (self.config.shutdown_delay_s or 0)))
+            await self.runtime.finish_steps()
+        else:
+            await self._drain_within(timeout_s)
+        return self.pending
+
+    async def _drain_within(self, timeout_s: float) -> None:
         deadline = self._clock.monotonic() + timeout_s
 
         def left_s() -> float:
@@ -166,7 +176,6 @@ class Node:
             await asyncio.gather(*(each.drain(left_s()) for each in listeners))
         else:
             await self.runtime.drain(left_s())
-        return self.pending
 
     async def wait_failed(self) -> NoReturn:
         """Wait until the node has shut itself down, and raise the reason.

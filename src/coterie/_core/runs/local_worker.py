@@ -62,6 +62,10 @@ class LocalWorker(Protocol):
         """Whether the node is shutting down, and therefore takes no new work."""
         ...
 
+    def active_runs(self) -> list[RunRecord]:
+        """Return the runs that this node is working on."""
+        ...
+
     def has_room_for(self, ready: ReadyQueue, workflow: str) -> bool:
         """Return whether this node could claim a run of `workflow` from a ready queue now."""
         ...

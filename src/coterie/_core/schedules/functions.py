@@ -83,7 +83,7 @@ class TickTask(TaskDefinition[[float], None], StepKind):
         tick = Tick(
             self._schedule,
             given.keywords["due"],
-            attempt=run.record.interruptions + 1,
+            attempt=run.record.repeated_claims + 1,
             key=run.writer.key,
             token=run.writer.version,
             # Runs that are allowed to overlap must not fence off each other's writes.

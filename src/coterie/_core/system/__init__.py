@@ -1,7 +1,7 @@
 """The `Clock` and `Entropy` ports, implemented with the operating system's clocks and randomness.
 
 The rest of Coterie gets time and randomness through these ports, so that tests and the simulator can
-substitute their own. `clock.py` and `entropy.py` are independent of each other.
+substitute their own. `cpus.py` and `signals.py` deal with the container that a process may run in.
 """
 
 from .clock import SystemClock

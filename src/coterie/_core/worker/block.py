@@ -59,9 +59,15 @@ class WorkerBlock(Block):
     async def drain(self, timeout_s: float) -> None:
         await self.worker.drain(timeout_s)
 
+    async def _finish_steps(self) -> None:
+        await self.worker.finish_steps()
+
     async def leave(self) -> None:
         await self.worker.leave()
         await self._background.stop()
+
+    async def leave_later(self, exit_s: float) -> None:
+        self.worker.warn_of_interruptions()
 
     async def close(self) -> None:
         if self._is_open:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from functools import partial
 
 from ..cluster.membership import MembershipBlock
+from ..concurrency.background import Background
 from ..errors import Conflict, CoterieError
 from ..ports.store import Commit, Put
 from ..runs import transitions
@@ -18,6 +20,16 @@ from .run_executor import RunExecutor
 
 __all__ = ["Shutdown"]
 
+_log = logging.getLogger("coterie.workflows")
+
+_POLL_S = 0.1
+_RETRY_S = 1.0
+_HANDOVER_S = 10.0
+"""How long the last runs may take to store their steps, and to be handed over."""
+_FIRST_REPORT_S = 2.0
+_REPORT_S = 30.0
+_MAX_LISTED = 20
+
 
 class Shutdown:
     """The phases of a shutdown, in the order in which `Worker` calls them."""
@@ -28,6 +40,8 @@ class Shutdown:
         self._rescuer = rescuer
         self._executors: list[RunExecutor] = []
         self._is_recorded = False
+        self._background = Background(runs.entropy.random)
+        self._handing_over: asyncio.Task[None] | None = None
 
     def stop_idle_runs(self) -> None:
         """Stop the runs that are only waiting. Steps in progress may finish."""
@@ -38,15 +52,32 @@ class Shutdown:
 
     async def drain(self, timeout_s: float) -> None:
         """Wait for the steps in progress, and hand each run over as soon as its step has ended."""
-        executors = [*self._executors, *self._active.claimed_while_leaving]
-        work = []
-        if any(executor.steps.busy for executor in executors):
-            work.append(self._record())
-        work.append(self._rescuer.release_unused_claims())
-        work.extend(self._hand_over(executor) for executor in executors)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await asyncio.gather(*work)
+        self._background.run("reporting the unfinished steps", self._report_steps)
+        self._handing_over = self._background.run("handing the runs over", self._hand_over_all)
+        await asyncio.wait([self._handing_over], timeout=timeout_s)
+
+    async def finish_steps(self) -> None:
+        """After `drain`, continue to wait for as long as any step is in progress."""
+        handing_over = self._handing_over
+        if handing_over is None or not self._busy_runs():
+            return
+        while self._busy_runs():  # noqa: ASYNC110 - a step signals nothing, and this ends the process
+            await asyncio.sleep(_POLL_S)
+        await asyncio.wait([handing_over], timeout=_HANDOVER_S)
+
+    def warn_of_interruptions(self) -> None:
+        """Name the runs whose steps the node cuts off by leaving now."""
+        busy = self._busy_runs()
+        if busy:
+            _log.warning(
+                "the node stops in the middle of these runs, so their steps start over: %s. To let them "
+                "finish, leave drain_s unset, and send only one signal",
+                _listed(busy),
+            )
+
+    async def stop(self) -> None:
+        """Stop handing runs over. Idempotent."""
+        await self._background.stop()
 
     async def finish(self, *, has_stopped_runs: bool) -> None:
         """Let other nodes rescue the remaining runs as soon as this node has left the cluster."""
@@ -55,6 +86,31 @@ class Shutdown:
             await self._record()
         if has_stopped_runs or self._rescuer.may_own_runs:
             await runtime.block(MembershipBlock).membership.record_death(runtime.id)
+
+    def _busy_runs(self) -> list[str]:
+        return sorted(path for path, executor in self._active.executors.items() if executor.steps.busy)
+
+    async def _report_steps(self) -> None:
+        await asyncio.sleep(_FIRST_REPORT_S)
+        while busy := self._busy_runs():
+            _log.warning("the node is stopping, and waits for these runs: %s", _listed(busy))
+            await asyncio.sleep(_REPORT_S)
+
+    async def _hand_over_all(self) -> None:
+        executors = [*self._executors, *self._active.claimed_while_leaving]
+        handing_over = map(self._hand_over, executors)
+        await asyncio.gather(self._record_while_busy(), self._release_unused_claims(), *handing_over)
+
+    async def _release_unused_claims(self) -> None:
+        with suppress(CoterieError):  # Another node rescues those runs after this node has left.
+            await self._rescuer.release_unused_claims()
+
+    async def _record_while_busy(self) -> None:
+        while self._busy_runs():
+            await self._record()
+            if self._is_recorded:
+                return
+            await asyncio.sleep(_RETRY_S)
 
     async def _hand_over(self, executor: RunExecutor) -> None:
         await executor.stopped.wait()
@@ -85,3 +141,8 @@ class Shutdown:
             put = Put(runs.keys.shutdown(runs.runtime.id), b"", await runs.retention.lease())
             await runs.store.commit(Commit((put,)))
             self._is_recorded = True
+
+
+def _listed(paths: list[str]) -> str:
+    shown = ", ".join(paths[:_MAX_LISTED])
+    return shown if len(paths) <= _MAX_LISTED else f"{shown} and {len(paths) - _MAX_LISTED} more"

@@ -142,17 +142,27 @@ class Worker:
         """Wait for the steps in progress, and hand their runs over."""
         await self._shutdown.drain(timeout_s)
 
+    async def finish_steps(self) -> None:
+        """Like `drain`, for as long as any step is in progress."""
+        await self._shutdown.finish_steps()
+
     async def leave(self) -> None:
         """Stop all runs. Other nodes take them over as soon as this one has left the cluster."""
         has_runs = bool(self.active.executors)
+        self.warn_of_interruptions()
         await self.close()
         await self._shutdown.finish(has_stopped_runs=has_runs)
+
+    def warn_of_interruptions(self) -> None:
+        """Name the runs whose steps the node cuts off by leaving now."""
+        self._shutdown.warn_of_interruptions()
 
     async def close(self) -> None:
         """Stop all runs without writing to the Store. Idempotent."""
         self.capacity.is_leaving = True
         await self._fetching.stop()
         await self._background.stop()
+        await self._shutdown.stop()
         await cancel_and_wait([executor.task for executor in self.active.executors.values()])
 
     # Hints from other processes.
@@ -205,6 +215,9 @@ class Worker:
     @property
     def is_leaving(self) -> bool:
         return self.capacity.is_leaving
+
+    def active_runs(self) -> list[RunRecord]:
+        return [executor.writer.run for executor in self.active.executors.values()]
 
     def has_room_for(self, ready: ReadyQueue, workflow: str) -> bool:
         return workflow in self._runtime.bindings[Definitions] and self.capacity.room_in(ready) > 0

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie._core.errors import InvalidConfiguration
-from coterie._core.kernel.settings.config import OPTIONS
+from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S, OPTIONS
 from coterie._core.node.settings import resolve
 
 from .generator import Terminal
@@ -37,7 +37,8 @@ def run_reloading(
 ) -> None:
     """Run a node in a child process until a signal arrives, and replace it after each change."""
     own = {name: value for name, value in options.items() if name in OPTIONS}
-    patience_s = resolve(own, os.environ, strict=False)[0].drain_s + _GRACE_S
+    drain_s = resolve(own, os.environ, strict=False)[0].drain_s
+    patience_s = (DEFAULT_DRAIN_S if drain_s is None else drain_s) + _GRACE_S
     folder = folder_of(target)
     flags = [f"--{name.replace('_', '-')}={value}" for name, value in options.items() if value is not None]
     switches = {"--json": terminal.json, "--console": console}

@@ -296,6 +296,7 @@ def _details(run: RunSummary, kind: str) -> dict[str, str]:
         "generation": str(run.turn + 1) if run.turn else "",
         "attributes": ", ".join(f"{name}={value}" for name, value in run.attributes.items()),
         "attempts": str(run.attempts or ""),
+        "interruptions": str(run.interruptions or ""),
         "last error": run.last_error,
     }
     if run.status is Status.RETRYING and run.due:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coterie._core.concurrency.background import cancel_and_wait, wait_at_most
+from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
 
 __all__ = ["NodeProcess", "ProcessSupervisor", "Restarts", "node_arguments"]
 
@@ -93,8 +94,9 @@ class ProcessSupervisor:
     """Keeps the node processes in `children` running until `stop` is called.
 
     A node that has not exited after `drain_s` plus `grace_s` is killed, because it may be suspended or have a
-    blocked event loop, and would then never exit. With `reloads`, the supervisor keeps running even after
-    giving up on all nodes, because the next `reload` may fix them.
+    blocked event loop, and would then never exit. Without `drain_s`, only a reload has such a limit. With
+    `reloads`, the supervisor keeps running even after giving up on all nodes, because the next `reload` may
+    fix them.
     """
 
     def __init__(
@@ -104,7 +106,7 @@ class ProcessSupervisor:
         restart: bool,
         show: Show,
         note: Note,
-        drain_s: float = 30.0,
+        drain_s: float | None = None,
         grace_s: float = 20.0,
         reloads: bool = False,
     ) -> None:
@@ -123,7 +125,7 @@ class ProcessSupervisor:
     def reload(self) -> None:
         """Tell every node to drain, and restart them all once the last node has exited."""
         if not self._stopping.is_set():
-            self._overdue = self._drain(self._drain_s)
+            self._overdue = self._drain(DEFAULT_DRAIN_S if self._drain_s is None else self._drain_s)
 
     def stop(self) -> None:
         """Tell every node to drain. A second call cuts the drain short, and a third kills the nodes."""
@@ -133,10 +135,12 @@ class ProcessSupervisor:
         else:
             self._drain(self._drain_s if self._stop_requests < _HURRY else 0.0)
 
-    def _drain(self, drain_s: float) -> asyncio.TimerHandle:
+    def _drain(self, drain_s: float | None) -> asyncio.TimerHandle | None:
         self._stopping.set()
         for child in self._children:
             child.send(signal.SIGTERM)
+        if drain_s is None:
+            return None
         return asyncio.get_running_loop().call_later(drain_s + self._grace_s, self._kill)
 
     def _kill(self) -> None:

@@ -93,6 +93,7 @@ export function runPanel(path) {
           Waited: run.waiting_s !== null && duration(run.waiting_s),
           Ran: run.running_s !== null && duration(run.running_s),
           Attempts: run.attempts,
+          Interruptions: run.interruptions || null,
           "Last error": run.last_error,
           [run.status === "retrying" ? "Next attempt" : "Due"]: run.due && moment(run.due),
           Queue: run.queue,

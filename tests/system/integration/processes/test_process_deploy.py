@@ -26,7 +26,7 @@ from process_harness import PATIENCE_S, Coterie
 from requirements import program, require_network_namespaces
 
 from coterie import App
-from coterie._core.node import NodeConfig
+from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
 from coterie.testing import Cluster
 
 pytestmark = pytest.mark.slow
@@ -124,7 +124,7 @@ def test_the_command_of_the_image_passes_the_probes_of_the_pod(start: Start, tmp
     for *sources, _ in (line.split() for line in values(IMAGE, "COPY") if "--from" not in line):
         assert all((ROOT / source).exists() for source in sources)
     pod = MANIFESTS[0]["spec"]["template"]["spec"]
-    assert pod["terminationGracePeriodSeconds"] >= NodeConfig().drain_s + 10
+    assert pod["terminationGracePeriodSeconds"] >= DEFAULT_DRAIN_S + 10
     [container] = pod["containers"]
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     fields = {"metadata.name": "shop-0", "status.podIP": "10.83.0.1"}

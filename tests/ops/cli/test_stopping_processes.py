@@ -1,0 +1,87 @@
+"""Real processes obey SIGTERM from their first moment, wait for their tasks, and stop at a second signal."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+from commands import coterie
+from requirements import program, require_network_namespaces
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = """
+import os, pathlib, time
+from coterie import App
+
+app = App("reports")
+web = app.asgi()
+
+def wait_for(name):
+    pathlib.Path("waiting").touch()
+    while not os.path.exists(name):
+        time.sleep(0.05)
+
+@app.task
+def export() -> None:
+    wait_for("released")
+
+if "SLOW_IMPORT" in os.environ:
+    wait_for("never")
+"""
+RUN = ("coterie", "run", "reports.py", "--http=off")
+UVICORN = ("uvicorn", "reports:web", "--uds=socket", "--lifespan=on")
+
+
+def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        time.sleep(0.05)
+
+
+@contextmanager
+def waiting(folder: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
+    with (folder / "log").open("w") as log, subprocess.Popen(command, cwd=folder, stderr=log) as process:
+        try:
+            until(lambda: (folder / "waiting").exists() or process.poll() is not None)
+            assert process.poll() is None, (folder / "log").read_text()
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    (tmp_path / "reports.py").write_text(PROGRAM)
+    return tmp_path
+
+
+@pytest.mark.parametrize("server", [RUN, UVICORN], ids=["run", "uvicorn"])
+def test_a_second_signal_stops_a_node_that_waits_for_a_task(folder: Path, server: tuple[str, ...]) -> None:
+    start = "from reports import export; export.sync.options(id='ledger').start()"
+    subprocess.run([sys.executable, "-c", start], cwd=folder, check=True)
+    with waiting(folder, sys.executable, "-m", *server) as node:
+        node.terminate()
+        until(lambda: "waits for these runs: export/ledger" in (folder / "log").read_text())
+        node.terminate()
+        until(lambda: "steps start over: export/ledger" in (folder / "log").read_text())
+        node.wait()
+
+    (folder / "waiting").unlink()
+    with waiting(folder, sys.executable, "-m", *RUN):
+        shown = coterie("runs", "show", "reports.py", "export/ledger", cwd=folder).stdout
+    assert ["interruptions", "1"] in [line.replace(":", "").split() for line in shown.splitlines()]
+
+
+def test_the_first_process_of_a_container_obeys_sigterm_while_it_imports(folder: Path) -> None:
+    require_network_namespaces()
+    container = (program("unshare"), "--pid", "--fork", "--kill-child", "env", "SLOW_IMPORT=1")
+    with waiting(folder, *container, sys.executable, "-m", *RUN) as process:
+        (first_process,) = psutil.Process(process.pid).children()
+        first_process.terminate()
+        assert process.wait() == 143
