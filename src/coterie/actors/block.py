@@ -6,6 +6,7 @@ import asyncio
 import heapq
 import itertools
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
@@ -179,8 +180,12 @@ class ActorBlock(Extension):
             await self._groups.retire(_HANDOVER_S)
 
     async def drain(self, timeout_s: float) -> None:
-        while self.services.pending:  # noqa: ASYNC110 - the runtime bounds it
-            await asyncio.sleep(0.01)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(timeout_s / 2, timeout_s - 2 * _HANDOVER_S)):
+                while self.services.pending:  # noqa: ASYNC110 - it is bounded
+                    await asyncio.sleep(0.01)
+        if self._groups is not None:  # A new node must not wait for this one, whose tasks may go on for long.
+            await self._groups.retire(_HANDOVER_S)
         await self.leave()
         tasks = self._tasks()
         if tasks:

@@ -19,7 +19,7 @@ from ..kernel.inbox import DELIVERY_S
 from ..kernel.runtime import Runtime
 from ..kernel.settings.addresses import is_loopback
 from ..ports.wire import Channel, Failure, Wire
-from .members import Member, members_of
+from .members import Member, MemberState, members_of
 
 __all__ = [
     "PEER_SETTINGS_HINT",
@@ -99,8 +99,9 @@ class NodeRequest(Generic[Q, A]):
         """Like `ask`, but for any member.
 
         Unless the member is a peer, the request goes through the engine, and gets extra time for delivery.
+        So does a request to a draining peer, which closes its port but may finish its tasks for hours.
         """
-        if not is_reachable_peer(runtime, member):
+        if member.state is MemberState.DRAINING or not is_reachable_peer(runtime, member):
             return await self._ask_through_engine(runtime, member, body, timeout_s)
         try:
             return await self.ask(runtime.channels[member.address], body, timeout_s=timeout_s)
