@@ -46,7 +46,8 @@ def commands_of_kubernetes() -> Commands:
         if "template" in manifest["spec"]:
             pod = manifest["spec"]["template"]["spec"]
             for container in pod["containers"] + pod.get("initContainers", []):
-                commands[container["name"]] = container["command"]
+                assert "command" not in container, "it would replace tini, the image's entry point"
+                commands[container["name"]] = container["args"]
     return commands
 
 
