@@ -21,7 +21,7 @@ PYTHONS := $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/python-\1/p' pyproject
 FOR_SLOW := console-tools previous-release system-packages tls-servers $(lastword $(PYTHONS)) \
   $(addprefix server-,pgbouncer redis)
 FOR_ALL := $(FOR_SLOW) more-system-packages $(PYTHONS) anvil celery-tests celery-versions client-generators \
-  compose integrations ledger-verifiers oldest-sqlalchemy promtool varnish \
+  compose containers integrations ledger-verifiers oldest-sqlalchemy promtool varnish \
   $(addprefix server-,cassandra consul etcd etcdutl hadoop kafka lambda rabbitmq spark valkey zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 

@@ -100,6 +100,33 @@ install_compose() {
   ln -sf "$(find "$VENV/compose" -type f -name docker-compose | head -1)" "$BIN"
 }
 
+# Docker, Kubernetes, and a Debian from which tests/deployment/test_real_containers.py makes its base images.
+install_containers() {
+  [ "$(id -u)" = 0 ] || fail "Real containers need root."
+  local place=$VENV/containers libraries
+  unpack_debian "$place" containerd containernetworking-plugins docker.io mmdebstrap runc tini \
+    iptables libip4tc2 libip6tc2 libmnl0 libnetfilter-conntrack3 libnfnetlink0 libnftnl11 libxtables12
+  libraries=$(echo "$place"/usr/lib/*-linux-gnu)
+  cat >"$place/usr/sbin/iptables" <<EOF
+#!/bin/sh
+LD_LIBRARY_PATH="$libraries" XTABLES_LIBDIR="$libraries/xtables" exec "$place/usr/sbin/iptables-nft" "\$@"
+EOF
+  chmod +x "$place/usr/sbin/iptables"
+  # Compose 2 still works with the API of Debian 12's Docker 20.10.
+  [ -x "$place/conda/bin/kubelet" ] || conda_install "$place/conda" docker-compose=2 etcd \
+    kubernetes-client=1.34 kubernetes-node=1.34 kubernetes-server=1.34
+  [ ! -f "$place/debian.tar" ] || return 0
+  # Debian 13 has Python 3.13 and PostgreSQL 17, like the images that it stands in for. It must not have tini,
+  # which our images have to install themselves.
+  # shellcheck disable=SC2016 # mmdebstrap gives its hooks the new root folder as $1.
+  "$place/usr/bin/mmdebstrap" --quiet --variant=minbase --dpkgopt=force-unsafe-io --dpkgopt=force-confold \
+    --include=ca-certificates,passwd,postgresql-17,procps,python-is-python3,python3-venv \
+    --essential-hook='mkdir -p "$1/etc/postgresql-common"' \
+    --essential-hook='echo "create_main_cluster = false" >"$1/etc/postgresql-common/createcluster.conf"' \
+    trixie "$place/unfinished.tar"
+  mv "$place/unfinished.tar" "$place/debian.tar"
+}
+
 install_promtool() {
   have promtool && return
   # Only newer Debians have a package of its own for it.
