@@ -11,6 +11,7 @@ from virtual import deploy, entries, on_cluster, virtual
 
 from coterie import App, receive, step
 from coterie._core.ports.store import Entry
+from coterie._core.storage.versions import markers_prefix
 from coterie.errors import CorruptData, Parked, TooLarge
 from coterie.testing import Cluster
 
@@ -37,8 +38,9 @@ async def stored(cluster: Cluster) -> list[Entry]:
 
 
 async def lasting_bytes(cluster: Cluster) -> int:
-    """Return the size of the values that do not expire."""
-    return sum(len(each.value) for each in await stored(cluster) if not each.lease)
+    """Return the size of the values that do not expire, apart from the record of Coterie's release."""
+    lasting = (each for each in await stored(cluster) if not each.lease)
+    return sum(len(each.value) for each in lasting if not each.key.startswith(markers_prefix(app.name)))
 
 
 @virtual
