@@ -63,13 +63,13 @@ def test_the_manifests_match_the_schemas_of_kubernetes() -> None:
         validate({**MANIFESTS[0], "spec": {**MANIFESTS[0]["spec"], "replica": 3}}, "1.37", strict=True)
 
 
-async def test_the_autoscaler_scales_the_nodes_by_a_metric_that_shows_their_backlog() -> None:
+async def test_the_autoscaler_scales_the_nodes_by_metrics_that_show_all_their_work() -> None:
     scaler = yaml.safe_load((ROOT / "deploy/peers/autoscaling.yaml").read_text())["spec"]
     assert scaler["scaleTargetRef"] == {
         "kind": MANIFESTS[0]["kind"],
         "name": MANIFESTS[0]["metadata"]["name"],
     }
-    [(metric, queue)] = re.findall(r'(\w+){.*queue="(\w+)"', scaler["triggers"][0]["metadata"]["query"])
+    queued, running = re.findall(r"(\w+){job=", scaler["triggers"][0]["metadata"]["query"])
     app, may_end = App("shop"), threading.Event()
 
     @app.task
@@ -77,17 +77,17 @@ async def test_the_autoscaler_scales_the_nodes_by_a_metric_that_shows_their_back
         may_end.wait()
 
     async with Cluster(app, nodes=1, lease_s=60) as cluster:
-        node, samples = cluster.nodes[0], {}
+        node = cluster.nodes[0]
+
+        def total(metric: str) -> float:
+            return sum(s.value for f in node._metrics.collect() if f.name == metric for s in f.samples)
+
         await work.start_many([(number,) for number in range(node.config.threads + 5)], id=str)
         try:
-            while not samples.get((queue,)):
+            while (total(queued), total(running)) != (5, node.config.threads):
                 await asyncio.sleep(0.05)
-                samples = {
-                    s.labels: s.value for f in node._metrics.collect() if f.name == metric for s in f.samples
-                }
         finally:
             may_end.set()
-    assert samples[queue,] >= 5
 
 
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
