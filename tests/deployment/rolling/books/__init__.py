@@ -1,0 +1,1 @@
+"""The table in which both apps record their effects."""

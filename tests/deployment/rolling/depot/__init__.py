@@ -1,0 +1,1 @@
+"""Another team's app, with a database of its own."""
