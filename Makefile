@@ -72,7 +72,7 @@ test-all: $(call installed,dev) ## Every test, with all seeds, engines, Pythons 
 universe: $(call installed,run) ## Run the example shop in 200 simulated universes of faults (ARGS=--help)
 	@$(BIN)/coterie sim examples/shop.py --checks lab.judges --universes 200 $(ARGS)
 
-bench: $(call installed,dev peers server-pgbouncer) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
+bench: $(call installed,dev peers previous-release server-pgbouncer) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
 	$(BIN)/python -m benchmarks $(ARGS)
 
 docs: $(call installed,dev) ## The docs site, in build/docs (ARGS=--serve shows it on this machine)
