@@ -6,10 +6,10 @@ import asyncio
 import json
 import sqlite3
 import sys
-from asyncio.subprocess import PIPE
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
+from subprocess import PIPE, Popen
 from typing import Literal, NamedTuple
 from urllib.parse import urlsplit
 
@@ -67,7 +67,7 @@ class Database(NamedTuple):
 
 
 class Process:
-    def __init__(self, log: Path, process: asyncio.subprocess.Process) -> None:
+    def __init__(self, log: Path, process: Popen[bytes]) -> None:
         self.name = log.stem
         self.log = log
         self._process = process
@@ -76,16 +76,17 @@ class Process:
 
     @property
     def has_crashed(self) -> bool:
-        return self._process.returncode is not None and not self._may_end
+        return self._process.poll() is not None and not self._may_end
 
     async def read_line(self) -> str:
-        line = await self._process.stdout.readline()
+        line = await asyncio.to_thread(self._process.stdout.readline)
         assert line, self.log.read_text()
         return line.decode().strip()
 
     async def request(self, line: str) -> str:
         async with self._turn:
             self._process.stdin.write(f"{line}\n".encode())
+            self._process.stdin.flush()
             return await self.read_line()
 
     async def finish(self) -> str:
@@ -93,20 +94,22 @@ class Process:
         self._may_end = True
         async with self._turn:
             self._process.stdin.close()
-            output = await self._process.stdout.read()
-        assert await self._process.wait() == 0, self.log.read_text()
+            output = await asyncio.to_thread(self._process.stdout.read)
+        assert await asyncio.to_thread(self._process.wait) == 0, self.log.read_text()
         return output.decode()
 
     async def stop(self) -> None:
         self._process.terminate()
         await self.finish()
 
-    async def kill(self) -> None:
+    def kill(self) -> None:
         self._may_end = True
-        if self._process.returncode is None:
+        if self._process.poll() is None:
             destroy(self._process.pid)  # A worker's node is in another process group.
-        self._process.stdin.close()
-        await self._process.wait()
+        self._process.wait()
+        self._process.stdout.close()
+        with suppress(BrokenPipeError):
+            self._process.stdin.close()
 
 
 class Platform:
@@ -129,32 +132,32 @@ class Platform:
             await asyncio.sleep(0.5)
 
     async def manage(self, app: str, release: Release, *arguments: str) -> str:
-        command = await self._start(app, release, "command", "django", *arguments)
+        command = self._start(app, release, "command", "django", *arguments)
         return await command.finish()
 
     async def start_web(self, release: Release) -> Process:
         code = "from shop.web import serve; serve()"
-        web = await self._start("shop", release, "web", "django", "shell", "--verbosity=0", "-c", code)
+        web = self._start("shop", release, "web", "django", "shell", "--verbosity=0", "-c", code)
         assert release_of(await web.read_line()) == release
         return web
 
     async def start_worker(self, release: Release) -> Process:
         options = [f"--hostname=host-{self._started}", "--concurrency=2", "--loglevel=info"]
-        worker = await self._start("shop", release, "worker", "celery", "--app=shop", "worker", *options)
+        worker = self._start("shop", release, "worker", "celery", "--app=shop", "worker", *options)
         await self.until(lambda: " ready." in worker.log.read_text())
         return worker
 
     async def start_depot(self, release: Release) -> Process:
-        depot = await self._start("depot", release, "node", "django", "coterie", "run", "--json")
+        depot = self._start("depot", release, "node", "django", "coterie", "run", "--json")
         assert '"ready"' in await depot.read_line()
         return depot
 
-    async def close(self) -> None:
+    def close(self) -> None:
         for process in self._processes:
-            await process.kill()
+            process.kill()
             print(f"--- {process.name}\n{process.log.read_text()[-3000:]}")
 
-    async def _start(self, app: str, release: Release, role: str, *arguments: str) -> Process:
+    def _start(self, app: str, release: Release, role: str, *arguments: str) -> Process:
         self._started += 1
         log = self._folder / f"{self._started}-{release}-{app}-{role}.log"
         variables = environment("", old=release == "old") | self._variables[app]
@@ -164,6 +167,6 @@ class Platform:
         variables["PROCESS"] = log.stem
         with log.open("w") as errors:
             options = {"cwd": self._folder, "env": variables, "stdin": PIPE, "stdout": PIPE, "stderr": errors}
-            started = await asyncio.create_subprocess_exec(sys.executable, "-m", *arguments, **options)
+            started = Popen([sys.executable, "-m", *arguments], **options)
         self._processes.append(Process(log, started))
         return self._processes[-1]

@@ -181,7 +181,7 @@ class Deployment:
         await other.stop()
         await self.platform.until(lambda: first.name in {each.process for each in self.books().values()})
         await self.complete_an_order()  # A worker of each release is running.
-        await victim.kill()
+        victim.kill()
         self.workers = [first, await self.platform.start_worker(target)]
 
         await self.pay(accepted)
@@ -233,7 +233,7 @@ async def platform(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncItera
         platform = Platform(tmp_path, databases, depot_port=reserve_port(reserved))
         for reservation in reserved:
             stack.enter_context(reservation)
-        stack.push_async_callback(platform.close)
+        stack.callback(platform.close)
         yield platform
 
 
