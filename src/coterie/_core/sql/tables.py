@@ -180,14 +180,19 @@ class BaseTables:
     def _insert_runs(self, session: object, starts: Sequence[Start]) -> bool:
         """Insert runs into the engine's own table. Return False if this database is not the engine."""
         insertion = Insertion.REFUSED
+        has_committed = False
 
         def after_commit(sql: Sql | None) -> None:
+            nonlocal has_committed
+            has_committed = True
             if insertion is Insertion.UNANNOUNCED and self._direct.schema:
                 self._notify(self._direct.schema, "inserting", sql)
 
         if self._direct.may_be_possible():
             with self._connector.needing_tables():
                 insertion = self._direct.insert(self._connector.joined(session, after_commit), starts)
+        if has_committed:  # With autocommit, the callback has run before the outcome was known.
+            after_commit(None)
         return insertion is not Insertion.REFUSED
 
     def _signal(self, session: object, run: AnyHandle, signal: Signal[A], value: A, id_: str) -> None:

@@ -146,7 +146,12 @@ with transaction.atomic(), CaptureQueriesContext(connection) as statements:
     db.start(note, "a")
     db.start_many(note, [("b",), ("c%s",)])
 assert len(statements) == 2, statements[:]
+
+# An open transaction with a start holds this lock. A start beside it must still wake the nodes.
+listener = connection.copy()
+listener.cursor().execute("LISTEN coterie; SELECT pg_advisory_lock(coterie.lock_id('notify', ''))")
 db.start(note, "d")
+assert list(listener.connection.notifies(timeout=60, stop_after=1))
 """
 
 
