@@ -226,7 +226,8 @@ class _Applier:
             for checks in itertools.count():
                 await asyncio.wait([executing], timeout=_WATCH_S if checks < 10 else _PAUSE_S)
                 if executing.done():
-                    return executing.result()
+                    executing.result()  # Raises the statement's error.
+                    return
                 await self._report_blocker()
         finally:
             executing.cancel()
