@@ -14,7 +14,7 @@ spec:
     metadata:
       labels: {app: shop}
     spec:
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 30 # Longer than the longest task.
       serviceAccountName: shop
       automountServiceAccountToken: false
       enableServiceLinks: false

@@ -15,12 +15,12 @@ from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.concurrency.threads import ProgramThreads
 from coterie._core.effects.outcomes import correct_outcome
 from coterie._core.errors import NotRunning
-from coterie._core.kernel.settings.config import NodeConfig
+from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S, NodeConfig
 from coterie._core.node.extensions import Extensible
 from coterie._core.node.node import Node
 from coterie._core.node.settings import resolve
 from coterie._core.ports.context import CURRENT, Call
-from coterie._core.system.signals import on_stop_signal
+from coterie._core.system.signals import handles_sigterm, on_stop_signal
 from coterie._core.telemetry.log_output import configure
 
 from .http import Gateway, GatewayConfig
@@ -216,7 +216,10 @@ class MountedNode:
 
     async def _drain(self) -> None:
         """Drain the node, unless the server gets another signal."""
-        draining = asyncio.create_task(self._node.drain())
+        timeout_s = self._config.drain_s
+        if timeout_s is None and not handles_sigterm():  # As in a test client. Nothing could end the wait.
+            timeout_s = DEFAULT_DRAIN_S
+        draining = asyncio.create_task(self._node.drain(timeout_s))
         try:
             with on_stop_signal(partial(asyncio.get_running_loop().call_soon_threadsafe, draining.cancel)):
                 await asyncio.wait([draining])

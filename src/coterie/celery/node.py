@@ -343,23 +343,34 @@ async def _drain_with(worker: _Worker, node: Node) -> None:
     await worker.is_stopping.wait()
     worker.send(Stop())
     draining = asyncio.create_task(node.drain(DAY_S))
+    finishing = asyncio.create_task(_finish_after(worker, node, draining))
     time = asyncio.get_running_loop().time
     try:
         await worker.has_exited.wait()
         exited_at = time()
-        while not draining.done() and time() < exited_at + _patience_s(worker, node):
-            await asyncio.wait([draining], timeout=_DRAIN_POLL_S)
+        while not finishing.done() and time() < exited_at + _patience_s(worker, node):
+            await asyncio.wait([finishing], timeout=_DRAIN_POLL_S)
     finally:
-        await cancel_and_wait([draining])
+        await cancel_and_wait([finishing, draining])
+
+
+async def _finish_after(worker: _Worker, node: Node, draining: asyncio.Task[int]) -> None:
+    """Wait as long as `Node.drain` would by default, counting from the worker's exit."""
+    await worker.has_exited.wait()
+    if node.config.drain_s is None:
+        await asyncio.wait([draining], timeout=DEFAULT_DRAIN_S)
+        await node.runtime.finish_steps()
+    else:
+        await asyncio.wait([draining], timeout=max(node.config.drain_s, _MIN_DRAIN_S))
 
 
 def _patience_s(worker: _Worker, node: Node) -> float:
-    """Return how long the node may wait for its work after the worker has exited."""
-    local = node.runtime.bindings[Runs].worker
-    runs = [] if local is None else local.active_runs()
+    """Return the limit that a cold shutdown, or the worker's death, puts on `_finish_after`."""
     if worker.is_hurried:
+        local = node.runtime.bindings[Runs].worker
+        runs = [] if local is None else local.active_runs()
         has_outcomes_to_store = any(each.routing.pool == EXTERNAL for each in runs)
         return _MIN_DRAIN_S if has_outcomes_to_store else 0.0
-    if node.config.drain_s is not None:
-        return max(node.config.drain_s, _MIN_DRAIN_S)
-    return math.inf if runs and not worker.has_died else DEFAULT_DRAIN_S
+    if worker.has_died and node.config.drain_s is None:
+        return DEFAULT_DRAIN_S
+    return math.inf

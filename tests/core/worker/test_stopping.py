@@ -23,6 +23,12 @@ async def export(seconds: float) -> None:
     calls.append("ended")
 
 
+@app.task
+async def publish(seconds: float) -> None:
+    await export.local(3)
+    await export(seconds)
+
+
 @app.workflow
 async def nap() -> None:
     await sleep(200)
@@ -85,6 +91,21 @@ async def test_cancelling_the_run_lets_the_node_stop() -> None:
             await run.cancel()
         assert await draining == 0
     assert calls == ["began"]
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@virtual
+async def test_a_task_that_needs_another_run_is_awaited_only_if_a_node_can_take_that_run(nodes: int) -> None:
+    async with Cluster(app, nodes=1) as cluster:
+        run = await publish.start(300)
+        await until(lambda: calls)
+        if nodes == 2:
+            await cluster.add()
+        async with asyncio.timeout(600):
+            assert await cluster.nodes[0].drain() == 2 - nodes
+        await cluster.add()
+        await cluster.stop(0)
+        await run.result()
 
 
 @virtual

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 import time
@@ -32,8 +33,20 @@ def wait_for(name):
 def export() -> None:
     wait_for("released")
 
+@app.task
+async def block() -> None:
+    wait_for("never")
+
 if "SLOW_IMPORT" in os.environ:
     wait_for("never")
+"""
+TEST_CLIENT = """
+from starlette.testclient import TestClient
+import reports
+
+with TestClient(reports.web):
+    while not reports.os.path.exists("waiting"):
+        reports.time.sleep(0.05)
 """
 RUN = ("coterie", "run", "reports.py", "--http=off")
 UVICORN = ("uvicorn", "reports:web", "--uds=socket", "--lifespan=on")
@@ -55,6 +68,11 @@ def waiting(folder: Path, *command: str) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
+def start(folder: Path, task: str) -> None:
+    code = f"import reports; reports.{task}.sync.options(id='ledger').start()"
+    subprocess.run([sys.executable, "-c", code], cwd=folder, check=True)
+
+
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     (tmp_path / "reports.py").write_text(PROGRAM)
@@ -63,8 +81,7 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("server", [RUN, UVICORN], ids=["run", "uvicorn"])
 def test_a_second_signal_stops_a_node_that_waits_for_a_task(folder: Path, server: tuple[str, ...]) -> None:
-    start = "from reports import export; export.sync.options(id='ledger').start()"
-    subprocess.run([sys.executable, "-c", start], cwd=folder, check=True)
+    start(folder, "export")
     with waiting(folder, sys.executable, "-m", *server) as node:
         node.terminate()
         until(lambda: "waits for these runs: export/ledger" in (folder / "log").read_text())
@@ -76,6 +93,32 @@ def test_a_second_signal_stops_a_node_that_waits_for_a_task(folder: Path, server
     with waiting(folder, sys.executable, "-m", *RUN):
         shown = coterie("runs", "show", "reports.py", "export/ledger", cwd=folder).stdout
     assert ["interruptions", "1"] in [line.replace(":", "").split() for line in shown.splitlines()]
+
+
+def test_a_second_signal_stops_a_node_whose_event_loop_is_blocked(folder: Path) -> None:
+    start(folder, "block")
+    with waiting(folder, sys.executable, "-m", *RUN) as node:
+        node.terminate()
+        node.send_signal(signal.SIGINT)
+        assert node.wait() > 128
+    assert "the event loop is blocked" in (folder / "log").read_text()
+
+
+@pytest.mark.exhaustive
+def test_a_cancelled_task_that_is_stuck_in_a_thread_lets_the_node_stop(folder: Path) -> None:
+    start(folder, "export")
+    with waiting(folder, sys.executable, "-m", *RUN) as node:
+        node.terminate()
+        until(lambda: "waits for these runs" in (folder / "log").read_text())
+        coterie("runs", "cancel", "reports.py", "export/ledger", "--yes", cwd=folder)
+        node.wait()
+
+
+@pytest.mark.exhaustive
+def test_a_test_client_does_not_wait_for_a_task_without_a_limit(folder: Path) -> None:
+    start(folder, "export")
+    with waiting(folder, sys.executable, "-c", TEST_CLIENT) as process:
+        assert process.wait() == 0
 
 
 def test_the_first_process_of_a_container_obeys_sigterm_while_it_imports(folder: Path) -> None:

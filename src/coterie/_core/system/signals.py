@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 
-__all__ = ["obey_sigterm", "on_stop_signal"]
+__all__ = ["handles_sigterm", "obey_sigterm", "on_stop_signal"]
 
 
 def obey_sigterm() -> None:
@@ -18,6 +18,11 @@ def obey_sigterm() -> None:
     """
     if os.getpid() == 1 and _is_main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+
+
+def handles_sigterm() -> bool:
+    """Return whether this thread has a handler for SIGTERM, as that of a server has."""
+    return _is_main_thread() and callable(signal.getsignal(signal.SIGTERM))
 
 
 @contextmanager

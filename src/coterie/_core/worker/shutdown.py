@@ -13,10 +13,12 @@ from ..errors import Conflict, CoterieError
 from ..ports.store import Commit, Put
 from ..runs import transitions
 from ..runs.client import Runs
+from ..runs.ready_queues import Need, ReadyQueue
 from ..runs.state import Status, StoredRun
 from .active_runs import ActiveRuns
 from .rescuer import Rescuer
 from .run_executor import RunExecutor
+from .slot_lending import SlotLender
 
 __all__ = ["Shutdown"]
 
@@ -26,6 +28,8 @@ _POLL_S = 0.1
 _RETRY_S = 1.0
 _HANDOVER_S = 10.0
 """How long the last runs may take to store their steps, and to be handed over."""
+_IN_VAIN_S = 5.0
+"""How long the node still waits once no step is worth waiting for. A result may be on its way."""
 _FIRST_REPORT_S = 2.0
 _REPORT_S = 30.0
 _MAX_LISTED = 20
@@ -34,10 +38,11 @@ _MAX_LISTED = 20
 class Shutdown:
     """The phases of a shutdown, in the order in which `Worker` calls them."""
 
-    def __init__(self, runs: Runs, active: ActiveRuns, rescuer: Rescuer) -> None:
+    def __init__(self, runs: Runs, active: ActiveRuns, rescuer: Rescuer, lender: SlotLender) -> None:
         self._runs = runs
         self._active = active
         self._rescuer = rescuer
+        self._lender = lender
         self._executors: list[RunExecutor] = []
         self._is_recorded = False
         self._background = Background(runs.entropy.random)
@@ -57,11 +62,17 @@ class Shutdown:
         await asyncio.wait([self._handing_over], timeout=timeout_s)
 
     async def finish_steps(self) -> None:
-        """After `drain`, continue to wait for as long as any step is in progress."""
+        """After `drain`, continue to wait for as long as any step can still finish."""
         handing_over = self._handing_over
         if handing_over is None or not self._busy_runs():
             return
-        while self._busy_runs():  # noqa: ASYNC110 - a step signals nothing, and this ends the process
+        time = self._runs.runtime.ports.clock.monotonic
+        deadline = time() + _IN_VAIN_S
+        while busy := self._busy_runs():
+            if any(map(self._is_worth_waiting_for, busy)):
+                deadline = time() + _IN_VAIN_S
+            elif time() >= deadline:
+                return
             await asyncio.sleep(_POLL_S)
         await asyncio.wait([handing_over], timeout=_HANDOVER_S)
 
@@ -71,7 +82,8 @@ class Shutdown:
         if busy:
             _log.warning(
                 "the node stops in the middle of these runs, so their steps start over: %s. To let them "
-                "finish, leave drain_s unset, and send only one signal",
+                "finish, leave drain_s unset and send only one signal. A task that waits for another run "
+                "also needs a node that is not stopping",
                 _listed(busy),
             )
 
@@ -89,6 +101,17 @@ class Shutdown:
 
     def _busy_runs(self) -> list[str]:
         return sorted(path for path, executor in self._active.executors.items() if executor.steps.busy)
+
+    def _is_worth_waiting_for(self, path: str) -> bool:
+        if self._active.executors[path].task.cancelling():
+            return False  # Its result will be discarded, but its thread cannot be stopped.
+        return not self._lender.is_waiting(path) or self._has_successor()
+
+    def _has_successor(self) -> bool:
+        """Return whether another node takes runs, which this one no longer does."""
+        runtime = self._runs.runtime
+        others = (each for each in runtime.block(MembershipBlock).members if each.id != runtime.id)
+        return any(map(ReadyQueue(Need.ANY_NODE).is_served_by, others))
 
     async def _report_steps(self) -> None:
         await asyncio.sleep(_FIRST_REPORT_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Generator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
@@ -36,6 +37,11 @@ class SlotLender:
         self._background = background
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """By lender path, the lock that lets one run at a time borrow the lender's slot."""
+        self._waits: Counter[str] = Counter()
+
+    def is_waiting(self, path: str) -> bool:
+        """Return whether the code of a step of the run `path` is waiting for another run."""
+        return path in self._waits
 
     def lenders(self) -> Mapping[str, str]:
         """Return, by queue name, the runs whose slots are unused while the calling step waits."""
@@ -61,6 +67,7 @@ class SlotLender:
         with (
             self._runs.runtime.threads.lending(),
             self._capacity.lending(step.run.record),
+            self._waiting(step.run.record.path),
             ExitStack() as stack,
         ):
             lenders = self.lenders()
@@ -70,6 +77,16 @@ class SlotLender:
                 )
                 stack.callback(task.cancel)
             yield
+
+    @contextmanager
+    def _waiting(self, path: str) -> Generator[None, None, None]:
+        self._waits[path] += 1
+        try:
+            yield
+        finally:
+            self._waits[path] -= 1
+            if not self._waits[path]:
+                del self._waits[path]
 
     async def _lend(self, path: str, lenders: Mapping[str, str]) -> None:
         """Let the queued run `path` borrow the concurrency slot of a run that is waiting for its result.

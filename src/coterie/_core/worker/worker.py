@@ -75,7 +75,7 @@ class Worker:
         self._claimer = Claimer(runs, self.active, self.capacity, self._rescuer, self.metrics)
         self._fetcher = self._create_fetcher(runs)
         self._lender = SlotLender(runs, self.capacity, self._background)
-        self._shutdown = Shutdown(runs, self.active, self._rescuer)
+        self._shutdown = Shutdown(runs, self.active, self._rescuer, self._lender)
 
     def _create_fetcher(self, runs: Runs) -> Fetcher:
         if isinstance(runs.storage, TableStorage):
