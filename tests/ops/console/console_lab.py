@@ -101,6 +101,7 @@ def running_shop(
         "--json",
         "--http=127.0.0.1:0",
         f"--nodes={nodes}",
+        "--drain-s=20",  # Some tasks take an hour.
         *options,
     ]
     with (

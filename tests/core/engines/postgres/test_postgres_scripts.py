@@ -58,10 +58,10 @@ async def test_a_migration_lets_the_role_of_the_nodes_call_new_routines(postgres
         *(f"GRANT ALL ON {objects} {schema} TO {role}" for objects in OBJECTS),
         "REVOKE EXECUTE ON FUNCTION record_answer FROM PUBLIC",
         f"REVOKE EXECUTE ON FUNCTION record_answer FROM {role}",
-        "UPDATE meta SET routines = 1",
+        "UPDATE meta SET routines = routines - 1",
     ):
         await query(postgres_url, statement)
-    await PostgresMigrations(postgres_url).apply()
+    await PostgresMigrations(postgres_url).apply(print)
     async with running(app, postgres_url.replace("postgres@", f"{role}@")):
         assert await double(21) == 42
 
