@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -20,7 +21,7 @@ from coterie._core.node.extensions import Extensible
 from coterie._core.node.node import Node
 from coterie._core.node.settings import resolve
 from coterie._core.ports.context import CURRENT, Call
-from coterie._core.system.signals import handles_sigterm, on_stop_signal
+from coterie._core.system.signals import exit_if_blocked, is_handled, on_stop_signal
 from coterie._core.telemetry.log_output import configure
 
 from .http import Gateway, GatewayConfig
@@ -217,11 +218,17 @@ class MountedNode:
     async def _drain(self) -> None:
         """Drain the node, unless the server gets another signal."""
         timeout_s = self._config.drain_s
-        if timeout_s is None and not handles_sigterm():  # As in a test client. Nothing could end the wait.
-            timeout_s = DEFAULT_DRAIN_S
+        if timeout_s is None and not is_handled(signal.SIGTERM):
+            timeout_s = DEFAULT_DRAIN_S  # As in a test client. Nothing could end the wait.
         draining = asyncio.create_task(self._node.drain(timeout_s))
+        loop = asyncio.get_running_loop()
+
+        def hurry(number: int) -> None:
+            loop.call_soon_threadsafe(draining.cancel)
+            exit_if_blocked(loop, number)
+
         try:
-            with on_stop_signal(partial(asyncio.get_running_loop().call_soon_threadsafe, draining.cancel)):
+            with on_stop_signal(hurry):
                 await asyncio.wait([draining])
             if not draining.cancelled():
                 draining.result()

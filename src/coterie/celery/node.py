@@ -357,11 +357,9 @@ async def _drain_with(worker: _Worker, node: Node) -> None:
 async def _finish_after(worker: _Worker, node: Node, draining: asyncio.Task[int]) -> None:
     """Wait as long as `Node.drain` would by default, counting from the worker's exit."""
     await worker.has_exited.wait()
-    if node.config.drain_s is None:
-        await asyncio.wait([draining], timeout=DEFAULT_DRAIN_S)
-        await node.runtime.finish_steps()
-    else:
-        await asyncio.wait([draining], timeout=max(node.config.drain_s, _MIN_DRAIN_S))
+    await node._wait_as_configured(
+        lambda limit_s: asyncio.wait([draining], timeout=max(limit_s, _MIN_DRAIN_S))
+    )
 
 
 def _patience_s(worker: _Worker, node: Node) -> float:

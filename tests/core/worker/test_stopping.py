@@ -13,6 +13,7 @@ from coterie._ops.admin.runs import list_runs
 from coterie.testing import Cluster
 
 app = App("reports")
+app.queue("mail")
 calls: list[str] = []
 
 
@@ -93,19 +94,22 @@ async def test_cancelling_the_run_lets_the_node_stop() -> None:
     assert calls == ["began"]
 
 
-@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize(("others", "cut_off"), [([], 1), (["mail"], 1), (["mail", "default"], 0)])
 @virtual
-async def test_a_task_that_needs_another_run_is_awaited_only_if_a_node_can_take_that_run(nodes: int) -> None:
+async def test_a_task_that_needs_another_run_is_awaited_only_if_a_node_can_take_that_run(
+    others: list[str], cut_off: int, caplog: pytest.LogCaptureFixture
+) -> None:
     async with Cluster(app, nodes=1) as cluster:
-        run = await publish.start(300)
+        run = await publish.options(id="news").start(300)
         await until(lambda: calls)
-        if nodes == 2:
-            await cluster.add()
+        for queue in others:
+            await cluster.add(queues=queue)
         async with asyncio.timeout(600):
-            assert await cluster.nodes[0].drain() == 2 - nodes
+            assert await cluster.nodes[0].drain() == cut_off
         await cluster.add()
         await cluster.stop(0)
         await run.result()
+    assert "publish/news (which waits for export/" in caplog.text
 
 
 @virtual

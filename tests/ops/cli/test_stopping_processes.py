@@ -18,7 +18,7 @@ from requirements import program, require_network_namespaces
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
-import os, pathlib, time
+import asyncio, os, pathlib, time
 from coterie import App
 
 app = App("reports")
@@ -35,6 +35,12 @@ def export() -> None:
 
 @app.task
 async def block() -> None:
+    wait_for("never")
+
+@app.task
+async def block_later() -> None:
+    await asyncio.to_thread(wait_for, "released")
+    pathlib.Path("blocked").touch()
     wait_for("never")
 
 if "SLOW_IMPORT" in os.environ:
@@ -102,6 +108,20 @@ def test_a_second_signal_stops_a_node_whose_event_loop_is_blocked(folder: Path) 
         node.send_signal(signal.SIGINT)
         assert node.wait() > 128
     assert "the event loop is blocked" in (folder / "log").read_text()
+
+
+@pytest.mark.exhaustive
+def test_a_second_signal_stops_a_server_whose_event_loop_is_blocked_while_its_node_stops(
+    folder: Path,
+) -> None:
+    start(folder, "block_later")
+    with waiting(folder, sys.executable, "-m", *UVICORN) as server:
+        server.terminate()
+        until(lambda: "waits for these runs" in (folder / "log").read_text())
+        (folder / "released").touch()
+        until((folder / "blocked").exists)
+        server.terminate()
+        assert server.wait() == 128 + signal.SIGTERM
 
 
 @pytest.mark.exhaustive

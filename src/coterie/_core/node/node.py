@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, NoReturn
 
@@ -146,13 +146,18 @@ class Node:
             return self.pending
         self._draining = True
         if timeout_s is None:
-            timeout_s = self.config.drain_s
-        if timeout_s is None:
-            await self._drain_within(max(DEFAULT_DRAIN_S, 2 * (self.config.shutdown_delay_s or 0)))
-            await self.runtime.finish_steps()
+            await self._wait_as_configured(self._drain_within)
         else:
             await self._drain_within(timeout_s)
         return self.pending
+
+    async def _wait_as_configured(self, wait_for_drain: Callable[[float], Awaitable[object]]) -> None:
+        """Wait as long as the setting `drain_s` says. `wait_for_drain` takes the most seconds to wait."""
+        if self.config.drain_s is None:
+            await wait_for_drain(max(DEFAULT_DRAIN_S, 2 * (self.config.shutdown_delay_s or 0)))
+            await self.runtime.finish_steps()
+        else:
+            await wait_for_drain(self.config.drain_s)
 
     async def _drain_within(self, timeout_s: float) -> None:
         deadline = self._clock.monotonic() + timeout_s

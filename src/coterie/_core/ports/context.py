@@ -330,20 +330,15 @@ async def acting(change: Awaitable[T]) -> T:
     call = current()
     call.changing += 1
     try:
-        result = await change
-    except BaseException as error:
-        if outcome_of(error) is not Outcome.NOT_APPLIED:
-            call.acted = True
-        raise
+        with marking_acted(call):
+            return await change
     finally:
         call.changing -= 1
-    call.acted = True
-    return result
 
 
 @contextmanager
 def marking_acted(call: Call) -> Generator[None, None, None]:
-    """Like `acting`, for a change that a thread makes inside the `with` block."""
+    """Mark `call` as `acted` after the `with` block, unless the block certainly had no effect."""
     try:
         yield
     except BaseException as error:

@@ -47,8 +47,8 @@ class LocalWorker(Protocol):
         """Return, by queue name, the runs whose slots are unused while the calling step waits."""
         ...
 
-    def lending(self, borrower: str = "") -> AbstractContextManager[object]:
-        """Let other runs use the caller's room on this node, and the run `borrower` its slot in a queue."""
+    def lending(self, awaited: str, *, with_slot: bool) -> AbstractContextManager[object]:
+        """Let other runs use the caller's room on this node, and possibly `awaited` its slot in a queue."""
         ...
 
     async def wait_until_stopped(self, path: str) -> RunRecord | None:

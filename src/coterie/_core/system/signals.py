@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import threading
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 
-__all__ = ["handles_sigterm", "obey_sigterm", "on_stop_signal"]
+__all__ = ["exit_if_blocked", "is_handled", "obey_sigterm", "on_stop_signal"]
+
+_BLOCKED_S = 5.0
+"""How long the event loop may take to react to a second signal."""
 
 
 def obey_sigterm() -> None:
@@ -20,21 +24,34 @@ def obey_sigterm() -> None:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
 
 
-def handles_sigterm() -> bool:
-    """Return whether this thread has a handler for SIGTERM, as that of a server has."""
-    return _is_main_thread() and callable(signal.getsignal(signal.SIGTERM))
+def is_handled(number: int) -> bool:
+    """Return whether this thread has a handler for a signal, as that of a server has for SIGTERM."""
+    return _is_main_thread() and callable(signal.getsignal(number))
+
+
+def exit_if_blocked(loop: asyncio.AbstractEventLoop, number: int) -> None:
+    """End the process with the status of the signal `number`, unless `loop` runs again soon."""
+
+    def exit_now() -> None:
+        os.write(2, b"stopping without a clean-up, because the event loop is blocked\n")
+        os._exit(128 + number)
+
+    timer = threading.Timer(_BLOCKED_S, exit_now)
+    timer.daemon = True
+    timer.start()
+    loop.call_soon_threadsafe(timer.cancel)
 
 
 @contextmanager
-def on_stop_signal(hurry: Callable[[], object]) -> Generator[None, None, None]:
-    """Call `hurry` for a signal during the `with` block, in which a server waits for its node to stop.
+def on_stop_signal(hurry: Callable[[int], object]) -> Generator[None, None, None]:
+    """Call `hurry` with a signal during the `with` block, in which a server waits for its node to stop.
 
     The server is already shutting down, so its own handlers would ignore the signal.
     """
     with ExitStack() as stack:
         for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
-            if _is_main_thread() and callable(signal.getsignal(number)):
-                previous = signal.signal(number, lambda *_: hurry())
+            if is_handled(number):
+                previous = signal.signal(number, lambda received, _: hurry(received))
                 stack.callback(signal.signal, number, previous)
         yield
 

@@ -16,15 +16,15 @@ from ..runs.client import Runs
 from ..runs.ready_queues import Need, ReadyQueue
 from ..runs.state import Status, StoredRun
 from .active_runs import ActiveRuns
+from .capacity import Capacity
 from .rescuer import Rescuer
 from .run_executor import RunExecutor
-from .slot_lending import SlotLender
 
 __all__ = ["Shutdown"]
 
 _log = logging.getLogger("coterie.workflows")
 
-_POLL_S = 0.1
+_POLL_S = 0.5
 _RETRY_S = 1.0
 _HANDOVER_S = 10.0
 """How long the last runs may take to store their steps, and to be handed over."""
@@ -38,11 +38,11 @@ _MAX_LISTED = 20
 class Shutdown:
     """The phases of a shutdown, in the order in which `Worker` calls them."""
 
-    def __init__(self, runs: Runs, active: ActiveRuns, rescuer: Rescuer, lender: SlotLender) -> None:
+    def __init__(self, runs: Runs, active: ActiveRuns, rescuer: Rescuer, capacity: Capacity) -> None:
         self._runs = runs
         self._active = active
         self._rescuer = rescuer
-        self._lender = lender
+        self._capacity = capacity
         self._executors: list[RunExecutor] = []
         self._is_recorded = False
         self._background = Background(runs.entropy.random)
@@ -69,7 +69,7 @@ class Shutdown:
         time = self._runs.runtime.ports.clock.monotonic
         deadline = time() + _IN_VAIN_S
         while busy := self._busy_runs():
-            if any(map(self._is_worth_waiting_for, busy)):
+            if any([await self._is_worth_waiting_for(path) for path in busy]):
                 deadline = time() + _IN_VAIN_S
             elif time() >= deadline:
                 return
@@ -83,8 +83,8 @@ class Shutdown:
             _log.warning(
                 "the node stops in the middle of these runs, so their steps start over: %s. To let them "
                 "finish, leave drain_s unset and send only one signal. A task that waits for another run "
-                "also needs a node that is not stopping",
-                _listed(busy),
+                "also needs a node that serves that run's queue and is not stopping",
+                self._describe(busy),
             )
 
     async def stop(self) -> None:
@@ -102,21 +102,39 @@ class Shutdown:
     def _busy_runs(self) -> list[str]:
         return sorted(path for path, executor in self._active.executors.items() if executor.steps.busy)
 
-    def _is_worth_waiting_for(self, path: str) -> bool:
-        if self._active.executors[path].task.cancelling():
-            return False  # Its result will be discarded, but its thread cannot be stopped.
-        return not self._lender.is_waiting(path) or self._has_successor()
+    def _describe(self, paths: list[str]) -> str:
+        described = []
+        for path in paths:
+            awaited = self._capacity.awaited_by(path)
+            described.append(f"{path} (which waits for {_listed(awaited)})" if awaited else path)
+        return _listed(described)
 
-    def _has_successor(self) -> bool:
-        """Return whether another node takes runs, which this one no longer does."""
+    async def _is_worth_waiting_for(self, path: str) -> bool:
+        executor = self._active.executors.get(path)
+        if executor is None or executor.task.cancelling():
+            return False  # A cancelled step's result will be discarded, but its thread cannot be stopped.
+        awaited = self._capacity.awaited_by(path)
+        for each in awaited:
+            if await self._has_successor(each):
+                return True
+        return not awaited
+
+    async def _has_successor(self, path: str) -> bool:
+        """Return whether another node takes the run `path`, which this one no longer does."""
+        try:
+            run = await self._runs.read(path)
+        except CoterieError:  # Its start may still be in an outbox.
+            ready, workflow = ReadyQueue(Need.ANY_NODE), ""
+        else:
+            ready, workflow = ReadyQueue.of(run), run.workflow
         runtime = self._runs.runtime
         others = (each for each in runtime.block(MembershipBlock).members if each.id != runtime.id)
-        return any(map(ReadyQueue(Need.ANY_NODE).is_served_by, others))
+        return any(ready.is_served_by(node, workflow) for node in others)
 
     async def _report_steps(self) -> None:
         await asyncio.sleep(_FIRST_REPORT_S)
         while busy := self._busy_runs():
-            _log.warning("the node is stopping, and waits for these runs: %s", _listed(busy))
+            _log.warning("the node is stopping, and waits for these runs: %s", self._describe(busy))
             await asyncio.sleep(_REPORT_S)
 
     async def _hand_over_all(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Generator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
@@ -37,11 +36,6 @@ class SlotLender:
         self._background = background
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """By lender path, the lock that lets one run at a time borrow the lender's slot."""
-        self._waits: Counter[str] = Counter()
-
-    def is_waiting(self, path: str) -> bool:
-        """Return whether the code of a step of the run `path` is waiting for another run."""
-        return path in self._waits
 
     def lenders(self) -> Mapping[str, str]:
         """Return, by queue name, the runs whose slots are unused while the calling step waits."""
@@ -53,40 +47,31 @@ class SlotLender:
             return {**run.routing.lenders, run.routing.queue: run.path}
         return run.routing.lenders
 
-    def lending(self, borrower: str) -> AbstractContextManager[object]:
-        """Let other runs use the caller's room on this node, and the run `borrower` its slot in a queue."""
+    def lending(self, awaited: str, *, with_slot: bool) -> AbstractContextManager[object]:
+        """Let other runs use the caller's room on this node, and possibly `awaited` its slot in a queue."""
         step = current().work
         if isinstance(step, RunningStep):
-            return self._lending_as_step(step, borrower)
+            return self._lending_as_step(step, awaited, with_slot=with_slot)
         if self._runs.runtime.threads.serving:
             return self._runs.runtime.threads.lending()
         return nullcontext()
 
     @contextmanager
-    def _lending_as_step(self, step: RunningStep, borrower: str) -> Generator[None, None, None]:
+    def _lending_as_step(
+        self, step: RunningStep, awaited: str, *, with_slot: bool
+    ) -> Generator[None, None, None]:
         with (
             self._runs.runtime.threads.lending(),
-            self._capacity.lending(step.run.record),
-            self._waiting(step.run.record.path),
+            self._capacity.lending(step.run.record, awaited),
             ExitStack() as stack,
         ):
             lenders = self.lenders()
-            if borrower and lenders:
+            if with_slot and lenders:
                 task = self._background.run(
-                    "lending a slot in a queue", partial(self._lend, borrower, lenders)
+                    "lending a slot in a queue", partial(self._lend, awaited, lenders)
                 )
                 stack.callback(task.cancel)
             yield
-
-    @contextmanager
-    def _waiting(self, path: str) -> Generator[None, None, None]:
-        self._waits[path] += 1
-        try:
-            yield
-        finally:
-            self._waits[path] -= 1
-            if not self._waits[path]:
-                del self._waits[path]
 
     async def _lend(self, path: str, lenders: Mapping[str, str]) -> None:
         """Let the queued run `path` borrow the concurrency slot of a run that is waiting for its result.

@@ -75,7 +75,7 @@ class Worker:
         self._claimer = Claimer(runs, self.active, self.capacity, self._rescuer, self.metrics)
         self._fetcher = self._create_fetcher(runs)
         self._lender = SlotLender(runs, self.capacity, self._background)
-        self._shutdown = Shutdown(runs, self.active, self._rescuer, self._lender)
+        self._shutdown = Shutdown(runs, self.active, self._rescuer, self.capacity)
 
     def _create_fetcher(self, runs: Runs) -> Fetcher:
         if isinstance(runs.storage, TableStorage):
@@ -202,8 +202,8 @@ class Worker:
     def lenders(self) -> Mapping[str, str]:
         return self._lender.lenders()
 
-    def lending(self, borrower: str = "") -> AbstractContextManager[object]:
-        return self._lender.lending(borrower)
+    def lending(self, awaited: str, *, with_slot: bool) -> AbstractContextManager[object]:
+        return self._lender.lending(awaited, with_slot=with_slot)
 
     async def wait_until_stopped(self, path: str) -> RunRecord | None:
         executor = self.active.executors.get(path)
