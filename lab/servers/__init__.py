@@ -20,6 +20,7 @@ from .cluster import Cluster
 from .driver import Driver, Member, Options
 from .errors import LabError
 from .install import install
+from .moving_address import MovingAddress
 from .network import Address, NetworkKind
 from .registry import ENGINES, driver_of, find
 from .tls import Certificates
@@ -33,6 +34,7 @@ __all__ = [
     "Driver",
     "LabError",
     "Member",
+    "MovingAddress",
     "NetworkKind",
     "Options",
     "Recipe",
