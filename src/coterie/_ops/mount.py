@@ -20,8 +20,9 @@ from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S, NodeConfig
 from coterie._core.node.extensions import Extensible
 from coterie._core.node.node import Node
 from coterie._core.node.settings import resolve
+from coterie._core.node.starting import start_despite_outage
 from coterie._core.ports.context import CURRENT, Call
-from coterie._core.system.signals import exit_if_blocked, is_handled, on_stop_signal
+from coterie._core.system.signals import exit_if_blocked, is_handled, on_stop_signal, sharing_stop_signals
 from coterie._core.telemetry.log_output import configure
 
 from .http import Gateway, GatewayConfig
@@ -181,18 +182,32 @@ class MountedNode:
         calls = CURRENT.get(None), *reversed(self._app._presence.tested)
         return next((call for call in calls if call and call.bindings.get((Node, self._app))), None)
 
-    async def _start(self) -> Gateway:
+    async def _start(self, *, waits: bool = False) -> Gateway:
         async with self._starting:
             if self._gateway is None:
                 config = self._config
                 configure(config.log_level, config.log_format, config.name, own_process=False)
-                node = Node(self._app, config, member=self._member)
-                await node.start()
+                if waits:
+                    node = await self._start_despite_outage()
+                else:
+                    node = self._new_node()
+                    await node.start()
                 self._node = node
                 self._call = node._call
                 self._gateway = self._open_gateway(node)
                 node._metrics.include(self._gateway)
             return self._gateway
+
+    def _new_node(self) -> Node:
+        return Node(self._app, self._config, member=self._member)
+
+    async def _start_despite_outage(self) -> Node:
+        stop = asyncio.Event()
+        with sharing_stop_signals(partial(asyncio.get_running_loop().call_soon_threadsafe, stop.set)):
+            node = await start_despite_outage(self._new_node, stop)
+        if node is None:
+            raise NotRunning("the server was told to stop before its node could start")
+        return node
 
     def _open_gateway(self, node: Node) -> Gateway:
         return node._open_gateway(
@@ -205,7 +220,7 @@ class MountedNode:
         if self._ended:
             self._gateway = None
             self._ended = False
-        await self._start()
+        await self._start(waits=is_handled(signal.SIGTERM))  # In a test client, nothing could end the wait.
 
     async def _stop(self) -> None:
         async with self._starting:

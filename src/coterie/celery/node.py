@@ -17,12 +17,13 @@ import msgspec
 from coterie import Node
 from coterie._core.cluster.members import ExternalWorker
 from coterie._core.cluster.membership import MembershipBlock
-from coterie._core.concurrency.background import Background, cancel_and_wait, wait_at_most
+from coterie._core.concurrency.background import Background, cancel_and_wait
 from coterie._core.concurrency.forks import keep_from_children, keep_signals_from_children
 from coterie._core.concurrency.loops import run_async
 from coterie._core.concurrency.native import is_under_gevent
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
+from coterie._core.node.starting import start_despite_outage
 from coterie._core.ports.engine import HasConnectionPool
 from coterie._core.processes.jobs import NUMBER, framed
 from coterie._core.ranges import DAY_S
@@ -33,7 +34,7 @@ from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.state import RunRecord, Status
 from coterie._core.runs.writer import RunWriter
 from coterie._core.telemetry.log_output import configure
-from coterie.errors import CoterieError, InvalidConfiguration, Unavailable
+from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 
 from .broker import Broker
 from .consumer import Consumer
@@ -73,8 +74,6 @@ _MIN_DRAIN_S = 5.0
 """The minimum time that a stopping node gets to store task outcomes after its worker has exited."""
 _RETIRE_POLL_S = 0.01
 _DRAIN_POLL_S = 0.1
-_START_ATTEMPTS = 100
-_START_PAUSE_S = 3.0
 
 _decode_message = msgspec.msgpack.Decoder(ToNode).decode
 _decode_report = msgspec.msgpack.Decoder(Report).decode
@@ -323,19 +322,10 @@ async def _start(broker: Broker, worker: _Worker) -> Node:
     left_out = queues_left_out(broker.app, config, worker.options)
     if left_out:
         _log.warning("this worker leaves the following queues to other workers: %s", ", ".join(left_out))
-    attempts = 0
-    while True:
-        node = Node(broker.app, config)
-        attempts += 1
-        try:
-            await node.start()
-        except Unavailable as error:
-            if attempts == _START_ATTEMPTS or worker.is_stopping.is_set():
-                raise
-            _log.error("cannot reach the engine, and will try again: %s", error)
-            await wait_at_most(worker.is_stopping, _START_PAUSE_S)
-        else:
-            return node
+    node = await start_despite_outage(lambda: Node(broker.app, config), worker.is_stopping)
+    if node is None:
+        raise NotRunning("the worker was told to stop before its node could start")
+    return node
 
 
 async def _drain_with(worker: _Worker, node: Node) -> None:

@@ -98,6 +98,7 @@ class ServiceBlock(Extension):
             entropy=runtime.ports.entropy,
             retention_s=self._settings.replies_s,
             claim_s=runtime.lease_s,
+            count_failovers=runtime.ports.count_failovers,
             payload_hook=runtime.app._payload_hook,
         )
         self._events = PolicyEvents(self.catalog.listeners, runtime.ports.clock.monotonic)

@@ -22,6 +22,7 @@ from ..errors import AlreadyExists, CoterieError, InvalidConfiguration
 from ..ports import Clock, Engine, Entropy, Log, Store, Wire
 from ..ports.bindings import Bindings
 from ..ports.context import Call
+from ..ports.engine import HasFailovers
 from ..ports.rows import Rows
 from ..ports.store import Entry
 from ..ports.tls import Credentials
@@ -74,6 +75,11 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     def store_engine(self) -> object:
         """The Store's engine, to be checked for abilities such as `HasClock`. None until it is open."""
         return next(iter(self.engines), None)
+
+    def count_failovers(self) -> int:
+        """Return a number that rises when the Store may have lost its last commits."""
+        engine = self.store_engine
+        return engine.failovers if isinstance(engine, HasFailovers) else 0
 
 
 class Runtime:

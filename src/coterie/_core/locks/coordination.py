@@ -54,11 +54,18 @@ class Coordination:
         self.entropy: Entropy = ports.entropy
         self.node: str = runtime.name
         self.operations: Operations = runtime.operations
+        prefix = f"{self.app}/lock/"
         node_leases = NodeLeases(
-            ports.store, ports.clock, ports.entropy, runtime.lease_s, partial(LeaseLifeline.of, runtime)
+            ports.store,
+            ports.clock,
+            ports.entropy,
+            runtime.lease_s,
+            partial(LeaseLifeline.of, runtime),
+            count_failovers=ports.count_failovers,
+            prefix=prefix,
         )
         self.queues: LockQueues = LockQueues(
-            node_leases, f"{self.app}/lock/", clock=ports.clock, entropy=ports.entropy, node=self.node
+            node_leases, prefix, clock=ports.clock, entropy=ports.entropy, node=self.node
         )
         self._threads = runtime.threads
         self._auto_wait_s = max(_MIN_AUTO_WAIT_S, 2 * runtime.lease_s)

@@ -187,13 +187,15 @@ class Node:
 
         The error is `AlreadyExists` if another node took this node's name while it was cut off from the
         Store. It is `InvalidConfiguration` if the node started without its engine, and the engine later turns
-        out to be incompatible.
+        out to be incompatible. It is `CorruptData` if a switchover has left the engine's sequences behind.
         """
         await self._failed.wait()
         assert self._failure is not None  # noqa: S101 - it is set before the event
         raise self._failure
 
     def _fail(self, error: CoterieError) -> None:
+        if self._failure is not None:
+            return
         self._failure = error
         if self._started:
             self.runtime.failure = error

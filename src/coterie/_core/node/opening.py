@@ -18,6 +18,7 @@ from ..kernel.runtime import Block, Ports, Runtime
 from ..kernel.settings.config import NodeConfig
 from ..ports import Clock, Entropy
 from ..ports.context import refuse_lost_context
+from ..ports.engine import HasSequences
 from ..ports.wire import NoWire
 from ..system import SystemClock, SystemEntropy
 from .blocks import blocks_of_process
@@ -62,6 +63,9 @@ async def open_runtime(
         require_engine(app, config)
     async with AsyncExitStack() as stack:
         ports = await _open_ports(app, config, ports, stack, node=node)
+        for engine in ports.engines:
+            if isinstance(engine, HasSequences):
+                engine.on_sequences_behind = fail
         blocks = tuple(blocks_of_process(app, config, ports, blocks, node=node, serves=node or serves))
         check_guarantees(app, ports.store, blocks)
         runtime = Runtime(

@@ -8,6 +8,7 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
+from ..errors import CorruptData
 from ..version import PREVIOUS_RELEASE
 from .clock import Clock
 from .entropy import Entropy
@@ -24,6 +25,7 @@ __all__ = [
     "Guarantees",
     "HasClock",
     "HasConnectionPool",
+    "HasFailovers",
     "HasLifelines",
     "HasSequences",
     "Lifeline",
@@ -149,8 +151,21 @@ class HasConnectionPool(Protocol):
 class HasSequences(Protocol):
     """An `Engine` whose versions come from counters that a copy of its data may have left behind."""
 
+    on_sequences_behind: Callable[[CorruptData], None]
+    """Called if the open engine finds that it would repeat a version. Until that is repaired, calls fail."""
+
     async def check_sequences(self) -> None:
         """Raise `CorruptData` if the engine would repeat a version."""
+        ...
+
+
+@runtime_checkable
+class HasFailovers(Protocol):
+    """An `Engine` whose server may be replaced by a replica that lacks the last commits."""
+
+    @property
+    def failovers(self) -> int:
+        """A number that rises soon after each failover. It may also rise without one."""
         ...
 
 

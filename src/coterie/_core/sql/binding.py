@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Literal, NamedTuple, TypeVar
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from ..concurrency.threads import Threads
 from ..effects.error_registry import ErrorRegistry
-from ..errors import Unavailable
+from ..errors import Outcome, Unavailable
 from ..kernel.runtime import Runtime
 from .connector import Connector, Dialect, OwnSql, Sql, SqlResult
 from .engine_record import EngineIdentity, EngineRecord, engine_identity
@@ -43,6 +45,11 @@ _USE_INDEXES = """
 SELECT set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true),
   set_config('jit', 'off', true)
 """
+_IS_READ_ONLY = {
+    Dialect.POSTGRESQL: "WHERE current_setting('transaction_read_only') = 'on'",
+    Dialect.MYSQL: "FROM DUAL WHERE CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only",
+}
+"""Completes a SELECT so that it returns a row only on a server that does not accept writes."""
 
 
 class TablesBinding:
@@ -77,19 +84,47 @@ class TablesBinding:
 
         return await self._call_connected(execute)
 
-    async def execute_by_index(self, *statements: str) -> SqlResult:
-        """Like `execute`, but in one transaction in which PostgreSQL avoids reading whole tables.
+    async def read_outbox(
+        self,
+        columns: Sequence[str],
+        condition: str,
+        most: int,
+        *,
+        before: Sequence[str] = (),
+        by_index: bool = False,
+    ) -> list[tuple[Any, ...]]:
+        """Commit the statements `before`, and return the id and `columns` of the first rows that match.
 
-        It would do so for a table that has grown since autovacuum last found it empty.
+        With `by_index`, PostgreSQL avoids reading the whole table, as it would if the table has grown since
+        autovacuum last found it empty. Raises `Unavailable` on a read-only server. After a switchover, the
+        old primary may keep answering, with an outbox that stays empty.
         """
+        dialect = self.connector.dialect
+        select = (
+            f"SELECT id, {', '.join(columns)} FROM coterie_outbox "
+            f"WHERE source = :source AND {condition} ORDER BY id LIMIT {most:d}"
+        )
+        if dialect in _IS_READ_ONLY:
+            select = f"({select}) UNION ALL SELECT NULL{', NULL' * len(columns)} {_IS_READ_ONLY[dialect]}"
 
-        def execute(sql: OwnSql) -> SqlResult:
-            with sql.atomic():
-                sql.execute(_USE_INDEXES)
-                results = [sql.execute(each, source=self.source) for each in statements]
-            return results[-1]
+        def read(sql: OwnSql) -> list[tuple[Any, ...]]:
+            with ExitStack() as stack:
+                if by_index and dialect is Dialect.POSTGRESQL:
+                    stack.enter_context(sql.atomic())
+                    sql.execute(_USE_INDEXES)
+                for statement in before:
+                    sql.execute(statement, source=self.source)
+                rows = [tuple(row) for row in sql.execute(select, source=self.source).rows]
+            if any(row[0] is None for row in rows):
+                sql.discard()
+                raise Unavailable(
+                    f"{self.connector!r} does not accept writes: it is a standby or read-only",
+                    hint="does its address lead to the primary?",
+                    outcome=Outcome.NOT_APPLIED,
+                )
+            return sorted(rows)  # A UNION need not keep the order.
 
-        return await self._call_connected(execute)
+        return await self._call_connected(read)
 
     async def claim_outbox(self) -> None:
         """Record that this engine drains the outbox. Raises `InvalidConfiguration` if another one does."""
@@ -171,16 +206,13 @@ class TablesBinding:
 
     async def stalled(self, wait_s: float) -> str | None:
         """Return the subject of the first unblocked row, if that row is still first after `wait_s`."""
-        first = (
-            "SELECT token, subject FROM coterie_outbox WHERE source = :source "
-            f"AND lane NOT IN ({HELD_LANES}) ORDER BY id LIMIT 1"
-        )
-        rows = (await self.execute(first)).rows
+        read_first = partial(self.read_outbox, ("token", "subject"), f"lane NOT IN ({HELD_LANES})", 1)
+        rows = await read_first()
         for _ in range(_POLLS if rows else 0):
             await asyncio.sleep(wait_s / _POLLS)
-            if (await self.execute(first)).rows != rows:
+            if await read_first() != rows:
                 return None
-        return str(rows[0][1]) if rows else None
+        return str(rows[0][-1]) if rows else None
 
     def next_check(self, needed_s: float = 0.0) -> int:
         """Return when to check whether a step's record can be deleted, if it is needed for `needed_s`."""

@@ -7,12 +7,13 @@ from collections.abc import Iterable
 from functools import partial
 
 from ..concurrency.background import Background
-from ..errors import CoterieError
+from ..errors import CoterieError, InvalidConfiguration, Unavailable
 from ..kernel.declarations import Declarations
 from ..kernel.requirement import Requirement
 from ..kernel.runtime import Block, Runtime
 from ..runs.client import Runs
 from .binding import TablesBinding
+from .connector import is_passing, reason_of
 from .schema import check_tables
 from .tables import BaseTables
 
@@ -51,7 +52,7 @@ class TablesBlock(Block):
 
     async def prepare(self) -> None:
         for binding in self.databases:
-            await binding.call(partial(check_tables, binding.connector))
+            await _check_database(binding)
             await self.runtime.with_engine(binding.claim_outbox)
 
     async def run(self) -> None:
@@ -72,6 +73,20 @@ class TablesBlock(Block):
         await self._relays.stop()
         for binding in self.databases:
             await binding.close()
+
+
+async def _check_database(binding: TablesBinding) -> None:
+    """Check the tables. Raises `Unavailable` only for an outage, for which a starting node would wait."""
+    try:
+        await binding.call(partial(check_tables, binding.connector))
+    except Unavailable as error:
+        cause = error.__cause__
+        if cause is None or is_passing(cause):
+            raise
+        raise InvalidConfiguration(
+            f"cannot connect to {binding.connector!r}: {reason_of(cause)}",
+            hint="check the name of the database, the user and the password",
+        ) from cause
 
 
 async def _check_callers_engine(binding: TablesBinding) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
+import re
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import lru_cache, partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
@@ -14,12 +16,14 @@ from sqlalchemy.dialects import mysql
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.schema import CreateIndex, CreateTable
 
+from ..concurrency.hosts import connect_to_any
 from ..concurrency.patches import run_in_forked_children
 from ..concurrency.synchronous.forwarding import on_callers_loop
 from ..errors import InvalidArgument, InvalidConfiguration
-from .connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Sql, SqlResult
+from .connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Sql, SqlResult, is_passing
 from .schema import TABLES
 from .sessions import Sessions, StepSession, asyncio_extension, is_same_database, note_error, step_of
+from .silence import CONNECT_TIMEOUT_S, default_connect_timeout, is_coteries_work, limit_silence_of
 
 __all__ = ["Alchemy", "add_tables"]
 
@@ -43,15 +47,56 @@ _AUTOCOMMITTED = ("DELETE", "UPDATE")
 _AFTER_COMMIT = "coterie_after_commit"
 _text = lru_cache(maxsize=64)(sa.text)
 _ENGINES: WeakSet[sa.Engine] = WeakSet()
+_IS_CONNECTING: ContextVar[bool] = ContextVar("coterie_is_connecting", default=False)
+_WITH_CONNECT_TIMEOUT = {"aiomysql", "mysqldb", "psycopg", "psycopg2", "pymysql"}
+_COPIES_OPTIONS = tuple(map(int, re.findall(r"\d+", sa.__version__)[:3])) >= (2, 0, 48)
+"""Whether `do_connect` gets the options of one connection. Older versions pass those of the whole engine."""
 
 
 def _adopt(engine: sa.Engine) -> None:
-    """Prepare an engine for forks and for errors, when it is first seen."""
+    """Prepare an engine for forks, errors and failovers, when it is first seen."""
     if engine not in _ENGINES:
         _ENGINES.add(engine)
         sa.event.listen(engine, "handle_error", note_error)
         if engine.driver == "aiomysql":
             sa.event.listen(engine, "handle_error", _detect_closed_socket)
+        sa.event.listen(engine, "checkout", _on_checkout)
+        if _COPIES_OPTIONS:
+            sa.event.listen(engine, "do_connect", _add_connect_timeout)
+
+
+def _on_checkout(_connection: object, entry: sa.pool.ConnectionPoolEntry, _proxy: object) -> None:
+    if _IS_CONNECTING.get() or is_coteries_work():
+        limit_silence_of(entry.driver_connection)
+
+
+def _add_connect_timeout(
+    dialect: sa.Dialect, _entry: object, _arguments: object, options: dict[str, Any]
+) -> None:
+    if not _IS_CONNECTING.get():
+        return
+    if dialect.driver in _WITH_CONNECT_TIMEOUT:
+        options |= default_connect_timeout(options)
+    elif dialect.driver == "asyncpg":
+        options.setdefault("timeout", CONNECT_TIMEOUT_S)
+        if isinstance(options.get("host"), list) and isinstance(options.get("port"), list):
+            options.setdefault("async_creator_fn", _connect_asyncpg)
+
+
+async def _connect_asyncpg(*arguments: object, host: list[str], port: list[int], **options: object) -> Any:
+    """Connect to one of several hosts. asyncpg would spend its whole timeout on a silent first one."""
+    import asyncpg
+
+    async def connect(address: tuple[str, int]) -> Any:
+        return await asyncpg.connect(*arguments, host=address[0], port=address[1], **options)
+
+    try:
+        return await connect_to_any(
+            list(zip(host, port, strict=True)), connect, lambda each: each.terminate()
+        )
+    except ExceptionGroup as group:
+        errors = group.exceptions
+    raise min(errors, key=is_passing)  # A refusal, such as of the password, says most.
 
 
 def _drop_inherited_connections() -> None:
@@ -219,9 +264,16 @@ class Alchemy(Connector):
         add_tables(metadata)
         metadata.create_all(self._engine)
 
+    def _check_out(self) -> sa.Connection:
+        token = _IS_CONNECTING.set(True)
+        try:
+            return self._engine.connect()
+        finally:
+            _IS_CONNECTING.reset(token)
+
     @contextmanager
     def connect(self) -> Generator[OwnSql, None, None]:
-        with self._engine.connect() as connection:
+        with self._check_out() as connection:
             callbacks: set[AfterCommit] = set()
             connection.info[_AFTER_COMMIT] = callbacks
             yield _OwnConnection(connection, self._sessions)
@@ -280,7 +332,7 @@ class Alchemy(Connector):
         return isinstance(self._sessions.bind(), sa.Connection)
 
     def listener(self) -> tuple[Sql, Any, Callable[[], None]]:
-        connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
+        connection = self._check_out().execution_options(isolation_level="AUTOCOMMIT")
         driver = connection.connection.driver_connection
         connection.detach()
         return _Connection(connection), driver, connection.close

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 
-__all__ = ["exit_if_blocked", "is_handled", "obey_sigterm", "on_stop_signal"]
+__all__ = ["exit_if_blocked", "is_handled", "obey_sigterm", "on_stop_signal", "sharing_stop_signals"]
 
 _BLOCKED_S = 5.0
 """How long the event loop may take to react to a second signal."""
@@ -54,6 +54,23 @@ def on_stop_signal(hurry: Callable[[int], object]) -> Generator[None, None, None
                 previous = signal.signal(number, lambda received, _: hurry(received))
                 stack.callback(signal.signal, number, previous)
         yield
+
+
+@contextmanager
+def sharing_stop_signals(stop: Callable[[], object]) -> Generator[None, None, None]:
+    """Call `stop` for a signal while a server waits for its node to start. The server gets it afterwards."""
+    received: list[int] = []
+
+    def on_signal(number: int) -> None:
+        received.append(number)
+        stop()
+
+    try:
+        with on_stop_signal(on_signal):
+            yield
+    finally:
+        for number in received:
+            signal.raise_signal(number)
 
 
 def _is_main_thread() -> bool:

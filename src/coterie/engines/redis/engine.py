@@ -57,6 +57,11 @@ class RedisEngine:
             raise
         return cls(config, client, inspector.first, entropy)
 
+    @property
+    def failovers(self) -> int:
+        """See `HasFailovers`. Any new connection may lead to another server."""
+        return self.client.reconnects
+
     def queues(self) -> Iterable[Usage]:
         """Return the length and the limit of each request queue."""
         yield Usage("engine", "redis requests", self.client.waiting, self._max_waiting)

@@ -33,7 +33,7 @@ class LeasedClaim(Claim):
                 lease = await leases.current()
                 put = Put(key, value, lease.id)
                 taking = Commit((put,), (), (Check(key, ABSENT),), relaxed=True)
-                lease.attach(put, lambda _reason: None)  # From now on the lease is renewed.
+                lease.attach(put)  # From now on the lease is renewed.
                 try:
                     version = await lease.commit(key, taking)
                 except BaseException:

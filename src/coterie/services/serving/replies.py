@@ -125,6 +125,7 @@ class Replies:
         entropy: Entropy,
         retention_s: float,
         claim_s: float,
+        count_failovers: Callable[[], int],
         payload_hook: PayloadHook,
     ) -> None:
         self.payload_hook: PayloadHook = payload_hook
@@ -135,7 +136,7 @@ class Replies:
         self._errors = errors
         self._entropy = entropy
         self._retention = Retention(store, retention_s)
-        self._leases = NodeLeases(store, clock, entropy, claim_s)
+        self._leases = NodeLeases(store, clock, entropy, claim_s, count_failovers=count_failovers)
         self._running: set[asyncio.Task[bytes]] = set()
         self.events: Counter = Counter(
             "coterie_idempotent_calls_total",

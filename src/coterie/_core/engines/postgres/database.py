@@ -12,7 +12,7 @@ from ...concurrency.background import ignore_error, wait_at_most
 from ...errors import CoterieError, Outcome, Unavailable
 from ...ports.entropy import Entropy
 from .config import PostgresConfig
-from .connection import STUCK_S, error_of, tag_of, text_of
+from .connection import STUCK_S, error_of, has_become_read_only, read_only_error, tag_of, text_of
 from .pool import ConnectionPool
 from .scripts import in_schema
 
@@ -37,6 +37,10 @@ _ALREADY_APPLIED = "CT001"
 
 class AlreadyApplied(Exception):
     """A batch was resent although it had already been applied."""
+
+
+class _ReadOnlyMeanwhile(Exception):
+    """The server has answered, but is no longer the primary. So the answer may be out of date."""
 
 
 class AdHocQuery(str):
@@ -132,8 +136,11 @@ class PostgresDatabase:
             try:
                 connection = await self.pool.take(deadline, listener=listener)
                 return await self._fetch(connection, statement, values, deadline, listener)
+            except _ReadOnlyMeanwhile:
+                trouble: Exception = read_only_error(self.config)
+                outcome = Outcome.UNKNOWN
             except CoterieError as error:  # The pool could not provide a connection.
-                trouble: Exception = error
+                trouble = error
                 if not isinstance(error, Unavailable) or self.pool.closed:
                     error.outcome = outcome
                     raise
@@ -152,12 +159,17 @@ class PostgresDatabase:
             pause_s = min(pause_s * (1.5 + self._entropy.random()), _BACK_OFF_S[1])
             is_unsafe_to_retry = outcome is Outcome.UNKNOWN and not idempotent
             if self.pool.closed or is_unsafe_to_retry or self._loop.time() + pause_s >= deadline:
-                raise Unavailable(
-                    f"{self.config.server_name} does not answer: {self.pool.locked or text_of(trouble)}",
-                    hint="is it running, and can this machine reach it?",
-                    outcome=outcome,
-                ) from trouble
+                raise self._outage(trouble, outcome) from trouble
             await asyncio.sleep(pause_s)
+
+    def _outage(self, trouble: Exception, outcome: Outcome) -> Unavailable:
+        if isinstance(trouble, Unavailable) and trouble.hint:  # It names the host, and says what to do.
+            return Unavailable(trouble.message, hint=trouble.hint, outcome=outcome)
+        return Unavailable(
+            f"{self.config.server_name} does not answer: {self.pool.locked or text_of(trouble)}",
+            hint="is it running, and can this machine reach it?",
+            outcome=outcome,
+        )
 
     async def _fetch(
         self, connection: Any, statement: str, values: tuple[object, ...], deadline: float, listener: bool
@@ -172,8 +184,12 @@ class PostgresDatabase:
             if isinstance(statement, AdHocQuery):
                 async with connection.transaction():
                     await connection.execute(_AD_HOC_SETTINGS)
-                    return list(await connection.fetch(self._tag + statement, *values))
-            rows: list[Any] = await connection.fetch(self._tag + statement, *values)
+                    rows: list[Any] = await connection.fetch(self._tag + statement, *values)
+            else:
+                rows = await connection.fetch(self._tag + statement, *values)
+            if has_become_read_only(connection):
+                connection.terminate()
+                raise _ReadOnlyMeanwhile
             return rows
         except AttributeError as error:
             # asyncpg raises AttributeError if the connection is closed between two steps of a query.

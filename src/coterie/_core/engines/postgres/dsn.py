@@ -12,22 +12,22 @@ from collections.abc import Mapping
 from urllib.parse import SplitResult, quote, urlencode
 
 from ...errors import InvalidConfiguration
+from ...system.keepalives import Keepalives
 
-__all__ = ["asyncpg_dsn"]
+__all__ = ["asyncpg_dsn", "keepalives_in"]
 
+_KEEPALIVES = ("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout")
+"""libpq's option for each field of `Keepalives`."""
 _LIBPQ_TUNING = {
     "client_encoding",
     "connect_timeout",
     "fallback_application_name",
     "gssdelegation",
     "keepalives",
-    "keepalives_count",
-    "keepalives_idle",
-    "keepalives_interval",
     "load_balance_hosts",
     "max_protocol_version",
     "sslcompression",
-    "tcp_user_timeout",
+    *_KEEPALIVES,
 }
 _OTHER_TUNING = {
     "connection_limit",
@@ -99,6 +99,17 @@ def asyncpg_dsn(parts: SplitResult, given: Mapping[str, str]) -> str:
     if options:
         dsn += f"?{urlencode(options)}"
     return dsn
+
+
+def keepalives_in(options: Mapping[str, str]) -> Keepalives | None:
+    """Return what libpq's options say about keepalives, or None if they turn them off."""
+    if options.get("keepalives") == "0":
+        return None
+    values = []
+    for name, default in zip(_KEEPALIVES, Keepalives(), strict=True):
+        given = options.get(name, "")
+        values.append(int(given) if given.isdecimal() and int(given) else default)
+    return Keepalives(*values)
 
 
 def _supported(options: Mapping[str, str]) -> dict[str, str]:

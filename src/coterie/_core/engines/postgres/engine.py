@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
-from ...errors import Unavailable
+from ...errors import CorruptData, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.entropy import Entropy
 from ...ports.run_table import RunTable
@@ -43,7 +44,17 @@ class PostgresEngine:
         self.log: PostgresLog = PostgresLog(database, self._poller, log, entropy)
         self._lanes = (self.store.commits, self.store.contended, self.log.appends)
         self._ending: asyncio.Task[None] | None = None
-        self._poller.start(self.store.changes, partial(self.store.end_lease, due=True))
+        self.on_sequences_behind: Callable[[CorruptData], None] = lambda _: None
+        """See `HasSequences`."""
+        database.pool.check = lambda connection: self._refuse_old_sequences(connection.fetch)
+        # A pooler can move to another server without a new connection.
+        after_failover = partial(self._refuse_old_sequences, database.fetch)
+        self._poller.start(self.store.changes, partial(self.store.end_lease, due=True), after_failover)
+
+    @property
+    def failovers(self) -> int:
+        """See `HasFailovers`."""
+        return self.store.changes.failovers
 
     async def server_time(self) -> float:
         """See `HasClock`."""
@@ -53,6 +64,16 @@ class PostgresEngine:
     async def check_sequences(self) -> None:
         """See `HasSequences`. A sample of the rows keeps this cheap."""
         await check_sequences(self.database.config, self.database.fetch)
+
+    async def _refuse_old_sequences(self, fetch: Callable[[str], Awaitable[list[Any]]]) -> None:
+        """Keep the engine without connections for as long as its sequences are behind their tables."""
+        try:
+            await check_sequences(self.database.config, fetch)
+        except CorruptData as error:
+            self.database.pool.disconnect()
+            self.on_sequences_behind(error)
+            # To a running call this is an outage, for which no run may fail.
+            raise Unavailable(error.message, hint=error.hint, outcome=Outcome.NOT_APPLIED) from error
 
     def lifeline(self, app: str, node_id: str) -> SessionLifeline:
         """See `HasLifelines`."""

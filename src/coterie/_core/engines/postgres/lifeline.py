@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from dataclasses import replace
 from typing import Any
 
 import asyncpg
@@ -51,7 +52,7 @@ class SessionLifeline:
     is_certain = False
 
     def __init__(self, config: PostgresConfig, node_id: str) -> None:
-        self._config = config
+        self._config = replace(config, keepalives=None)  # A short gap must not make the node look dead.
         self._node_id = node_id
         self._time = asyncio.get_running_loop().time
         self._connection: Any = None

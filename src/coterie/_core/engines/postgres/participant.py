@@ -13,7 +13,7 @@ from ...errors import Conflict, InvalidArgument, InvalidConfiguration, Outcome, 
 from ...ports.entropy import Entropy
 from ...ports.usage import Usage
 from .config import PostgresConfig
-from .connection import connect_errors, connect_options, set_up
+from .connection import connect_errors, open_connection
 from .database import PostgresDatabase
 
 __all__ = ["PostgresBranch", "PostgresParticipant"]
@@ -138,7 +138,7 @@ class PostgresParticipant:
         config = self._config
         if self._pool is None:
             self._pool = asyncpg.create_pool(
-                min_size=0, max_size=_MAX_CONNECTIONS, init=set_up, reset=_reset, **connect_options(config)
+                min_size=0, max_size=_MAX_CONNECTIONS, connect=self._connect, reset=_reset
             )
         with connect_errors(config):
             await self._pool
@@ -164,6 +164,10 @@ class PostgresParticipant:
             await branch.close()
             raise
         return branch
+
+    async def _connect(self, *_: object, **_options: object) -> Any:
+        deadline = asyncio.get_running_loop().time() + self._config.operation_timeout_s
+        return await open_connection(self._config, deadline)
 
     async def end(self, name: str, number: str, *, commit: bool) -> bool | None:
         verb = "COMMIT" if commit else "ROLLBACK"

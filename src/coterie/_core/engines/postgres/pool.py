@@ -16,7 +16,7 @@ from ...concurrency.background import cancel_and_wait
 from ...errors import CoterieError, Outcome, Unavailable
 from ..common.shared import engine_closed, fail
 from .config import PostgresConfig
-from .connection import connect
+from .connection import ConnectionCheck, connect
 
 __all__ = ["IDLE_CONNECTIONS", "MAX_CONNECTIONS", "ConnectionPool"]
 
@@ -51,6 +51,7 @@ class ConnectionPool:
 
         It is lent last, because it receives none while a statement is running.
         """
+        self.check: ConnectionCheck | None = None
         self._locked = ""
         self._locked_until = 0.0
         self.limit: int = MAX_CONNECTIONS
@@ -113,7 +114,7 @@ class ConnectionPool:
     async def connect(self, deadline: float) -> None:
         """Add a connection. Raises `Unavailable`, `PermissionDenied` or `InvalidConfiguration`."""
         try:
-            connection, self._locked = await connect(self._config, deadline)
+            connection, self._locked = await connect(self._config, deadline, self.check)
         except CoterieError:
             self._locked = ""
             raise
@@ -133,6 +134,10 @@ class ConnectionPool:
             if pending is not None:
                 pending.cancel()
         self._fail_all(engine_closed())
+        self.disconnect()
+
+    def disconnect(self) -> None:
+        """Close the connections that are open now, including borrowed ones."""
         for connection in self._open:
             connection.terminate()
 

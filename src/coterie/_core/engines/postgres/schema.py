@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from ...errors import CorruptData, InvalidConfiguration, Outcome, Unavailable
+from ...errors import CorruptData, InvalidConfiguration
 from ...ports.engine import format_hint, skipped_release_hint
 from ...version import PREVIOUS_RELEASE
 from .config import PostgresConfig
@@ -19,8 +19,7 @@ _SETTINGS = """
 SELECT current_setting('server_version_num')::int AS version, current_setting('server_encoding') AS encoding,
   current_setting('fsync') AS fsync, current_setting('full_page_writes') AS full_page_writes,
   current_setting('synchronous_commit') AS synchronous_commit,
-  current_setting('synchronous_standby_names') AS standbys,
-  pg_is_in_recovery() AS standby, current_setting('transaction_read_only') AS read_only
+  current_setting('synchronous_standby_names') AS standbys
 """
 # Several nodes may start concurrently. The second waits for the lock and then sees the first one's tables,
 # because each statement takes a new snapshot. The lock is held by the transaction, not the session, so this
@@ -73,12 +72,6 @@ async def inspect(database: PostgresDatabase, deadline: float) -> DurabilitySett
         raise InvalidConfiguration(
             f"the database of {config.server_name} is encoded in {row['encoding']}, not in UTF8",
             hint="create the database with ENCODING 'UTF8'",
-        )
-    if row["standby"] or row["read_only"] == "on":
-        raise Unavailable(
-            f"{config.server_name} does not accept writes: it is a standby or read-only",
-            hint="name the primary, or all hosts: postgresql://user@host1,host2/database",
-            outcome=Outcome.NOT_APPLIED,
         )
     return DurabilitySettings(
         fsync=row["fsync"],
