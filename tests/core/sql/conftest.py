@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
-import time
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
-from free_ports import free_ports
-from requirements import program
+from mariadb_server import mariadb
 from servers import fresh_name, shared
 
 POSTGRES = pytest.mark.servers("postgres")
@@ -25,30 +21,8 @@ DRIVERS = [
 
 @pytest.fixture(scope="module")
 def mysql(tmp_path_factory: pytest.TempPathFactory) -> Iterator[sa.URL]:
-    """MariaDB as it comes, with Latin-1. Without accounts, it starts in an empty folder."""
-    folder, port = tmp_path_factory.mktemp("mariadb"), free_ports(1)
-    command = [program("mariadbd"), "--no-defaults", f"--datadir={folder}", "--socket=socket", "--user=root"]
-    command += [
-        "--bind-address=127.0.0.1",
-        f"--port={port}",
-        "--skip-grant-tables",
-        "--innodb-log-file-size=8M",
-    ]
-    url = sa.make_url(f"mysql+pymysql://root@127.0.0.1:{port}")
-    with subprocess.Popen(command) as server:
-        try:
-            while not _answers(url):
-                assert server.poll() is None, "MariaDB has ended"
-                time.sleep(0.05)
-            yield url
-        finally:
-            server.kill()
-
-
-def _answers(url: sa.URL) -> bool:
-    with suppress(sa.exc.OperationalError), sa.create_engine(url, poolclass=sa.NullPool).connect():
-        return True
-    return False
+    with mariadb(tmp_path_factory.mktemp("mariadb")) as url:
+        yield url
 
 
 @pytest.fixture(params=DRIVERS)

@@ -6,24 +6,43 @@ No setting of a session changes, and whatever the application has configured tak
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
 
 from ..ports.context import CURRENT, is_detached
 from ..system.keepalives import limit_silence
 
-__all__ = ["CONNECT_TIMEOUT_S", "default_connect_timeout", "is_coteries_work", "limit_silence_of"]
+__all__ = [
+    "CONNECT_TIMEOUT_S",
+    "as_coteries_work",
+    "default_connect_timeout",
+    "is_coteries_work",
+    "limit_silence_of",
+]
 
 CONNECT_TIMEOUT_S = 5
 """For each host. By default, the drivers wait one or two minutes before they try the next host or address."""
 _LIMITED: WeakSet[object] = WeakSet()
+_IS_COTERIES_WORK: ContextVar[bool] = ContextVar("coterie_uses_connections", default=False)
 
 
 def is_coteries_work() -> bool:
-    """Return whether Coterie has called the current code, as it calls a task or an event handler."""
+    """Return whether the current code is Coterie's, or is called by Coterie, as a task or a handler is."""
     call = CURRENT.get(None)
-    return call is not None and not is_detached(call)
+    return _IS_COTERIES_WORK.get() or (call is not None and not is_detached(call))
+
+
+@contextmanager
+def as_coteries_work() -> Generator[None, None, None]:
+    """Make `is_coteries_work` true, for code that runs outside any call of a node."""
+    token = _IS_COTERIES_WORK.set(True)
+    try:
+        yield
+    finally:
+        _IS_COTERIES_WORK.reset(token)
 
 
 def default_connect_timeout(options: Mapping[str, object]) -> dict[str, object]:

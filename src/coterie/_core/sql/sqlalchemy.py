@@ -6,7 +6,6 @@ import gc
 import re
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from functools import lru_cache, partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
@@ -23,7 +22,13 @@ from ..errors import InvalidArgument, InvalidConfiguration
 from .connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Sql, SqlResult, is_passing
 from .schema import TABLES
 from .sessions import Sessions, StepSession, asyncio_extension, is_same_database, note_error, step_of
-from .silence import CONNECT_TIMEOUT_S, default_connect_timeout, is_coteries_work, limit_silence_of
+from .silence import (
+    CONNECT_TIMEOUT_S,
+    as_coteries_work,
+    default_connect_timeout,
+    is_coteries_work,
+    limit_silence_of,
+)
 
 __all__ = ["Alchemy", "add_tables"]
 
@@ -47,7 +52,6 @@ _AUTOCOMMITTED = ("DELETE", "UPDATE")
 _AFTER_COMMIT = "coterie_after_commit"
 _text = lru_cache(maxsize=64)(sa.text)
 _ENGINES: WeakSet[sa.Engine] = WeakSet()
-_IS_CONNECTING: ContextVar[bool] = ContextVar("coterie_is_connecting", default=False)
 _WITH_CONNECT_TIMEOUT = {"aiomysql", "mysqldb", "psycopg", "psycopg2", "pymysql"}
 _COPIES_OPTIONS = tuple(map(int, re.findall(r"\d+", sa.__version__)[:3])) >= (2, 0, 48)
 """Whether `do_connect` gets the options of one connection. Older versions pass those of the whole engine."""
@@ -66,14 +70,14 @@ def _adopt(engine: sa.Engine) -> None:
 
 
 def _on_checkout(_connection: object, entry: sa.pool.ConnectionPoolEntry, _proxy: object) -> None:
-    if _IS_CONNECTING.get() or is_coteries_work():
+    if is_coteries_work():
         limit_silence_of(entry.driver_connection)
 
 
 def _add_connect_timeout(
     dialect: sa.Dialect, _entry: object, _arguments: object, options: dict[str, Any]
 ) -> None:
-    if not _IS_CONNECTING.get():
+    if not is_coteries_work():
         return
     if dialect.driver in _WITH_CONNECT_TIMEOUT:
         options |= default_connect_timeout(options)
@@ -265,11 +269,8 @@ class Alchemy(Connector):
         metadata.create_all(self._engine)
 
     def _check_out(self) -> sa.Connection:
-        token = _IS_CONNECTING.set(True)
-        try:
+        with as_coteries_work():
             return self._engine.connect()
-        finally:
-            _IS_CONNECTING.reset(token)
 
     @contextmanager
     def connect(self) -> Generator[OwnSql, None, None]:

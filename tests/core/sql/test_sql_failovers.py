@@ -1,0 +1,205 @@
+"""The application's database fails over, and its old server closes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from lab import servers as lab
+from mariadb_server import mariadb
+from own_shop import Shop, sell
+from sqlalchemy.orm import Session
+
+from coterie import Retry
+from coterie.errors import InvalidConfiguration, Unavailable
+
+pytestmark = pytest.mark.slow
+
+Urls = tuple[sa.URL, sa.URL]
+ONCE = Retry(attempts=1)
+PSYCOPG = pytest.param("postgresql+psycopg", marks=pytest.mark.servers("postgres"))
+POSTGRES = [
+    PSYCOPG,
+    *(
+        pytest.param(f"postgresql+{each}", marks=[pytest.mark.servers("postgres"), pytest.mark.exhaustive])
+        for each in ("psycopg2", "asyncpg")
+    ),
+]
+MYSQL = [pytest.param(f"mysql+{each}", marks=pytest.mark.exhaustive) for each in ("pymysql", "aiomysql")]
+on_servers = pytest.mark.parametrize("urls", [*POSTGRES, *MYSQL], indirect=True)
+
+
+def address_of(url: sa.URL) -> lab.Address:
+    return lab.Address(str(url.host), url.port or 0)
+
+
+def shop_behind(address: lab.MovingAddress, urls: Urls) -> Shop:
+    return Shop((urls[0].set(port=address.address.port), urls[1]))
+
+
+async def start_by_outbox(url: sa.URL, task: Any, what: str) -> None:
+    """Start `task` as a web process does that has already reached the server at `url`."""
+    web = Shop((url, url))
+
+    @web.app.task(name=task.__name__)
+    async def declared(what: str) -> str: ...  # type: ignore[empty-body]
+
+    async with web.session() as call:
+        await call("start", declared.options(id=what), what)
+        await call("commit")
+    await web.dispose()
+
+
+async def until_sold(shop: Shop, *expected: str) -> None:
+    while shop.sales != sorted(expected):
+        await asyncio.sleep(0.1)
+
+
+@on_servers
+async def test_steps_and_the_relay_resume_after_the_address_has_moved(urls: Urls) -> None:
+    with lab.MovingAddress(address_of(urls[1])) as address:
+        shop, has_moved = shop_behind(address, urls), threading.Event()
+
+        def interrupted(session: Session, what: str) -> str:
+            sell(session, what)
+            if not has_moved.is_set():
+                address.move(address_of(urls[1]))
+                has_moved.set()
+            return what
+
+        task = shop.app.task(retry=ONCE)(shop.transaction(interrupted))
+        async with shop.running():
+            await task.start("meanwhile")
+            await asyncio.to_thread(has_moved.wait)
+            await start_by_outbox(urls[1], task, "after")
+            await until_sold(shop, "meanwhile", "after")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("urls", POSTGRES, indirect=True)
+async def test_a_silent_first_host_is_passed_over(urls: Urls) -> None:
+    with lab.MovingAddress(None) as silent:
+        silent.vanish()
+        hosts = (str(silent.address), str(address_of(urls[1])))
+        several = sa.URL.create(
+            urls[0].drivername, urls[0].username, database=urls[0].database, query={"host": hosts}
+        )
+        shop = Shop((several, urls[1]))
+        task = shop.app.task(retry=ONCE)(shop.transaction(sell))
+        async with shop.running():
+            assert await task("tea") == "tea"
+
+
+@asynccontextmanager
+async def another_server(dialect: str, folder: Path) -> AsyncIterator[sa.URL]:
+    if dialect == "postgresql":
+        async with lab.start("postgres") as server:
+            yield sa.make_url(server.url).set(drivername="postgresql+psycopg")
+    else:
+        with mariadb(folder) as url:
+            with sa.create_engine(url, poolclass=sa.NullPool).connect() as connection:
+                connection.execute(sa.text("CREATE DATABASE shop"))
+            yield url.set(database="shop")
+
+
+@pytest.mark.parametrize("driver", [*POSTGRES, *MYSQL])
+async def test_the_relay_leaves_an_old_primary_that_stays_up_read_only(driver: str, tmp_path: Path) -> None:
+    dialect = driver.partition("+")[0]
+    async with (
+        another_server(dialect, tmp_path / "blue") as blue,
+        another_server(dialect, tmp_path / "green") as green,
+    ):
+        with lab.MovingAddress(address_of(blue)) as address:
+            shop, seen = shop_behind(address, (blue.set(drivername=driver), blue)), asyncio.Queue[str]()
+
+            @shop.app.task
+            async def mail(what: str) -> None:
+                seen.put_nowait(what)
+
+            async with shop.running() as cluster:
+                await start_by_outbox(blue, mail, "before")
+                assert await seen.get() == "before"
+                await cluster.run_until_idle()
+                await start_by_outbox(green, mail, "after")
+                address.target = address_of(green)
+                with shop.outside.connect().execution_options(isolation_level="AUTOCOMMIT") as admin:
+                    if dialect == "postgresql":
+                        admin.execute(sa.text("ALTER SYSTEM SET default_transaction_read_only = on"))
+                        admin.execute(sa.text("SELECT pg_reload_conf()"))
+                    else:
+                        admin.execute(sa.text("SET GLOBAL read_only = ON"))
+                assert await seen.get() == "after"
+
+
+@pytest.mark.exhaustive
+@on_servers
+async def test_a_statement_may_take_longer_than_the_limit_on_silence(urls: Urls) -> None:
+    shop, calls = Shop(urls), list[str]()
+
+    def slow(session: Session, what: str) -> str:
+        calls.append(what)
+        session.execute(
+            sa.text("SELECT pg_sleep(15)" if shop.outside.name == "postgresql" else "DO sleep(15)")
+        )
+        return sell(session, what)
+
+    task = shop.app.task(retry=ONCE)(shop.transaction(slow))
+    async with shop.running():
+        await task("tea")
+    assert calls == shop.sales == ["tea"]
+
+
+def keepalives_of(session: Session) -> tuple[int, ...]:
+    driver: Any = session.connection().connection.driver_connection
+    with socket.fromfd(driver.fileno(), socket.AF_INET, socket.SOCK_STREAM) as copy:
+        options = (socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT)
+        is_on = copy.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        return tuple(copy.getsockopt(socket.IPPROTO_TCP, each) for each in options) if is_on else ()
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [
+        ({}, (2, 10_000)),
+        ({"tcp_user_timeout": "60000"}, (2, 60_000)),
+        ({"keepalives_idle": "30", "keepalives_interval": "10", "keepalives_count": "5"}, (30, 80_000)),
+        ({"keepalives": "0"}, ()),
+    ],
+)
+@pytest.mark.parametrize("urls", [PSYCOPG], indirect=True)
+async def test_the_applications_own_keepalives_take_precedence(
+    urls: Urls, own: dict[str, str], expected: tuple[int, ...]
+) -> None:
+    shop = Shop((urls[0].set(query=own), urls[1]))
+    with (
+        Session(shop.engine) as session,
+        Session(sa.create_engine(shop.engine.url, poolclass=sa.NullPool)) as plain,
+    ):
+        assert keepalives_of(session) == keepalives_of(plain)
+
+    @shop.app.task
+    def report() -> tuple[int, ...]:
+        with Session(shop.engine) as session:
+            return keepalives_of(session)
+
+    async with shop.running():
+        assert await report() == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "error"), [({"database": "none"}, InvalidConfiguration), ({"port": 1}, Unavailable)]
+)
+@on_servers
+async def test_a_starting_node_tells_a_wrong_database_from_an_outage(
+    urls: Urls, change: dict[str, Any], error: type[Exception]
+) -> None:
+    with pytest.raises(error):
+        async with Shop((urls[0].set(**change), urls[1])).running():
+            pass

@@ -1,0 +1,109 @@
+"""A Django project's node meets failovers in which the old server closes nothing, with both psycopgs."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from lab import servers as lab
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("postgres")]
+
+SETTINGS = """
+import os, sys
+
+if os.environ["DRIVER"] == "psycopg2":
+    sys.modules["psycopg"] = None
+PORTS = os.environ["PORTS"]
+SECRET_KEY = "test"
+INSTALLED_APPS = ["mysite", "coterie.django"]
+DATABASES = {"default": {
+    "ENGINE": "django.db.backends.postgresql", "NAME": "coterie", "USER": "postgres",
+    "HOST": ",".join("127.0.0.1" for _ in PORTS.split(",")), "PORT": PORTS,
+    "CONN_MAX_AGE": 600, "CONN_HEALTH_CHECKS": True,
+}}
+"""
+TASKS = """
+import pathlib
+from django.db import connection
+from coterie.django import app, db
+
+@app.task
+def query(name: str) -> None:
+    connection.cursor().execute("SELECT pg_sleep(0.5)")
+    pathlib.Path(name).touch()
+
+@app.task
+@db.transaction
+def pay(name: str) -> None:
+    query.sync.local(name)
+"""
+
+
+class Site:
+    def __init__(self, folder: Path, driver: str) -> None:
+        (folder / "mysite").mkdir()
+        (folder / "mysite/settings.py").write_text(SETTINGS)
+        (folder / "mysite/tasks.py").write_text(TASKS)
+        self._folder = folder
+        self._environment = os.environ | {"DJANGO_SETTINGS_MODULE": "mysite.settings", "DRIVER": driver}
+
+    async def _manage(self, addresses: list[lab.Address], *words: str) -> asyncio.subprocess.Process:
+        environment = self._environment | {"PORTS": ",".join(str(each.port) for each in addresses)}
+        return await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "django", *words, cwd=self._folder, env=environment
+        )
+
+    async def manage(self, server: lab.Cluster, *words: str) -> None:
+        process = await self._manage(server.addresses, *words)
+        assert await process.wait() == 0
+
+    @asynccontextmanager
+    async def node(self, *addresses: lab.Address) -> AsyncIterator[None]:
+        process = await self._manage(list(addresses), "coterie", "run", "--http=off", "--threads=2")
+        try:
+            yield
+        finally:
+            process.kill()
+            await process.wait()
+
+    async def complete(self, server: lab.Cluster, task: str, prefix: str) -> None:
+        """Start more runs through the outbox than the node has threads, and wait for them."""
+        names = [f"{prefix}-{number}" for number in range(4)]
+        code = f"from mysite.tasks import *\nfor name in {names}: db.start({task}.options(id=name), name)"
+        await self.manage(server, "shell", "-c", code)
+        while not all((self._folder / name).exists() for name in names):
+            await asyncio.sleep(0.1)
+
+
+@pytest.fixture(params=["psycopg", "psycopg2"])
+def site(request: pytest.FixtureRequest, tmp_path: Path) -> Site:
+    return Site(tmp_path, request.param)
+
+
+@pytest.mark.parametrize("task", ["query", "pay"])
+async def test_work_resumes_after_the_address_has_moved(site: Site, task: str) -> None:
+    async with lab.start("postgres") as server:
+        await site.manage(server, "migrate")
+        with lab.MovingAddress(server.addresses[0]) as address:
+            async with site.node(address.address):
+                await site.complete(server, task, "before")
+                address.move(server.addresses[0])
+                await site.complete(server, task, "after")
+
+
+@pytest.mark.timeout(130)  # By default, a driver waits at least this long for a silent host.
+@pytest.mark.parametrize("task", ["query", "pay"])
+async def test_work_resumes_beside_a_silent_first_host(site: Site, task: str) -> None:
+    async with lab.start("postgres") as server:
+        await site.manage(server, "migrate")
+        with lab.MovingAddress(server.addresses[0]) as first:
+            async with site.node(first.address, server.addresses[0]):
+                await site.complete(server, task, "before")
+                first.vanish()
+                await site.complete(server, task, "after")
