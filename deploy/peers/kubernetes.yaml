@@ -48,7 +48,7 @@ spec:
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 1
-            failureThreshold: 90
+            failureThreshold: 3600 # A node that starts during an outage of the engine waits for it.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2

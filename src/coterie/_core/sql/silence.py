@@ -59,7 +59,7 @@ def limit_silence_of(driver: Any) -> None:
     descriptor = _descriptor_of(driver)
     if descriptor is not None:
         # libpq turns keepalives on by default. If they are off, the user has said so.
-        uses_libpq = hasattr(driver, "info")
+        uses_libpq = any(base.__module__.startswith("psycopg") for base in type(driver).__mro__)
         limit_silence(descriptor, enable=not uses_libpq)
         _LIMITED.add(driver)
 
