@@ -39,6 +39,9 @@ _OPTIONS = [
     # Pings find a connection that is dead without having been closed. The server allows one every 5 seconds.
     ("grpc.keepalive_time_ms", 6000),
     ("grpc.keepalive_timeout_ms", 3000),
+    # By default, gRPC waits a minute for the answer to a ping, and pings an idle watch only once a minute.
+    ("grpc.http2.ping_timeout_ms", 3000),
+    ("grpc.http2.max_pings_without_data", 0),
     # Engines share no connection, so that one can be closed without the others.
     ("grpc.use_local_subchannel_pool", 1),
 ]
