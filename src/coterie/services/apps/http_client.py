@@ -6,8 +6,9 @@ import asyncio
 import io
 import math
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
+from contextlib import aclosing, asynccontextmanager
+from typing import TypeVar
 
 import aiohttp
 
@@ -19,11 +20,15 @@ from .transport import ConnectionBroke, NotSent, Request, Response
 
 __all__ = ["HttpClient"]
 
+T = TypeVar("T")
+
 _CONNECT_S = 5.0
 _CONNECT_SHARE = 0.8
 """The most of a request's time that connecting may take. A timeout before that is certainly not applied."""
 _IDLE_S = 4.0
 """Shorter than the idle timeouts of uvicorn and of the gateway, so that the client closes first."""
+_MAX_SILENCE_S = 30.0
+"""A stream is given up after this much silence, which is three of the gateway's heartbeats."""
 _MAX_CONNECTIONS = 1024
 _REQUESTS_PER_CONNECTION = 50
 """A TCP load balancer chooses a replica only for a new connection, so connections must not last forever."""
@@ -57,17 +62,17 @@ class HttpClient:
         session = self._unpooled if request.is_retry else self._pooled
         body = request.body if len(request.body) < _LARGE_BYTES else io.BytesIO(request.body)
         try:
-            async with session.post(
+            sending = session.post(
                 self.location + request.path,
                 data=body,
                 headers=headers,
                 allow_redirects=False,
                 timeout=_timeout(deadline - time()),
-            ) as response:
+            )
+            response = await (self._unless_silent(sending) if request.is_endless else sending)
+            async with response, aclosing(self._chunks(response)) as chunks:
                 retry_after = response.headers.get("retry-after", "")
-                yield Response(
-                    response.status, response.content_type, retry_after, response.content.iter_any()
-                )
+                yield Response(response.status, response.content_type, retry_after, chunks)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             raise self._not_connected(error) from None
         except TimeoutError:
@@ -75,6 +80,22 @@ class HttpClient:
         except (OSError, aiohttp.ClientError) as error:
             message = f"the connection to the app {self._app!r} broke ({type(error).__name__})"
             raise ConnectionBroke(message) from None
+
+    async def _chunks(self, response: aiohttp.ClientResponse) -> AsyncGenerator[bytes, None]:
+        read = response.content.readany
+        has_heartbeats = "coterie-heartbeat" in response.headers  # An older gateway sends none.
+        while chunk := await (self._unless_silent(read()) if has_heartbeats else read()):
+            yield chunk
+
+    async def _unless_silent(self, answer: Awaitable[T]) -> T:
+        silence = asyncio.timeout(_MAX_SILENCE_S)
+        try:
+            async with silence:
+                return await answer
+        except TimeoutError:
+            if not silence.expired():
+                raise
+            raise ConnectionBroke(f"the connection to the app {self._app!r} was given up") from None
 
     async def _headers(self, request: Request) -> dict[str, str]:
         headers = dict(request.headers)

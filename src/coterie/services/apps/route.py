@@ -100,9 +100,10 @@ class ProviderRoute:
     ) -> AsyncGenerator[bytes, None]:
         """Call a streaming method. The contract is that of `Channel.stream`."""
         method = self._methods[target.partition("(")[0]]
+        is_endless = timeout_s is None
         timeout_s = MAX_TIMEOUT_S if timeout_s is None else timeout_s
         request = request_of(method, target, body, metadata, timeout_s)
-        request = request._replace(headers={**request.headers, "accept": _EVENTS})
+        request = request._replace(headers={**request.headers, "accept": _EVENTS}, is_endless=is_endless)
         silence = _Silence()
         with self._timed(method, timeout_s, silence):
             async with (

@@ -34,6 +34,8 @@ class Request(NamedTuple):
     timeout_s: float
     """The time limit of the whole exchange, including the body of the response."""
     is_retry: bool = False
+    is_endless: bool = False
+    """Whether this is a stream without a deadline. A gateway sends the head of a stream without delay."""
 
 
 class Response(NamedTuple):

@@ -22,6 +22,8 @@ SSE = StreamFormat(
 
 _HEAD_AFTER_S = 0.25
 """How long response headers wait for the first item, so that an early error can set the HTTP status."""
+_HEARTBEAT_S = 10
+"""How often server-sent events include a comment, so that a client can tell a pause from a lost server."""
 
 
 async def send_stream(exchange: Exchange, method: MethodSpec, items: AsyncIterator[object]) -> None:
@@ -31,7 +33,9 @@ async def send_stream(exchange: Exchange, method: MethodSpec, items: AsyncIterat
     """
     stream = stream_format(exchange.headers)
     encode = method.result.encode_json
-    starter = asyncio.create_task(_start_late(exchange))
+    if stream is SSE:
+        exchange.extra.append((b"coterie-heartbeat", b"%d" % _HEARTBEAT_S))
+    keeper = asyncio.create_task(_keep_alive(exchange, stream))
     try:
         async for item in items:
             part = stream.item(encode(item))
@@ -39,7 +43,7 @@ async def send_stream(exchange: Exchange, method: MethodSpec, items: AsyncIterat
                 await exchange.start_stream(stream)
             await exchange.send_part(part)
     finally:
-        starter.cancel()
+        keeper.cancel()
         close = getattr(items, "aclose", None)
         if close is not None:
             await close()
@@ -47,10 +51,13 @@ async def send_stream(exchange: Exchange, method: MethodSpec, items: AsyncIterat
     await exchange.send_part(stream.end(), more=False)
 
 
-async def _start_late(exchange: Exchange) -> None:
+async def _keep_alive(exchange: Exchange, stream: StreamFormat) -> None:
     await asyncio.sleep(_HEAD_AFTER_S)
-    await exchange.start_stream(stream_format(exchange.headers))
+    await exchange.start_stream(stream)
     await exchange.send_part(b"")  # An ASGI server keeps the head back until there is a part of the body.
+    while stream is SSE:
+        await asyncio.sleep(_HEARTBEAT_S)
+        await exchange.send_part(b":\n\n")
 
 
 def stream_format(headers: Headers) -> StreamFormat:
