@@ -29,6 +29,7 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 from grpc_tools import protoc
 from hypothesis import example, given
 from hypothesis import strategies as st
+from lab.servers import Address, MovingAddress
 
 from coterie import App, Retry
 from coterie._core.engines import find_engine
@@ -249,6 +250,22 @@ async def test_events_wait_while_the_registry_is_down(registry: Registry, status
         assert handled.empty()
         registry.failure = 0
         assert await handled.get() == ORDER
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("acknowledges", [False, True], ids=["dropped", "swallowed"])
+async def test_a_silent_registry_fails_a_publish(registry: Registry, acknowledges: bool) -> None:
+    target = Address("127.0.0.1", registry.server_port)
+    with MovingAddress(target, acknowledges=acknowledges) as address:
+        address.vanish()
+        app = App("shop")
+        url = f"http://ann:secret@{address.address}"
+        orders = Topic(app, "orders", Order, format=Avro(url, schema=avro_record(FIELDS)))
+        async with app.connect("memory:"):
+            with pytest.raises(Unavailable, match="schema registry"):
+                await orders.publish(ORDER)
+            address.move(target)
+            await orders.publish(ORDER)
 
 
 PROTO = """syntax = "proto3"; package formats;
