@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
+from coterie._core.concurrency.background import ignore_error
 from coterie._ops.http.exchange import NDJSON, Exchange, StreamFormat
 from coterie._ops.http.request import Headers
 
@@ -36,6 +37,7 @@ async def send_stream(exchange: Exchange, method: MethodSpec, items: AsyncIterat
     if stream is SSE:
         exchange.extra.append((b"coterie-heartbeat", b"%d" % _HEARTBEAT_S))
     keeper = asyncio.create_task(_keep_alive(exchange, stream))
+    keeper.add_done_callback(ignore_error)  # Some servers raise an error once the client has gone.
     try:
         async for item in items:
             part = stream.item(encode(item))
