@@ -182,32 +182,35 @@ class MountedNode:
         calls = CURRENT.get(None), *reversed(self._app._presence.tested)
         return next((call for call in calls if call and call.bindings.get((Node, self._app))), None)
 
-    async def _start(self, *, waits: bool = False) -> Gateway:
+    async def _start(self) -> Gateway:
+        async with self._starting:
+            if self._gateway is not None:
+                return self._gateway
+            node = self._new_node()
+            await node.start()
+            return self._serve_from(node)
+
+    async def _start_despite_outage(self) -> None:
+        """Start the node, unless the server is told to stop first."""
+        stop = asyncio.Event()
         async with self._starting:
             if self._gateway is None:
-                config = self._config
-                configure(config.log_level, config.log_format, config.name, own_process=False)
-                if waits:
-                    node = await self._start_despite_outage()
-                else:
-                    node = self._new_node()
-                    await node.start()
-                self._node = node
-                self._call = node._call
-                self._gateway = self._open_gateway(node)
-                node._metrics.include(self._gateway)
-            return self._gateway
+                with sharing_stop_signals(partial(asyncio.get_running_loop().call_soon_threadsafe, stop.set)):
+                    node = await start_despite_outage(self._new_node, stop)
+                if node is not None:
+                    self._serve_from(node)
 
     def _new_node(self) -> Node:
-        return Node(self._app, self._config, member=self._member)
+        config = self._config
+        configure(config.log_level, config.log_format, config.name, own_process=False)
+        return Node(self._app, config, member=self._member)
 
-    async def _start_despite_outage(self) -> Node:
-        stop = asyncio.Event()
-        with sharing_stop_signals(partial(asyncio.get_running_loop().call_soon_threadsafe, stop.set)):
-            node = await start_despite_outage(self._new_node, stop)
-        if node is None:
-            raise NotRunning("the server was told to stop before its node could start")
-        return node
+    def _serve_from(self, node: Node) -> Gateway:
+        self._node = node
+        self._call = node._call
+        self._gateway = self._open_gateway(node)
+        node._metrics.include(self._gateway)
+        return self._gateway
 
     def _open_gateway(self, node: Node) -> Gateway:
         return node._open_gateway(
@@ -220,7 +223,10 @@ class MountedNode:
         if self._ended:
             self._gateway = None
             self._ended = False
-        await self._start(waits=is_handled(signal.SIGTERM))  # In a test client, nothing could end the wait.
+        if is_handled(signal.SIGTERM):
+            await self._start_despite_outage()
+        else:  # As in a test client. Nothing could end the wait.
+            await self._start()
 
     async def _stop(self) -> None:
         async with self._starting:

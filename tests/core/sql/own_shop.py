@@ -19,9 +19,9 @@ QUICK = Retry(attempts=3, base_s=0.001, longest_s=0.002)
 
 
 class Shop:
-    def __init__(self, urls: tuple[sa.URL, sa.URL], codec: Any = None) -> None:
+    def __init__(self, urls: tuple[sa.URL, sa.URL], codec: Any = None, **options: Any) -> None:
         self.is_async = urls[0].get_dialect().is_async
-        self.engine: Any = (create_async_engine if self.is_async else sa.create_engine)(urls[0])
+        self.engine: Any = (create_async_engine if self.is_async else sa.create_engine)(urls[0], **options)
         self.outside = sa.create_engine(urls[1], poolclass=sa.NullPool)
         self.app, metadata = App("shop", payload_codec=codec), sa.MetaData()
         sa.Table("sales", metadata, sa.Column("what", sa.String(100)))

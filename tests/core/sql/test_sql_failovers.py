@@ -6,7 +6,8 @@ import asyncio
 import socket
 import threading
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from contextvars import Context
 from pathlib import Path
 from typing import Any
 
@@ -110,7 +111,9 @@ async def another_server(dialect: str, folder: Path) -> AsyncIterator[sa.URL]:
 
 
 @pytest.mark.parametrize("driver", [*POSTGRES, *MYSQL])
-async def test_the_relay_leaves_an_old_primary_that_stays_up_read_only(driver: str, tmp_path: Path) -> None:
+async def test_the_relay_leaves_an_old_primary_that_stays_up_read_only(
+    driver: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     dialect = driver.partition("+")[0]
     async with (
         another_server(dialect, tmp_path / "blue") as blue,
@@ -136,6 +139,7 @@ async def test_the_relay_leaves_an_old_primary_that_stays_up_read_only(driver: s
                     else:
                         admin.execute(sa.text("SET GLOBAL read_only = ON"))
                 assert await seen.get() == "after"
+    assert f":{blue.port} is a standby or read-only" in caplog.text
 
 
 @pytest.mark.exhaustive
@@ -154,6 +158,27 @@ async def test_a_statement_may_take_longer_than_the_limit_on_silence(urls: Urls)
     async with shop.running():
         await task("tea")
     assert calls == shop.sales == ["tea"]
+
+
+@pytest.mark.exhaustive
+@on_servers
+async def test_a_pre_ping_does_not_hang_on_a_connection_that_only_the_application_has_used(
+    urls: Urls,
+) -> None:
+    with lab.MovingAddress(address_of(urls[1])) as address:
+        shop = Shop((urls[0].set(port=address.address.port), urls[1]), pool_pre_ping=True)
+        task = shop.app.task(retry=ONCE)(shop.transaction(sell))
+
+        async def serve_requests() -> None:
+            async with AsyncExitStack() as stack:
+                for _ in range(5):
+                    call = await stack.enter_async_context(shop.session())
+                    await call("execute", sa.text("SELECT 1"))
+
+        async with shop.running():
+            await asyncio.create_task(serve_requests(), context=Context())
+            address.move(address_of(urls[1]))
+            await asyncio.gather(*(task(str(number)) for number in range(10)))
 
 
 def keepalives_of(session: Session) -> tuple[int, ...]:
@@ -202,4 +227,19 @@ async def test_a_starting_node_tells_a_wrong_database_from_an_outage(
 ) -> None:
     with pytest.raises(error):
         async with Shop((urls[0].set(**change), urls[1])).running():
+            pass
+
+
+@on_servers
+async def test_an_outage_that_a_lifespan_meets_is_an_outage(urls: Urls) -> None:
+    shop = Shop((urls[0].set(port=1), urls[1]))
+
+    @shop.app.lifespan
+    async def create_tables() -> AsyncIterator[None]:
+        async with shop.session() as call:
+            await call("execute", sa.text("SELECT 1"))
+        yield
+
+    with pytest.raises(Unavailable):
+        async with shop.running():
             pass

@@ -27,6 +27,8 @@ DATABASES = {"default": {
     "HOST": ",".join("127.0.0.1" for _ in PORTS.split(",")), "PORT": PORTS,
     "CONN_MAX_AGE": 600, "CONN_HEALTH_CHECKS": True,
 }}
+if os.environ["DRIVER"] == "pool":
+    DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": {"min_size": 40}}}
 """
 TASKS = """
 import pathlib
@@ -81,7 +83,7 @@ class Site:
             await asyncio.sleep(0.1)
 
 
-@pytest.fixture(params=["psycopg", "psycopg2"])
+@pytest.fixture(params=["psycopg", "psycopg2", "pool"])
 def site(request: pytest.FixtureRequest, tmp_path: Path) -> Site:
     return Site(tmp_path, request.param)
 

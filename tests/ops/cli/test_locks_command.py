@@ -106,7 +106,7 @@ def test_the_locks_command_lists_locks_names_a_deadlock_and_force_releases(depot
     assert "--force" in err
     code, out, err = depot.coterie("locks", "release", "depot.py", "boss", "--kind", "election", "--force")
     assert (code, "was taken from leader on caller" in out, "warning" in err) == (0, True, True)
-    assert depot.line() == "lost: somebody released it by force"
+    assert depot.line() == "lost: somebody released it by force, or a failover lost it"
     code, _, err = depot.coterie("locks", "release", "depot.py", "nothing", "--force", "--json")
     assert code == 1
 

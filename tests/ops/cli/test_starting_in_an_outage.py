@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -39,13 +40,15 @@ celery = Celery("jobs", broker="coterie://")
 worker = CeleryWorker(App("jobs"), celery)
 signals.worker_ready.connect(lambda **_: pathlib.Path("worked").touch(), weak=False)
 """
+RUN = "coterie run shop.py --http=off"
 on_launchers = pytest.mark.parametrize(
     "launcher",
     [
-        pytest.param("coterie run shop.py --http=off", id="run"),
+        pytest.param(RUN, id="run"),
         pytest.param(
             "uvicorn shop:web --uds=socket --lifespan=on", id="uvicorn", marks=pytest.mark.exhaustive
         ),
+        pytest.param("coterie up shop.py --nodes=1 --http=off", id="up", marks=pytest.mark.exhaustive),
         pytest.param("celery -A jobs worker -c 1", id="celery", marks=pytest.mark.exhaustive),
     ],
 )
@@ -105,7 +108,7 @@ def test_sigterm_ends_the_wait_even_for_a_silent_server(folder: Path, launcher: 
             family = [psutil.Process(process.pid), *psutil.Process(process.pid).children()]
             until(lambda: any(each.net_connections("tcp") for each in family), process)
             process.terminate()
-            process.wait()
+            assert process.wait() in {0, -signal.SIGTERM}
             while any(each.is_running() and each.status() != psutil.STATUS_ZOMBIE for each in family):
                 time.sleep(0.05)
 
@@ -114,6 +117,13 @@ def test_sigterm_ends_the_wait_even_for_a_silent_server(folder: Path, launcher: 
 def test_a_wrong_database_fails_at_once(folder: Path, launcher: str) -> None:
     [address] = servers.shared("postgres").addresses
     with launched(folder, launcher, url_of(address, "none")) as process:
+        assert process.wait() != 0
+    assert '"none" does not exist' in (folder / "log").read_text()
+
+
+@pytest.mark.servers("pgbouncer")
+def test_a_wrong_database_behind_a_pooler_fails_at_once(folder: Path) -> None:
+    with launched(folder, RUN, url_of(servers.pooler().address, "none")) as process:
         assert process.wait() != 0
     assert '"none" does not exist' in (folder / "log").read_text()
 

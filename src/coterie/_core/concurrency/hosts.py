@@ -17,13 +17,18 @@ _NEXT_HOST_S = 0.5
 
 
 async def connect_to_any(
-    hosts: Sequence[H], connect: Callable[[H], Coroutine[Any, Any, C]], close: Callable[[C], object]
+    hosts: Sequence[H],
+    connect: Callable[[H], Coroutine[Any, Any, C]],
+    *,
+    close: Callable[[C], object],
+    is_outage: Callable[[Exception], bool],
 ) -> C:
     """Return the first connection that `connect` opens. `close` gets any other that it opens meanwhile.
 
     The hosts are tried in order, but the next attempt begins after half a second, as in Happy Eyeballs (RFC
     8305). While one host is silent, the others are asked again, because one of them may be promoted.
-    `connect` needs a timeout of its own. Raises an `ExceptionGroup` once every host has failed.
+    `connect` needs a timeout of its own. Raises an `ExceptionGroup` once every host has had an outage. Any
+    other error, such as a refused password, is raised at once.
     """
     attempts: dict[int, asyncio.Task[C]] = {}
     errors: dict[int, Exception] = {}
@@ -37,7 +42,9 @@ async def connect_to_any(
             for index in [index for index, attempt in attempts.items() if attempt.done()]:
                 try:
                     return attempts.pop(index).result()
-                except Exception as error:  # noqa: BLE001 - it is raised below, unless another host accepts
+                except Exception as error:
+                    if not is_outage(error):
+                        raise
                     errors.setdefault(index, error)
     finally:
         for attempt in attempts.values():

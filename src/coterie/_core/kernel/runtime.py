@@ -200,8 +200,13 @@ class Runtime:
     async def prepare(self) -> None:
         """Start the parts that respond to other nodes, before any other node knows about this node."""
         install_task_factory()
-        for block in self._serving:
-            await block.prepare()
+        try:
+            for block in self._serving:
+                await block.prepare()
+        except Exception as error:
+            for block in self._serving:
+                await block._raise_if_outage(error)
+            raise
 
     async def run(self) -> None:
         """Join the cluster, and start the node's background work."""
@@ -359,6 +364,9 @@ class Block:
 
     async def prepare(self) -> None:
         """Start the parts that respond to other nodes. Handles already work, but no calls arrive yet."""
+
+    async def _raise_if_outage(self, error: Exception) -> None:
+        """Raise `Unavailable` if `error`, which ends the start, is due to an outage of the block's server."""
 
     async def run(self) -> None:
         """Start the block's background work. From now on, the node serves calls."""

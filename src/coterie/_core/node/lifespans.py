@@ -32,7 +32,8 @@ class LifespanDeclarations(Declarations):
 
         Each node runs the generator up to the `yield` before it takes any work, and does not start if that
         raises. The rest runs once the node has drained. Several lifespans are opened in declaration order.
-        The generator may be `async` or plain. Connections and worker processes do not run lifespans.
+        The generator may be `async` or plain. Connections and worker processes do not run lifespans. While a
+        starting node waits for a declared database, each attempt opens and closes the lifespans.
         """
         generator: Any = function
         if inspect.isasyncgenfunction(generator):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, NoReturn
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from coterie._ops.node import NodeHttp, NodeMetrics
 
 __all__ = ["Node"]
+
+_log = logging.getLogger("coterie.node")
 
 _SHUTDOWN_DELAY_S = 8.0
 """Long enough for HAProxy, which by default removes a server after three failed checks 2 s apart."""
@@ -196,6 +199,7 @@ class Node:
     def _fail(self, error: CoterieError) -> None:
         if self._failure is not None:
             return
+        _log.error("the node stops: %s", error)  # A server in which it is mounted keeps running.
         self._failure = error
         if self._started:
             self.runtime.failure = error

@@ -45,11 +45,13 @@ _USE_INDEXES = """
 SELECT set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true),
   set_config('jit', 'off', true)
 """
-_IS_READ_ONLY = {
-    Dialect.POSTGRESQL: "WHERE current_setting('transaction_read_only') = 'on'",
-    Dialect.MYSQL: "FROM DUAL WHERE CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only",
+_IF_READ_ONLY = {
+    Dialect.POSTGRESQL: "SELECT NULL, concat(host(inet_server_addr()), ':', current_setting('port')){nulls} "
+    "WHERE current_setting('transaction_read_only') = 'on'",
+    Dialect.MYSQL: "SELECT NULL, CONCAT(@@hostname, ':', @@port){nulls} FROM DUAL "
+    "WHERE CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only",
 }
-"""Completes a SELECT so that it returns a row only on a server that does not accept writes."""
+"""Returns a row without an id, but with the server's address, only if the server does not accept writes."""
 
 
 class TablesBinding:
@@ -93,7 +95,7 @@ class TablesBinding:
         before: Sequence[str] = (),
         by_index: bool = False,
     ) -> list[tuple[Any, ...]]:
-        """Commit the statements `before`, and return the id and `columns` of the first rows that match.
+        """Commit the statements `before`, and return the id, token and `columns` of the first matching rows.
 
         With `by_index`, PostgreSQL avoids reading the whole table, as it would if the table has grown since
         autovacuum last found it empty. Raises `Unavailable` on a read-only server. After a switchover, the
@@ -101,11 +103,12 @@ class TablesBinding:
         """
         dialect = self.connector.dialect
         select = (
-            f"SELECT id, {', '.join(columns)} FROM coterie_outbox "
+            f"SELECT id, token, {', '.join(columns)} FROM coterie_outbox "
             f"WHERE source = :source AND {condition} ORDER BY id LIMIT {most:d}"
         )
-        if dialect in _IS_READ_ONLY:
-            select = f"({select}) UNION ALL SELECT NULL{', NULL' * len(columns)} {_IS_READ_ONLY[dialect]}"
+        if dialect in _IF_READ_ONLY:
+            if_read_only = _IF_READ_ONLY[dialect].format(nulls=", NULL" * len(columns))
+            select = f"({select}) UNION ALL {if_read_only}"
 
         def read(sql: OwnSql) -> list[tuple[Any, ...]]:
             with ExitStack() as stack:
@@ -115,10 +118,10 @@ class TablesBinding:
                 for statement in before:
                     sql.execute(statement, source=self.source)
                 rows = [tuple(row) for row in sql.execute(select, source=self.source).rows]
-            if any(row[0] is None for row in rows):
+            for server in (row[1] for row in rows if row[0] is None):
                 sql.discard()
                 raise Unavailable(
-                    f"{self.connector!r} does not accept writes: it is a standby or read-only",
+                    f"{self.connector!r} does not accept writes: {server} is a standby or read-only",
                     hint="does its address lead to the primary?",
                     outcome=Outcome.NOT_APPLIED,
                 )
@@ -206,7 +209,7 @@ class TablesBinding:
 
     async def stalled(self, wait_s: float) -> str | None:
         """Return the subject of the first unblocked row, if that row is still first after `wait_s`."""
-        read_first = partial(self.read_outbox, ("token", "subject"), f"lane NOT IN ({HELD_LANES})", 1)
+        read_first = partial(self.read_outbox, ("subject",), f"lane NOT IN ({HELD_LANES})", 1)
         rows = await read_first()
         for _ in range(_POLLS if rows else 0):
             await asyncio.sleep(wait_s / _POLLS)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 
 from ..concurrency.background import Background
-from ..errors import CoterieError, InvalidConfiguration, Unavailable
+from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ..kernel.declarations import Declarations
 from ..kernel.requirement import Requirement
 from ..kernel.runtime import Block, Runtime
@@ -55,6 +56,12 @@ class TablesBlock(Block):
             await _check_database(binding)
             await self.runtime.with_engine(binding.claim_outbox)
 
+    async def _raise_if_outage(self, error: Exception) -> None:
+        if is_passing(error):  # A lifespan may have been the first to use a database.
+            for binding in self.databases:
+                with suppress(InvalidConfiguration):
+                    await _check_database(binding)
+
     async def run(self) -> None:
         if self.runtime.node:
             for tables in self.runtime.app.declared(BaseTables).values():
@@ -81,11 +88,13 @@ async def _check_database(binding: TablesBinding) -> None:
         await binding.call(partial(check_tables, binding.connector))
     except Unavailable as error:
         cause = error.__cause__
-        if cause is None or is_passing(cause):
+        if cause is None:
             raise
+        message = f"cannot connect to {binding.connector!r}: {reason_of(cause)}"
+        if is_passing(cause):
+            raise Unavailable(message, outcome=Outcome.NOT_APPLIED) from cause
         raise InvalidConfiguration(
-            f"cannot connect to {binding.connector!r}: {reason_of(cause)}",
-            hint="check the name of the database, the user and the password",
+            message, hint="check the database's name, login and TLS settings"
         ) from cause
 
 

@@ -13,12 +13,13 @@ from typing import Any
 from weakref import WeakSet
 
 from ..ports.context import CURRENT, is_detached
-from ..system.keepalives import limit_silence
+from ..system.keepalives import LIBPQ_OPTIONS, Keepalives, limit_silence
 
 __all__ = [
     "CONNECT_TIMEOUT_S",
     "as_coteries_work",
     "default_connect_timeout",
+    "default_limits",
     "is_coteries_work",
     "limit_silence_of",
 ]
@@ -50,6 +51,15 @@ def default_connect_timeout(options: Mapping[str, object]) -> dict[str, object]:
     if "connect_timeout" in options or "PGCONNECT_TIMEOUT" in os.environ:
         return {}
     return {"connect_timeout": CONNECT_TIMEOUT_S}
+
+
+def default_limits(options: Mapping[str, object]) -> dict[str, object]:
+    """Return libpq's options for all of these limits, given the user's own `options`."""
+    limits = default_connect_timeout(options)
+    keepalives = Keepalives.from_libpq(options)
+    if keepalives is not None:
+        limits.update(zip(LIBPQ_OPTIONS, keepalives.with_user_timeout(), strict=True))
+    return limits
 
 
 def limit_silence_of(driver: Any) -> None:

@@ -64,14 +64,24 @@ def _adopt(engine: sa.Engine) -> None:
         sa.event.listen(engine, "handle_error", note_error)
         if engine.driver == "aiomysql":
             sa.event.listen(engine, "handle_error", _detect_closed_socket)
-        sa.event.listen(engine, "checkout", _on_checkout)
+        sa.event.listen(engine, "checkout", _SharedPool().on_checkout)
         if _COPIES_OPTIONS:
             sa.event.listen(engine, "do_connect", _add_connect_timeout)
 
 
-def _on_checkout(_connection: object, entry: sa.pool.ConnectionPoolEntry, _proxy: object) -> None:
-    if is_coteries_work():
-        limit_silence_of(entry.driver_connection)
+class _SharedPool:
+    """Limits the silence on all connections of a pool, once Coterie has taken one. It may get any next.
+
+    Waiting until it does would be too late, because `pool_pre_ping` comes before every event.
+    """
+
+    def __init__(self) -> None:
+        self._is_used = False
+
+    def on_checkout(self, _connection: object, entry: sa.pool.ConnectionPoolEntry, _proxy: object) -> None:
+        self._is_used = self._is_used or is_coteries_work()
+        if self._is_used:
+            limit_silence_of(entry.driver_connection)
 
 
 def _add_connect_timeout(
@@ -94,13 +104,13 @@ async def _connect_asyncpg(*arguments: object, host: list[str], port: list[int],
     async def connect(address: tuple[str, int]) -> Any:
         return await asyncpg.connect(*arguments, host=address[0], port=address[1], **options)
 
+    addresses = list(zip(host, port, strict=True))
     try:
         return await connect_to_any(
-            list(zip(host, port, strict=True)), connect, lambda each: each.terminate()
+            addresses, connect, close=asyncpg.Connection.terminate, is_outage=is_passing
         )
     except ExceptionGroup as group:
-        errors = group.exceptions
-    raise min(errors, key=is_passing)  # A refusal, such as of the password, says most.
+        raise group.exceptions[0] from group
 
 
 def _drop_inherited_connections() -> None:

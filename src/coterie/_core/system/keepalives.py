@@ -7,12 +7,15 @@ By default, Linux waits 15 minutes for an acknowledgement, and more than two hou
 from __future__ import annotations
 
 import socket
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import NamedTuple
 
-__all__ = ["Keepalives", "limit_silence"]
+__all__ = ["LIBPQ_OPTIONS", "Keepalives", "limit_silence"]
+
+LIBPQ_OPTIONS = ("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout")
+"""libpq's option for each field of `Keepalives`."""
 
 
 class Keepalives(NamedTuple):
@@ -23,6 +26,22 @@ class Keepalives(NamedTuple):
     probes: int = 4
     user_timeout_ms: int = 0
     """How long data may stay unacknowledged. With 0, as long as the probes may take."""
+
+    @classmethod
+    def from_libpq(cls, options: Mapping[str, object]) -> Keepalives | None:
+        """Return the defaults, overridden by libpq's options. None if these turn keepalives off."""
+        if str(options.get("keepalives")) == "0":
+            return None
+        values = []
+        for name, default in zip(LIBPQ_OPTIONS, cls(), strict=True):
+            given = str(options.get(name))
+            values.append(int(given) if given.isdecimal() and int(given) else default)
+        return cls(*values)
+
+    def with_user_timeout(self) -> Keepalives:
+        """Return a copy whose `user_timeout_ms` is not 0."""
+        probing_s = self.idle_s + self.probes * self.interval_s
+        return self._replace(user_timeout_ms=self.user_timeout_ms or 1000 * probing_s)
 
 
 _DEFAULTS = Keepalives()
@@ -43,12 +62,8 @@ def limit_silence(descriptor: int, wanted: Keepalives = _DEFAULTS, *, enable: bo
             return
         values = zip(_read(connection), _system_defaults(), wanted, strict=True)
         chosen = Keepalives(*(ours if own == default else own for own, default, ours in values))
-        if not chosen.user_timeout_ms:
-            chosen = chosen._replace(
-                user_timeout_ms=1000 * (chosen.idle_s + chosen.probes * chosen.interval_s)
-            )
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in zip(_OPTIONS, chosen, strict=True):
+        for name, value in zip(_OPTIONS, chosen.with_user_timeout(), strict=True):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 

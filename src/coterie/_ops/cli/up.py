@@ -167,7 +167,8 @@ class Up:
         config = self._config
         require_engine(self._app, config)
         url = config.store or config.engine_url(self._app.name)
-        await _check_engine(self._app, url, len(children))
+        with suppress(Unavailable):  # The nodes wait for the engine, and say so.
+            await _check_engine(self._app, url, len(children))
         title = f"{counted(len(children), 'node')} of {self._app.name} on {mask_url(url)}"
         if self._sources is not None:
             title += f"\nthey restart when a Python file in {self._sources.folder} changes"

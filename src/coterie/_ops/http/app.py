@@ -222,9 +222,14 @@ class Gateway:
         raise NotFound(f"no route matches {exchange.path[:200]!r}", hint=f"there are: {', '.join(paths)}")
 
     async def _health(self, exchange: Exchange) -> None:
-        facts = {"status": "alive", "app": self._runtime.app.name, "node": self._runtime.name}
+        has_failed = self._runtime.failure is not None  # Only a restart of its server brings the node back.
+        facts = {
+            "status": "failed" if has_failed else "alive",
+            "app": self._runtime.app.name,
+            "node": self._runtime.name,
+        }
         if await exchange.is_read():
-            await exchange.respond(200, JSON, msgspec.json.encode(facts))
+            await exchange.respond(503 if has_failed else 200, JSON, msgspec.json.encode(facts))
 
     async def _readiness(self, exchange: Exchange) -> None:
         if not await exchange.is_read():

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
+import httpx
 import pytest
 import servers
 from lab import servers as lab
@@ -66,7 +68,7 @@ async def test_the_error_says_what_is_wrong_with_each_host() -> None:
             silent.vanish()
             with pytest.raises(PermissionDenied, match=f"at {address}/"):
                 async with app.connect(
-                    url_of(silent.address, address, login="shop:wrong", options="timeout_s=3")
+                    url_of(silent.address, address, login="shop:wrong", options="timeout_s=3600")
                 ):
                     pass
     async with lab.start("postgres", settings={"fsync": "off"}) as server:
@@ -127,13 +129,28 @@ async def test_a_node_stops_if_a_switchover_leaves_the_sequences_behind(*, is_po
         assert await admin.fetchval("SELECT pg_sequence_last_value('coterie.lease')") is None
 
 
+async def test_a_server_fails_its_liveness_probe_once_its_node_has_stopped(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with lab.start("postgres") as server, back_door(server) as admin:
+        mounted = app.asgi(config=NodeConfig(engine=server.url, http="off"))
+        client = httpx.AsyncClient(transport=httpx.ASGITransport(mounted), base_url="http://localhost")
+        async with mounted.lifespan(), client:
+            assert (await client.get("/healthz")).is_success
+            await admin.execute("ALTER SEQUENCE coterie.lease RESTART; DELETE FROM coterie.epoch")
+            while (await client.get("/healthz")).is_success:
+                await asyncio.sleep(0.1)
+    assert "the node stops: these sequences" in caplog.text
+
+
 @pytest.mark.exhaustive
 async def test_a_client_issues_no_version_until_the_sequences_are_repaired() -> None:
     async with lab.start("postgres") as server, back_door(server) as admin:
         with lab.MovingAddress(server.addresses[0]) as address:
             async with app.connect(url_of(address.address, options="timeout_s=3")):
-                await prices.put("tea", 100)
-                await admin.execute("ALTER SEQUENCE coterie.version RESTART")
+                for number in range(300):
+                    await prices.put(str(number), 100)
+                await admin.execute("SELECT setval('coterie.version', 250)")  # It was copied too early.
                 address.disconnect()
                 with pytest.raises(Unavailable, match="setval"):
                     await prices.put("tea", 200)

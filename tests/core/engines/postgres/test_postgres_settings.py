@@ -145,6 +145,10 @@ async def test_writes_on_synchronous_standbys_survive_the_loss_of_the_primary() 
             assert {entry.key: entry.version for entry in page.entries} == written
 
 
+async def test_a_server_without_tls_is_no_outage(postgres_url: str) -> None:
+    await refused(f"{postgres_url}&sslmode=require", InvalidConfiguration, "does not offer TLS")
+
+
 @pytest.mark.slow  # Only Debian's build speaks TLS.
 async def test_the_url_can_require_tls() -> None:
     async with lab.start("postgres", user="ann", password="secret", tls=True) as cluster:
@@ -152,6 +156,9 @@ async def test_the_url_can_require_tls() -> None:
         assert made is not None
         await refused(f"{cluster.url}?sslmode=disable", PermissionDenied, "refuses the login")
         await refused(f"{cluster.url}?sslmode=verify-full", InvalidConfiguration, "root certificate")
+        await refused(
+            f"{cluster.url}?sslmode=verify-full&sslrootcert=system", InvalidConfiguration, "certificate"
+        )
         files = f"sslrootcert={made.ca}&sslcert={made.certificate}&sslkey={made.key}"
         async with engine_at(f"{cluster.url}?sslmode=verify-full&{files}") as engine:
             await engine.store.commit(create("key"))

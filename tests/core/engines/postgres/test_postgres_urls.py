@@ -47,9 +47,10 @@ async def test_security_that_the_driver_lacks_is_refused_by_name(option: str) ->
     [
         ("ann@server:secret@host/shop?ssl=true", "ann%40server:secret@host/shop?sslmode=require"),
         ("ann@localhost:6432/shop?host=/cloudsql/a:b:c", "ann@%2Fcloudsql%2Fa%3Ab%3Ac:6432/shop"),
+        ("ann@/shop?host=db1:5432&host=db2:5433", "ann@db1:5432,db2:5433/shop"),
     ],
 )
-def test_the_urls_of_azure_and_cloud_sql_are_translated(given: str, expected: str) -> None:
+def test_the_urls_of_azure_cloud_sql_and_sqlalchemy_are_translated(given: str, expected: str) -> None:
     assert PostgresConfig.from_url(f"postgres://{given}").dsn == f"postgresql://{expected}"
 
 

@@ -9,6 +9,7 @@ import pytest
 from lab import servers as lab
 from redis_kit import Writers, eventually, follow, open_redis, raw
 
+from coterie import App
 from coterie._core.ports.guarantees import Durability
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit, Put, Store
@@ -173,6 +174,24 @@ async def test_promoting_a_replica_loses_acknowledged_writes_and_the_guarantees_
         async with open_redis(cluster.urls[1]) as client:
             assert await client.store.get("early") is not None
             assert await client.store.get("late") is None
+
+
+@pytest.mark.exhaustive
+async def test_a_lock_whose_release_a_promotion_has_lost_is_freed() -> None:
+    app = App("shop")
+    async with lab.start("redis", members=3, network="proxy") as cluster:
+        with lab.MovingAddress(cluster.addresses[0]) as address:
+            async with app.connect(f"redis://{address.address}"), app.lock("leader") as leadership:
+                async with app.lock("stock"):
+                    await raw(cluster, "SET", "mark", "later than the lock")
+                    while not await raw(cluster, "GET", "mark", member=1):
+                        await asyncio.sleep(0.05)
+                    await cluster.partition({0}, {1, 2})
+                await cluster.kill(0)
+                await cluster.promote(1)
+                address.target = cluster.addresses[1]
+                async with app.lock("stock", wait_s=None):
+                    assert not leadership.lost
 
 
 async def test_a_primary_that_is_demoted_answers_nothing() -> None:

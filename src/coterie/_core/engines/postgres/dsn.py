@@ -12,12 +12,10 @@ from collections.abc import Mapping
 from urllib.parse import SplitResult, quote, urlencode
 
 from ...errors import InvalidConfiguration
-from ...system.keepalives import Keepalives
+from ...system.keepalives import LIBPQ_OPTIONS
 
-__all__ = ["asyncpg_dsn", "keepalives_in"]
+__all__ = ["asyncpg_dsn"]
 
-_KEEPALIVES = ("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout")
-"""libpq's option for each field of `Keepalives`."""
 _LIBPQ_TUNING = {
     "client_encoding",
     "connect_timeout",
@@ -27,7 +25,7 @@ _LIBPQ_TUNING = {
     "load_balance_hosts",
     "max_protocol_version",
     "sslcompression",
-    *_KEEPALIVES,
+    *LIBPQ_OPTIONS,
 }
 _OTHER_TUNING = {
     "connection_limit",
@@ -99,17 +97,6 @@ def asyncpg_dsn(parts: SplitResult, given: Mapping[str, str]) -> str:
     if options:
         dsn += f"?{urlencode(options)}"
     return dsn
-
-
-def keepalives_in(options: Mapping[str, str]) -> Keepalives | None:
-    """Return what libpq's options say about keepalives, or None if they turn them off."""
-    if options.get("keepalives") == "0":
-        return None
-    values = []
-    for name, default in zip(_KEEPALIVES, Keepalives(), strict=True):
-        given = options.get(name, "")
-        values.append(int(given) if given.isdecimal() and int(given) else default)
-    return Keepalives(*values)
 
 
 def _supported(options: Mapping[str, str]) -> dict[str, str]:

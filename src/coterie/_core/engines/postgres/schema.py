@@ -34,14 +34,19 @@ DO $make$ BEGIN
 END $make$;
 COMMIT;
 """
-_SEQUENCES_BEHIND = """
+# The last pages of a table tend to have its newest rows, and can be read without scanning it.
+_NEWEST_VERSION = """(SELECT max(version) FROM (SELECT version FROM coterie.{table}
+  WHERE ctid > (SELECT format('(%s,0)', greatest(pg_relation_size('coterie.{table}') / 8192 - 16, 0))::tid)
+  LIMIT 5000) AS sample)"""
+_SEQUENCES_BEHIND = f"""
 SELECT name FROM (VALUES
-    ('coterie.version', (SELECT max(version) FROM (SELECT version FROM coterie.kv LIMIT 100) AS kv)),
+    ('coterie.version', greatest(
+      {_NEWEST_VERSION.format(table="kv")}, {_NEWEST_VERSION.format(table="run_rows")})),
     ('coterie.lease', (SELECT max(id) FROM coterie.leases)),
     ('coterie.topics_id_seq', (SELECT max(id) FROM coterie.topics))) AS used (name, highest)
   WHERE CASE WHEN has_sequence_privilege(name, 'USAGE, SELECT')
     THEN highest > coalesce(pg_sequence_last_value(name::regclass), 0) END
-"""
+"""  # noqa: S608 - constants
 # The transaction IDs of a restored dump may be in this server's future. Watches would repeat those changes.
 _FUTURE_CHANGES = "FROM coterie.changes WHERE xid >= pg_snapshot_xmax(pg_current_snapshot())"
 _FUTURE_MARKS = "FROM coterie.marks WHERE pg_snapshot_xmax(seen) > pg_snapshot_xmax(pg_current_snapshot())"
@@ -129,7 +134,7 @@ async def check_sequences(config: PostgresConfig, fetch: Callable[[str], Awaitab
         raise CorruptData(
             f"these sequences of {config.server_name} are behind their tables: "
             f"{', '.join(name for [name] in behind)}. Nothing was changed",
-            hint="after logical replication, copy their values from the old server with setval()",
+            hint="after logical replication, copy their final values from the old server with setval()",
         )
 
 
