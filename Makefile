@@ -22,7 +22,7 @@ FOR_SLOW := console-tools previous-release system-packages tls-servers $(lastwor
   $(addprefix server-,pgbouncer redis)
 FOR_ALL := $(FOR_SLOW) more-system-packages $(PYTHONS) anvil celery-tests celery-versions client-generators \
   compose containers integrations ledger-verifiers oldest-sqlalchemy promtool varnish \
-  $(addprefix server-,cassandra consul etcd etcdutl hadoop kafka lambda rabbitmq spark valkey zookeeper)
+  $(addprefix server-,cassandra consul etcd etcdutl hadoop kafka lambda patroni rabbitmq spark valkey zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 
 # `make test-all POSTGRES=14` tests that major version. By default, the tests use the newest one.
@@ -72,7 +72,7 @@ test-all: $(call installed,dev) ## Every test, with all seeds, engines, Pythons 
 universe: $(call installed,run) ## Run the example shop in 200 simulated universes of faults (ARGS=--help)
 	@$(BIN)/coterie sim examples/shop.py --checks lab.judges --universes 200 $(ARGS)
 
-bench: $(call installed,dev peers previous-release server-pgbouncer) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
+bench: $(call installed,dev peers previous-release $(addprefix server-,etcd patroni pgbouncer)) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
 	$(BIN)/python -m benchmarks $(ARGS)
 
 docs: $(call installed,dev) ## The docs site, in build/docs (ARGS=--serve shows it on this machine)

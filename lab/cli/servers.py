@@ -144,7 +144,7 @@ def install(
     """Install the programs of each ENGINE, by default of all.
 
     They come from pip, Go, Maven, micromamba or apt-get.
-    The systems lambda (AWS's emulator), hadoop and spark are installed only if you name them.
+    The systems lambda (AWS's emulator), hadoop, patroni and spark are installed only if you name them.
     For Spanner's emulator, it says how to get it.
 
     Options:

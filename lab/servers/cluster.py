@@ -61,7 +61,9 @@ class Cluster:
         self._timeout_s = driver.timeout_s if timeout_s is None else timeout_s
         self._names = [f"{driver.name}-{index}" for index in range(members)]
         self._keeper = KeeperHandle()
-        self._network = Network(network, self._keeper, self._names, fixed_ports=driver.fixed_ports)
+        self._network = Network(
+            network, self._keeper, self._names, fixed_ports=driver.fixed_ports, usual_ports=driver.usual_ports
+        )
         self._members: list[Member] = []
         self._driver: Driver | None = None
         self._certificates: Certificates | None = None

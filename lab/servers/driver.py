@@ -106,6 +106,8 @@ class Driver(abc.ABC):
     """Whether the server is an emulator. An emulator has one member, whose data ends with its process."""
     fixed_ports: ClassVar[bool] = False
     """Whether a member must advertise the port that it listens on, so that its proxy needs the same port."""
+    usual_ports: ClassVar[Mapping[str, int]] = {}
+    """Ports by name that all members use instead of free ones. That needs network namespaces."""
     timeout_s: ClassVar[float] = 30.0
     """The default timeout for members to become ready or to elect a leader."""
 

@@ -158,6 +158,12 @@ class Keeper:
         self._namespaces = Namespaces(hosts)
         return {host: self._namespaces.address(host) for host in hosts}
 
+    async def op_namespace_file(self, host: str) -> str:
+        """Return the file by which another process can enter the namespace of `host`."""
+        if self._namespaces is None:
+            raise ValueError("this cluster's network has no namespaces")
+        return f"/proc/{os.getpid()}/fd/{self._namespaces.of(host)}"
+
     async def op_proxy(
         self,
         *,

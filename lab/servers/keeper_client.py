@@ -36,7 +36,7 @@ runpy.run_module("lab.servers.keeper", run_name="__main__")
 
 
 def _program(
-    argv: Sequence[str], log: Path, env: Mapping[str, str] | None, *, host: str | None = None, shed_root: bool
+    argv: Sequence[str], log: Path, env: Mapping[str, str] | None, *, host: str | None, shed_root: bool
 ) -> dict[str, Any]:
     return {"argv": list(argv), "log": str(log), "env": dict(env or {}), "host": host, "shed_root": shed_root}
 
@@ -138,6 +138,7 @@ class KeeperHandle:
         *,
         log: Path,
         env: Mapping[str, str] | None = None,
+        host: str | None = None,
         shed_root: bool = False,
         within_s: float = 60.0,
     ) -> None:
@@ -146,7 +147,7 @@ class KeeperHandle:
         Raises:
             LabError: it ended with another code than 0, or not in time; the message shows its output.
         """
-        how = _program(argv, log, env, shed_root=shed_root)
+        how = _program(argv, log, env, host=host, shed_root=shed_root)
         try:
             code = await self.call("run", within_s=within_s + 5.0, timeout_s=within_s, **how)
         except LabError as error:

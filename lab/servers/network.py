@@ -15,7 +15,7 @@ from __future__ import annotations
 import random
 import socket
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Literal, NamedTuple
 
@@ -91,13 +91,20 @@ class Network:
     """The addresses and links of one cluster. With `fixed_ports`, a proxy has the port of its member."""
 
     def __init__(
-        self, kind: NetworkKind, keeper: KeeperHandle, hosts: Sequence[str], *, fixed_ports: bool = False
+        self,
+        kind: NetworkKind,
+        keeper: KeeperHandle,
+        hosts: Sequence[str],
+        *,
+        fixed_ports: bool,
+        usual_ports: Mapping[str, int],
     ) -> None:
         self.kind = kind
         self.hosts: tuple[str, ...] = tuple(hosts)
         self._keeper = keeper
         self._ip = dict.fromkeys([*hosts, CLIENT], "127.0.0.1")
         self._fixed_ports = fixed_ports
+        self._usual_ports = usual_ports
         if fixed_ports and kind == "proxy":
             self._ip |= {host: f"127.0.77.{number}" for number, host in enumerate(hosts, 1)}
         self._reserved: list[socket.socket] = []
@@ -113,7 +120,8 @@ class Network:
     def listening(self, host: str, port: str) -> Address:
         """Return the address where the member on `host` listens. `port` names a port, such as "peer"."""
         if (host, port) not in self._listening:
-            self._listening[host, port] = Address(self._ip[host], reserve_port(self._reserved))
+            number = self._usual_ports.get(port) or reserve_port(self._reserved)
+            self._listening[host, port] = Address(self._ip[host], number)
         return self._listening[host, port]
 
     def close(self) -> None:

@@ -52,9 +52,10 @@ PLATFORMS: Mapping[str, Recipe] = {
         ),
         version=_HADOOP,
     ),
+    "patroni": Recipe(program="patroni", wheel="patroni[etcd3,psycopg3]"),
     "spark": Recipe(program="spark-submit", wheel="pyspark", read_version=lambda _: version("pyspark")),
 }
-"""The recipes for AWS Lambda's emulator, Hadoop and Spark, which are installed only on request."""
+"""The recipes for AWS Lambda's emulator, Hadoop, Patroni and Spark, which are installed only on request."""
 
 
 def driver_of(name: str) -> type[Driver]:
