@@ -112,12 +112,7 @@ async def test_with_asynchronous_replication_nothing_stays_stuck() -> None:
             await site.repair()
         await see_all_work_end(site)
 
-        expected = work_of(numbers(site.rows(), "placed"))
+        await wait_for(site, work_of(numbers(site.rows(), "placed")))
+        assert not repeated(site.rows())
         print("Confirmed, and lost:", Counter(kind for kind, _ in lost(site)))
-        print("Never done for an order that exists:", sorted(expected - site.done()))
-        print(
-            "Rows for an order that is lost:",
-            sorted({row for row in site.rows() if row[0] in WORK} - expected),
-        )
         print("Done again:", sorted(repeated(noted(site))))
-        print("Rows that exist twice:", sorted(repeated(site.rows())))

@@ -27,29 +27,35 @@ async def connect_to_any(
 
     The hosts are tried in order, but the next attempt begins after half a second, as in Happy Eyeballs (RFC
     8305). While one host is silent, the others are asked again, because one of them may be promoted.
-    `connect` needs a timeout of its own. Raises an `ExceptionGroup` once every host has had an outage. Any
-    other error, such as a refused password, is raised at once.
+    `connect` needs a timeout of its own. A host that refuses, as it does a wrong password, is not asked again.
+
+    Once every host has failed, this raises the first refusal, or else an `ExceptionGroup` of the outages.
     """
     attempts: dict[int, asyncio.Task[C]] = {}
     errors: dict[int, Exception] = {}
+    refusals: dict[int, Exception] = {}
     turns = cycle(range(len(hosts)))
     try:
         while len(errors) < len(hosts):
             turn = next(turns)
+            if turn in refusals:
+                continue
             if turn not in attempts:
                 attempts[turn] = asyncio.create_task(connect(hosts[turn]))
             await asyncio.wait(attempts.values(), timeout=_NEXT_HOST_S, return_when=asyncio.FIRST_COMPLETED)
             for index in [index for index, attempt in attempts.items() if attempt.done()]:
                 try:
                     return attempts.pop(index).result()
-                except Exception as error:
-                    if not is_outage(error):
-                        raise
+                except Exception as error:  # noqa: BLE001 - it is raised below, unless another host accepts
                     errors.setdefault(index, error)
+                    if not is_outage(error):
+                        refusals[index] = error
     finally:
         for attempt in attempts.values():
             attempt.cancel()
             attempt.add_done_callback(partial(_close_if_opened, close))
+    if refusals:
+        raise refusals[min(refusals)]
     raise ExceptionGroup("no host accepts the connection", [errors[index] for index in sorted(errors)])
 
 

@@ -68,9 +68,14 @@ async def test_the_error_says_what_is_wrong_with_each_host() -> None:
             silent.vanish()
             with pytest.raises(PermissionDenied, match=f"at {address}/"):
                 async with app.connect(
-                    url_of(silent.address, address, login="shop:wrong", options="timeout_s=3600")
+                    url_of(silent.address, address, login="shop:wrong", options="timeout_s=5")
                 ):
                     pass
+        [primary] = servers.shared("postgres").addresses
+        async with app.connect(
+            url_of(address, primary, login="postgres:wrong", options=f"schema={servers.fresh_name('test')}")
+        ):
+            await prices.put("tea", 100)  # A host that refuses the login hides no other.
     async with lab.start("postgres", settings={"fsync": "off"}) as server:
         [address] = server.addresses
         await make_read_only(server)
