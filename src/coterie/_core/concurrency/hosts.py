@@ -27,7 +27,7 @@ async def connect_to_any(
 
     The hosts are tried in order, but the next attempt begins after half a second, as in Happy Eyeballs (RFC
     8305). While one host is silent, the others are asked again, because one of them may be promoted.
-    `connect` needs a timeout of its own. A host that refuses, as it does a wrong password, is not asked again.
+    `connect` needs a timeout of its own. A host that refuses, as for a wrong password, is not asked again.
 
     Once every host has failed, this raises the first refusal, or else an `ExceptionGroup` of the outages.
     """
