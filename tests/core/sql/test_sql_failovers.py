@@ -98,6 +98,26 @@ async def test_a_silent_first_host_is_passed_over(urls: Urls) -> None:
             assert await task("tea") == "tea"
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("driver", POSTGRES)
+async def test_a_standby_is_not_used_and_a_silent_host_is_not_waited_for_each_time(driver: str) -> None:
+    async with lab.start("postgres", members=3) as server:
+        primary, standby, _ = (sa.make_url(each).set(drivername="postgresql+psycopg") for each in server.urls)
+        with lab.MovingAddress(address_of(standby)) as first:
+            hosts = (str(first.address), str(address_of(primary)))
+            several = sa.URL.create(driver, "postgres", database="coterie", query={"host": hosts})
+            shop = Shop((several, primary), poolclass=sa.NullPool)
+            task = shop.app.task(retry=ONCE)(shop.transaction(sell))
+            async with shop.running():
+                await task("before")
+                first.vanish()
+                for number in range(150):  # With five seconds for each connection, the test would time out.
+                    await task(str(number))
+        with pytest.raises(Unavailable, match=f":{standby.port} is a standby"):
+            async with Shop((standby.set(drivername=driver), primary)).running():
+                pass
+
+
 @asynccontextmanager
 async def another_server(dialect: str, folder: Path) -> AsyncIterator[sa.URL]:
     if dialect == "postgresql":

@@ -86,6 +86,7 @@ async def _check_database(binding: TablesBinding) -> None:
     """Check the tables. Raises `Unavailable` only for an outage, for which a starting node would wait."""
     try:
         await binding.call(partial(check_tables, binding.connector))
+        await binding.read_outbox(("subject",), "1 = 0", 1)  # This fails on a standby.
     except Unavailable as error:
         cause = error.__cause__
         if cause is None:

@@ -9,6 +9,7 @@ import os
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from itertools import count
 from typing import Any
 from weakref import WeakSet
 
@@ -18,15 +19,18 @@ from ..system.keepalives import LIBPQ_OPTIONS, Keepalives, limit_silence
 __all__ = [
     "CONNECT_TIMEOUT_S",
     "as_coteries_work",
-    "default_connect_timeout",
-    "default_limits",
     "is_coteries_work",
     "limit_silence_of",
+    "with_connect_limits",
+    "with_keepalives",
 ]
 
 CONNECT_TIMEOUT_S = 5
 """For each host. By default, the drivers wait one or two minutes before they try the next host or address."""
 _LIMITED: WeakSet[object] = WeakSet()
+_LAST_REACHED: dict[tuple[str, str], int] = {}
+"""By host and port, the number of the last connection that libpq has opened."""
+_NUMBERS = count(1)
 _IS_COTERIES_WORK: ContextVar[bool] = ContextVar("coterie_uses_connections", default=False)
 
 
@@ -46,24 +50,42 @@ def as_coteries_work() -> Generator[None, None, None]:
         _IS_COTERIES_WORK.reset(token)
 
 
-def default_connect_timeout(options: Mapping[str, object]) -> dict[str, object]:
-    """Return the option to add to those of libpq or a MySQL driver, unless the user has set it."""
-    if "connect_timeout" in options or "PGCONNECT_TIMEOUT" in os.environ:
-        return {}
-    return {"connect_timeout": CONNECT_TIMEOUT_S}
+def with_connect_limits(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete the options of libpq or a MySQL driver, so that connecting soon reaches the primary."""
+    completed = dict(options)
+    if "PGCONNECT_TIMEOUT" not in os.environ:
+        completed.setdefault("connect_timeout", CONNECT_TIMEOUT_S)
+    if "," in str(options.get("host")) and "hostaddr" not in options:
+        wanted = os.environ.get("PGTARGETSESSIONATTRS", "read-write")
+        if completed.setdefault("target_session_attrs", wanted) in {"read-write", "primary"}:
+            completed |= _last_reached_first(options)
+    return completed
 
 
-def default_limits(options: Mapping[str, object]) -> dict[str, object]:
-    """Return libpq's options for all of these limits, given the user's own `options`."""
-    limits = default_connect_timeout(options)
+def _last_reached_first(options: Mapping[str, Any]) -> dict[str, str]:
+    """Reorder libpq's hosts. Otherwise each new connection would first wait for a silent one."""
+    hosts = options["host"].split(",")
+    ports = str(options.get("port") or "").split(",")
+    if len(ports) == 1:
+        ports *= len(hosts)
+    if len(ports) != len(hosts):
+        return {}  # libpq reports that.
+    default_port = os.environ.get("PGPORT", "5432")
+    addresses = [(host, port or default_port) for host, port in zip(hosts, ports, strict=True)]
+    addresses.sort(key=lambda address: _LAST_REACHED.get(address, 0), reverse=True)
+    return {"host": ",".join(host for host, _ in addresses), "port": ",".join(port for _, port in addresses)}
+
+
+def with_keepalives(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete libpq's options, so that they have the effect of `limit_silence_of`."""
     keepalives = Keepalives.from_libpq(options)
-    if keepalives is not None:
-        limits.update(zip(LIBPQ_OPTIONS, keepalives.with_user_timeout(), strict=True))
-    return limits
+    if keepalives is None:
+        return dict(options)
+    return dict(zip(LIBPQ_OPTIONS, keepalives.with_user_timeout(), strict=True)) | dict(options)
 
 
 def limit_silence_of(driver: Any) -> None:
-    """Apply `limit_silence` to a driver's connection. Does nothing for SQLite, or for an unknown driver."""
+    """Apply `limit_silence` to a connection, and note its host. Ignores SQLite and unknown drivers."""
     if driver in _LIMITED:
         return
     descriptor = _descriptor_of(driver)
@@ -72,6 +94,8 @@ def limit_silence_of(driver: Any) -> None:
         uses_libpq = any(base.__module__.startswith("psycopg") for base in type(driver).__mro__)
         limit_silence(descriptor, enable=not uses_libpq)
         _LIMITED.add(driver)
+        if uses_libpq:
+            _LAST_REACHED[driver.info.host, str(driver.info.port)] = next(_NUMBERS)
 
 
 def _descriptor_of(driver: Any) -> int | None:

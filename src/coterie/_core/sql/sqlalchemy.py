@@ -25,9 +25,9 @@ from .sessions import Sessions, StepSession, asyncio_extension, is_same_database
 from .silence import (
     CONNECT_TIMEOUT_S,
     as_coteries_work,
-    default_connect_timeout,
     is_coteries_work,
     limit_silence_of,
+    with_connect_limits,
 )
 
 __all__ = ["Alchemy", "add_tables"]
@@ -66,7 +66,7 @@ def _adopt(engine: sa.Engine) -> None:
             sa.event.listen(engine, "handle_error", _detect_closed_socket)
         sa.event.listen(engine, "checkout", _SharedPool().on_checkout)
         if _COPIES_OPTIONS:
-            sa.event.listen(engine, "do_connect", _add_connect_timeout)
+            sa.event.listen(engine, "do_connect", _limit_connecting)
 
 
 class _SharedPool:
@@ -84,16 +84,17 @@ class _SharedPool:
             limit_silence_of(entry.driver_connection)
 
 
-def _add_connect_timeout(
+def _limit_connecting(
     dialect: sa.Dialect, _entry: object, _arguments: object, options: dict[str, Any]
 ) -> None:
     if not is_coteries_work():
         return
     if dialect.driver in _WITH_CONNECT_TIMEOUT:
-        options |= default_connect_timeout(options)
+        options |= with_connect_limits(options)
     elif dialect.driver == "asyncpg":
         options.setdefault("timeout", CONNECT_TIMEOUT_S)
         if isinstance(options.get("host"), list) and isinstance(options.get("port"), list):
+            options.setdefault("target_session_attrs", "read-write")
             options.setdefault("async_creator_fn", _connect_asyncpg)
 
 
