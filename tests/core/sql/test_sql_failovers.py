@@ -63,6 +63,16 @@ async def until_sold(shop: Shop, *expected: str) -> None:
         await asyncio.sleep(0.1)
 
 
+async def until_recovered(shop: Shop) -> None:
+    """Wait for the relay to reconnect. SQLAlchemy leaks an async connection that is cancelled meanwhile."""
+    listening = "SELECT 1 FROM pg_stat_activity WHERE usename = current_user AND query LIKE 'LISTEN%'"
+    while shop.outside.name == "postgresql" and not shop.sql(listening):
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(3)  # Its polls replace the pool's old connections.
+    while shop.engine.pool.checkedout():
+        await asyncio.sleep(0.1)
+
+
 @on_servers
 async def test_steps_and_the_relay_resume_after_the_address_has_moved(urls: Urls) -> None:
     with lab.MovingAddress(address_of(urls[1])) as address:
@@ -75,12 +85,14 @@ async def test_steps_and_the_relay_resume_after_the_address_has_moved(urls: Urls
                 has_moved.set()
             return what
 
-        task = shop.app.task(retry=ONCE)(shop.transaction(interrupted))
+        # The wait for the old server outlasts `idle_s`, but must not be taken for idling.
+        task = shop.app.task(retry=ONCE)(shop.transaction(interrupted, idle_s=8))
         async with shop.running():
             await task.start("meanwhile")
             await asyncio.to_thread(has_moved.wait)
             await start_by_outbox(urls[1], task, "after")
             await until_sold(shop, "meanwhile", "after")
+            await until_recovered(shop)
 
 
 @pytest.mark.exhaustive
@@ -159,6 +171,7 @@ async def test_the_relay_leaves_an_old_primary_that_stays_up_read_only(
                     else:
                         admin.execute(sa.text("SET GLOBAL read_only = ON"))
                 assert await seen.get() == "after"
+                await cluster.run_until_idle()
     assert f":{blue.port} is a standby or read-only" in caplog.text
 
 
@@ -199,6 +212,7 @@ async def test_a_pre_ping_does_not_hang_on_a_connection_that_only_the_applicatio
             await asyncio.create_task(serve_requests(), context=Context())
             address.move(address_of(urls[1]))
             await asyncio.gather(*(task(str(number)) for number in range(10)))
+            await until_recovered(shop)
 
 
 def keepalives_of(session: Session) -> tuple[int, ...]:

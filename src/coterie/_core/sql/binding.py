@@ -118,7 +118,8 @@ class TablesBinding:
                 for statement in before:
                     sql.execute(statement, source=self.source)
                 rows = [tuple(row) for row in sql.execute(select, source=self.source).rows]
-            for server in (row[1] for row in rows if row[0] is None):
+            server = next((row[1] for row in rows if row[0] is None), None)
+            if server is not None:
                 sql.discard()
                 raise Unavailable(
                     f"{self.connector!r} does not accept writes: {server} is a standby or read-only",
