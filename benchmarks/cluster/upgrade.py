@@ -27,14 +27,14 @@ from coterie._core.engines.postgres.migrations import PostgresMigrations
 
 from .._harness import Row, Sample, compare, figure, loop_factory, main
 
-__all__ = ["TITLE", "run"]
+__all__ = ["LATER_ADDITIONS", "TITLE", "run"]
 
 TITLE = "An upgrade of Coterie under load: the longest waits"
 _ROOT = Path(__file__).parents[2]
 _SITE = "benchmarks.cluster._upgrade_site"
 _PREVIOUS = Path(sys.prefix, "previous-release")
 _CURRENT = Path(coterie.__file__).parents[1]
-_ADDITIONS = """
+LATER_ADDITIONS = """
 ALTER TABLE coterie.run_rows ADD COLUMN IF NOT EXISTS later text;
 CREATE INDEX CONCURRENTLY IF NOT EXISTS run_rows_later ON coterie.run_rows (later) WHERE later IS NOT NULL;
 """
@@ -72,7 +72,9 @@ class Site:
         """Migrate behind a transaction that stays open for `open_s`."""
         request = await self._call(_PREVIOUS, "keep_a_transaction_open")
         async with asyncio.TaskGroup() as group:
-            migrating = group.create_task(PostgresMigrations(self._url, _ADDITIONS).apply(lambda _: None))
+            migrating = group.create_task(
+                PostgresMigrations(self._url, LATER_ADDITIONS).apply(lambda _: None)
+            )
             await asyncio.sleep(open_s)
             if migrating.done():
                 raise RuntimeError("the migration has not waited for the open transaction")

@@ -22,6 +22,7 @@ from pathlib import Path
 import lab
 import psycopg
 import pytest
+from benchmarks.cluster.upgrade import LATER_ADDITIONS
 from lab.servers.network import reserve_port
 from lab.servers.pooler import Pooler
 from rolling_platform import Database, Effect, Platform, Process, Release
@@ -33,10 +34,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 
 APPS = ("shop", "depot")
 UNFINISHED = ("scheduled", "queued", "running", "retrying", "waiting", "parked")
-LATER_ADDITIONS = """
-ALTER TABLE coterie.run_rows ADD COLUMN IF NOT EXISTS later text;
-CREATE INDEX CONCURRENTLY IF NOT EXISTS run_rows_later ON coterie.run_rows (later) WHERE later IS NOT NULL;
-"""
 
 
 def is_declined(order: int) -> bool:
