@@ -44,9 +44,9 @@ def exit_if_blocked(loop: asyncio.AbstractEventLoop, number: int) -> None:
 
 @contextmanager
 def on_stop_signal(hurry: Callable[[int], object]) -> Generator[None, None, None]:
-    """Call `hurry` with a signal during the `with` block, in which a server waits for its node to stop.
+    """Call `hurry` with a signal during the `with` block, in which a server waits for its node.
 
-    The server is already shutting down, so its own handlers would ignore the signal.
+    The server's own handlers would not end that wait.
     """
     with ExitStack() as stack:
         for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
