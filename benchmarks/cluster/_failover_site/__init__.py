@@ -1,1 +1,1 @@
-"""The Django project of the benchmark `failover`, and of tests/deployment/test_failover.py."""
+"""The Django project of the benchmark `failover`, and of tests/deployment/test_patroni.py."""
