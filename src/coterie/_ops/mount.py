@@ -108,7 +108,7 @@ class MountedNode:
             return
         node = self._test_node()
         if node is None:
-            gateway = self._gateway or await self._start()
+            gateway = await self._running_gateway()
             await gateway(scope, receive, send)
         else:
             await _relay(node, self._open_gateway(node), scope, receive, send)
@@ -133,8 +133,7 @@ class MountedNode:
             node = self._test_node()
             run = partial(self._run, app)
             if call is None or node is None:
-                if self._gateway is None:
-                    await self._start()
+                await self._running_gateway()
                 call = self._call
             token = CURRENT.set(msgspec.structs.replace(call, acted=False, changing=0))
             try:
@@ -182,35 +181,41 @@ class MountedNode:
         calls = CURRENT.get(None), *reversed(self._app._presence.tested)
         return next((call for call in calls if call and call.bindings.get((Node, self._app))), None)
 
-    async def _start(self) -> Gateway:
+    async def _running_gateway(self) -> Gateway:
+        while self._gateway is None:
+            await self._start(self._start_node)
+        return self._gateway
+
+    async def _start(self, start_node: Callable[[], Awaitable[Node | None]]) -> None:
+        """Serve from the node that `start_node` returns, unless one is running already."""
         async with self._starting:
             if self._gateway is not None:
-                return self._gateway
-            node = self._new_node()
-            await node.start()
-            return self._serve_from(node)
+                return
+            node = await start_node()
+            if node is not None:
+                self._serve_from(node)
 
-    async def _start_despite_outage(self) -> None:
-        """Start the node, unless the server is told to stop first."""
+    async def _start_node(self) -> Node:
+        node = self._new_node()
+        await node.start()
+        return node
+
+    async def _start_node_despite_outage(self) -> Node | None:
+        """Return None if the server is told to stop first."""
         stop = asyncio.Event()
-        async with self._starting:
-            if self._gateway is None:
-                with sharing_stop_signals(partial(asyncio.get_running_loop().call_soon_threadsafe, stop.set)):
-                    node = await start_despite_outage(self._new_node, stop)
-                if node is not None:
-                    self._serve_from(node)
+        with sharing_stop_signals(partial(asyncio.get_running_loop().call_soon_threadsafe, stop.set)):
+            return await start_despite_outage(self._new_node, stop)
 
     def _new_node(self) -> Node:
         config = self._config
         configure(config.log_level, config.log_format, config.name, own_process=False)
         return Node(self._app, config, member=self._member)
 
-    def _serve_from(self, node: Node) -> Gateway:
+    def _serve_from(self, node: Node) -> None:
         self._node = node
         self._call = node._call
         self._gateway = self._open_gateway(node)
         node._metrics.include(self._gateway)
-        return self._gateway
 
     def _open_gateway(self, node: Node) -> Gateway:
         return node._open_gateway(
@@ -224,9 +229,9 @@ class MountedNode:
             self._gateway = None
             self._ended = False
         if is_handled(signal.SIGTERM):
-            await self._start_despite_outage()
+            await self._start(self._start_node_despite_outage)
         else:  # As in a test client. Nothing could end the wait.
-            await self._start()
+            await self._start(self._start_node)
 
     async def _stop(self) -> None:
         async with self._starting:

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from coterie._core.system.libpq import pair_hosts
+
 __all__ = ["database_url"]
 
 _NOT_FOR_LIBPQ = {
@@ -55,16 +57,13 @@ def _connection_options(settings: Mapping[str, Any]) -> dict[str, str]:
 
 def _take_hosts(options: dict[str, str]) -> str:
     """Remove `host` and `port` from `options`, and return them as the hosts of a URL."""
-    hosts = options.get("host", "").split(",")
-    ports = options.get("port", "").split(",")
-    if len(ports) == 1:
-        ports *= len(hosts)
-    if "host" not in options or len(ports) != len(hosts):
+    pairs = pair_hosts(options.get("host", ""), options.get("port", ""))
+    if "host" not in options or pairs is None:
         return ""  # The engine also accepts both as options, and reports a mismatch.
     del options["host"]
     options.pop("port", None)
     addresses = []
-    for host, port in zip(hosts, ports, strict=True):
+    for host, port in pairs:
         address = quote(host, safe="")  # This also covers socket directories and IPv6 addresses.
         if port:
             address += f":{port}"

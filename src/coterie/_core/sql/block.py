@@ -14,7 +14,7 @@ from ..kernel.requirement import Requirement
 from ..kernel.runtime import Block, Runtime
 from ..runs.client import Runs
 from .binding import TablesBinding
-from .connector import is_passing, reason_of
+from .connector import is_transient, reason_of
 from .schema import check_tables
 from .tables import BaseTables
 
@@ -57,7 +57,7 @@ class TablesBlock(Block):
             await self.runtime.with_engine(binding.claim_outbox)
 
     async def _raise_if_outage(self, error: Exception) -> None:
-        if is_passing(error):  # A lifespan may have been the first to use a database.
+        if is_transient(error):  # A lifespan may have been the first to use a database.
             for binding in self.databases:
                 with suppress(InvalidConfiguration):
                     await _check_database(binding)
@@ -92,7 +92,7 @@ async def _check_database(binding: TablesBinding) -> None:
         if cause is None:
             raise
         message = f"cannot connect to {binding.connector!r}: {reason_of(cause)}"
-        if is_passing(cause):
+        if is_transient(cause):
             raise Unavailable(message, outcome=Outcome.NOT_APPLIED) from cause
         raise InvalidConfiguration(
             message, hint="check the database's name, login and TLS settings"

@@ -15,6 +15,7 @@ from weakref import WeakSet
 
 from ..ports.context import CURRENT, is_detached
 from ..system.keepalives import LIBPQ_OPTIONS, Keepalives, limit_silence
+from ..system.libpq import pair_hosts
 
 __all__ = [
     "CONNECT_TIMEOUT_S",
@@ -64,14 +65,11 @@ def with_connect_limits(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def _last_reached_first(options: Mapping[str, Any]) -> dict[str, str]:
     """Reorder libpq's hosts. Otherwise each new connection would first wait for a silent one."""
-    hosts = options["host"].split(",")
-    ports = str(options.get("port") or "").split(",")
-    if len(ports) == 1:
-        ports *= len(hosts)
-    if len(ports) != len(hosts):
+    pairs = pair_hosts(options["host"], str(options.get("port") or ""))
+    if pairs is None:
         return {}  # libpq reports that.
     default_port = os.environ.get("PGPORT", "5432")
-    addresses = [(host, port or default_port) for host, port in zip(hosts, ports, strict=True)]
+    addresses = [(host, port or default_port) for host, port in pairs]
     addresses.sort(key=lambda address: _LAST_REACHED.get(address, 0), reverse=True)
     return {"host": ",".join(host for host, _ in addresses), "port": ",".join(port for _, port in addresses)}
 
@@ -84,18 +82,23 @@ def with_keepalives(options: Mapping[str, Any]) -> dict[str, Any]:
     return dict(zip(LIBPQ_OPTIONS, keepalives.with_user_timeout(), strict=True)) | dict(options)
 
 
-def limit_silence_of(driver: Any) -> None:
-    """Apply `limit_silence` to a connection, and note its host. Ignores SQLite and unknown drivers."""
+def limit_silence_of(driver: Any) -> bool:
+    """Apply `limit_silence` to a connection, and note its host. Return whether the connection was new.
+
+    Ignores SQLite and unknown drivers.
+    """
     if driver in _LIMITED:
-        return
+        return False
     descriptor = _descriptor_of(driver)
-    if descriptor is not None:
-        # libpq turns keepalives on by default. If they are off, the user has said so.
-        uses_libpq = any(base.__module__.startswith("psycopg") for base in type(driver).__mro__)
-        limit_silence(descriptor, enable=not uses_libpq)
-        _LIMITED.add(driver)
-        if uses_libpq:
-            _LAST_REACHED[driver.info.host, str(driver.info.port)] = next(_NUMBERS)
+    if descriptor is None:
+        return False
+    # libpq turns keepalives on by default. If they are off, the user has said so.
+    uses_libpq = any(base.__module__.startswith("psycopg") for base in type(driver).__mro__)
+    limit_silence(descriptor, enable=not uses_libpq)
+    _LIMITED.add(driver)
+    if uses_libpq:
+        _LAST_REACHED[driver.info.host, str(driver.info.port)] = next(_NUMBERS)
+    return True
 
 
 def _descriptor_of(driver: Any) -> int | None:

@@ -19,7 +19,7 @@ from ..concurrency.hosts import connect_to_any
 from ..concurrency.patches import run_in_forked_children
 from ..concurrency.synchronous.forwarding import on_callers_loop
 from ..errors import InvalidArgument, InvalidConfiguration
-from .connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Sql, SqlResult, is_passing
+from .connector import AfterCommit, Connector, Dialect, Isolation, OwnSql, Sql, SqlResult, is_transient
 from .schema import TABLES
 from .sessions import Sessions, StepSession, asyncio_extension, is_same_database, note_error, step_of
 from .silence import (
@@ -108,7 +108,7 @@ async def _connect_asyncpg(*arguments: object, host: list[str], port: list[int],
     addresses = list(zip(host, port, strict=True))
     try:
         return await connect_to_any(
-            addresses, connect, close=asyncpg.Connection.terminate, is_outage=is_passing
+            addresses, connect, close=asyncpg.Connection.terminate, is_outage=is_transient
         )
     except ExceptionGroup as group:
         raise group.exceptions[0] from group

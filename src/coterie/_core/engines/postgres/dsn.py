@@ -13,6 +13,7 @@ from urllib.parse import SplitResult, quote, urlencode
 
 from ...errors import InvalidConfiguration
 from ...system.keepalives import LIBPQ_OPTIONS
+from ...system.libpq import pair_hosts
 
 __all__ = ["asyncpg_dsn"]
 
@@ -138,17 +139,16 @@ def _replace_hosts(hosts: str, options: dict[str, str]) -> str:
     port = hosts.rpartition(":")[2]
     if port.isdecimal():
         options.setdefault("port", port)
-    names = options.pop("host").split(",")
-    ports = options.pop("port", "").split(",")
-    if len(ports) == 1:
-        ports *= len(names)
-    if len(ports) != len(names):
+    names = options.pop("host")
+    ports = options.pop("port", "")
+    pairs = pair_hosts(names, ports)
+    if pairs is None:
         raise InvalidConfiguration(
-            f"the database has {len(names)} hosts but {len(ports)} ports",
+            f"the database has {names.count(',') + 1} hosts but {ports.count(',') + 1} ports",
             hint="give one port, or one for each host",
         )
     addresses = []
-    for name, port in zip(names, ports, strict=True):
+    for name, port in pairs:
         address = quote(name, safe="")
         if name.count(":") == 1 and not name.startswith("/"):  # SQLAlchemy writes `host=name:port`.
             address = name
