@@ -11,14 +11,17 @@ from contextvars import Context
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 import sqlalchemy as sa
+from celery import Celery
 from lab import servers as lab
 from mariadb_server import mariadb
 from own_shop import Shop, sell
 from sqlalchemy.orm import Session
 
 from coterie import Retry
+from coterie.celery import CeleryWorker
 from coterie.errors import InvalidConfiguration, Unavailable
 
 pytestmark = pytest.mark.slow
@@ -93,6 +96,33 @@ async def test_steps_and_the_relay_resume_after_the_address_has_moved(urls: Urls
             await start_by_outbox(urls[1], task, "after")
             await until_sold(shop, "meanwhile", "after")
             await until_recovered(shop)
+
+
+@pytest.mark.parametrize("urls", [PSYCOPG], indirect=True)
+async def test_a_connect_timeout_does_not_fail_the_transaction_of_a_celery_task(urls: Urls) -> None:
+    """The task has only one attempt, so its transaction must wait out the outage itself."""
+    with lab.MovingAddress(address_of(urls[1])) as address:
+        url = urls[0].set(port=address.address.port, query={"connect_timeout": "2"})
+        shop, failures = Shop((url, urls[1]), poolclass=sa.NullPool), list[type]()
+        celery = Celery("shop", broker="coterie://", set_as_current=False)
+        CeleryWorker(shop.app, celery)
+        task = celery.task(name="sell", shared=False)(shop.transaction(sell))
+
+        @sa.event.listens_for(shop.engine, "handle_error")
+        def come_back_after_a_failure(context: sa.engine.ExceptionContext) -> None:
+            if task.request.id:  # The relay fails too, on another thread.
+                address.move(address_of(urls[1]))
+                failures.append(type(context.original_exception))
+
+        async with shop.running() as cluster:
+            address.vanish()
+            address.disconnect()  # Otherwise the node would stop only after the relay's keepalives.
+            await asyncio.to_thread(task.delay, "tea")
+            while not failures:
+                await asyncio.sleep(0.1)
+            await cluster.run_until_idle()
+    assert failures[0] is psycopg.errors.ConnectionTimeout
+    assert shop.sales == ["tea"]
 
 
 @pytest.mark.exhaustive
