@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -11,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import lab
 import psutil
 import pytest
 import servers
@@ -39,6 +41,13 @@ from coterie.celery import CeleryWorker
 celery = Celery("jobs", broker="coterie://")
 worker = CeleryWorker(App("jobs"), celery)
 signals.worker_ready.connect(lambda **_: pathlib.Path("worked").touch(), weak=False)
+"""
+SQL_PROGRAM = """
+import sqlalchemy as sa
+from coterie import App
+
+app = App("shop")
+db = app.sqlalchemy(sa.create_engine({url!r}), sa.MetaData())
 """
 RUN = "coterie run shop.py --http=off"
 on_launchers = pytest.mark.parametrize(
@@ -126,6 +135,30 @@ def test_a_wrong_database_behind_a_pooler_fails_at_once(folder: Path) -> None:
     with launched(folder, RUN, url_of(servers.pooler().address, "none")) as process:
         assert process.wait() != 0
     assert '"none" does not exist' in (folder / "log").read_text()
+
+
+@pytest.mark.parametrize(
+    ("engine_password", "tables_password", "hint"),
+    [
+        pytest.param("wrong", "right", "check the user and the password in the URL", id="engine"),
+        pytest.param("right", "wrong", "check the database's name, login and TLS settings", id="tables"),
+    ],
+)
+async def test_a_wrong_password_fails_at_once(
+    folder: Path, engine_password: str, tables_password: str, hint: str
+) -> None:
+    async with lab.start("postgres", user="shop", password="right") as server:
+        [address] = server.addresses
+        tables = f"postgresql+psycopg://shop:{tables_password}@{address}/coterie"
+        (folder / "shop.py").write_text(SQL_PROGRAM.format(url=tables))
+        with launched(folder, RUN, f"postgresql://shop:{engine_password}@{address}/coterie") as process:
+            while process.poll() is None:
+                assert "keeps trying" not in (folder / "log").read_text()
+                await asyncio.sleep(0.05)
+    log = (folder / "log").read_text()
+    assert process.returncode != 0
+    assert 'password authentication failed for user "shop"' in log
+    assert hint in log
 
 
 def test_a_command_does_not_wait(folder: Path) -> None:
