@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
+from uuid import uuid4
 
 import asyncpg
 import pytest
@@ -10,7 +12,7 @@ import servers
 
 from coterie import App
 from coterie.errors import DeadlineExceeded
-from coterie.services import client, idempotency_key, idempotent, service
+from coterie.services import Policy, client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("postgres")]
@@ -21,6 +23,7 @@ async def test_the_key_can_be_used_again_although_its_node_stays_busy() -> None:
     server, _, schema = url.partition("?schema=")
     admin = await asyncpg.connect(server, server_settings={"search_path": schema})
     calls: list[str] = []
+    browsing = asyncio.Queue[asyncio.Event]()
 
     @service(app)
     class Shop:
@@ -31,9 +34,13 @@ async def test_the_key_can_be_used_again_although_its_node_stays_busy() -> None:
             calls.append("pay")
 
         @idempotent
-        async def browse(self) -> None: ...
+        async def browse(self) -> None:
+            may_leave = asyncio.Event()
+            browsing.put_nowait(may_leave)
+            await may_leave.wait()
 
-    shop = client(app, Shop)
+    shop = client(app, Shop, policy=Policy(timeout_s=600))
+    impatient = client(app, Shop, policy=Policy(timeout_s=1))
     async with Cluster(app, nodes=1, engine=url, lease_s=30):
         with idempotency_key("order-7"):
             await shop.pay()
@@ -41,7 +48,18 @@ async def test_the_key_can_be_used_again_although_its_node_stays_busy() -> None:
             "DELETE FROM kv WHERE key LIKE 'shop/reply/%'; INSERT INTO kv TABLE standby; DELETE FROM epoch"
         )
         await admin.close()
-        while len(calls) < 2:
-            await shop.browse()
-            with idempotency_key("order-7"), suppress(DeadlineExceeded):
-                await shop.pay()
+        # The node must always hold a claim, or it would give up its idle lease, and free the key that way.
+        async with asyncio.TaskGroup() as visits:
+
+            async def visit() -> asyncio.Event:
+                with idempotency_key(str(uuid4())):
+                    visits.create_task(shop.browse())
+                return await browsing.get()
+
+            may_leave = await visit()
+            while len(calls) < 2:
+                previous, may_leave = may_leave, await visit()
+                previous.set()
+                with idempotency_key("order-7"), suppress(DeadlineExceeded):
+                    await impatient.pay()
+            may_leave.set()
