@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 import pytest
 from lab import servers as lab
@@ -179,6 +179,7 @@ async def test_promoting_a_replica_loses_acknowledged_writes_and_the_guarantees_
 @pytest.mark.exhaustive
 async def test_a_lock_whose_release_a_promotion_has_lost_is_freed() -> None:
     app = App("shop")
+    prices = app.map("prices", int)
     async with lab.start("redis", members=3, network="proxy") as cluster:
         with lab.MovingAddress(cluster.addresses[0]) as address:
             async with app.connect(f"redis://{address.address}"), app.lock("leader") as leadership:
@@ -190,6 +191,8 @@ async def test_a_lock_whose_release_a_promotion_has_lost_is_freed() -> None:
                 await cluster.kill(0)
                 await cluster.promote(1)
                 address.target = cluster.addresses[1]
+                with suppress(Unavailable):  # The first request may still meet the old connection.
+                    await prices.get("tea")
                 async with app.lock("stock", wait_s=None):
                     assert not leadership.lost
 
