@@ -23,6 +23,7 @@ SITE = ROOT / "build" / "docs"
 FILES = (
     "*.md",
     "LICENSE",
+    "changes/*.md",
     "docs/**/*.md",
     "docs/images/*",
     "benchmarks/work/shop.py",
