@@ -1,6 +1,6 @@
 """A migration that changes tables holds up no work, names what it waits for, and survives an interruption.
 
-The current release adds nothing to its tables, so these tests add what a later one might.
+The current release adds no column or index to its tables, so these tests add what a later one might.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from previous_release import execute
 from coterie import App
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.engines.postgres.migrations import PostgresMigrations
+from coterie._core.engines.postgres.scripts import ROUTINES_REVISION
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.in_ci, pytest.mark.servers("postgres", "pgbouncer")]
@@ -89,7 +90,7 @@ async def test_work_continues_while_a_migration_waits_for_the_transaction_that_i
             assert await (await double.start(number)).result() == 2 * number
         assert not migrating.done()
     await migrating
-    assert site.value("SELECT routines FROM meta") == 4
+    assert site.value("SELECT routines FROM meta") == ROUTINES_REVISION
     assert await double(1) == 2
 
 
@@ -123,4 +124,4 @@ async def test_the_script_for_an_administrator_also_replaces_an_unusable_index(s
     environment = os.environ | postgres.environment()
     await asyncio.to_thread(subprocess.run, command, input=script, text=True, env=environment, check=True)
     assert site.has_valid_index
-    assert site.value("SELECT routines FROM meta") == 4
+    assert site.value("SELECT routines FROM meta") == ROUTINES_REVISION

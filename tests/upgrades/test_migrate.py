@@ -201,8 +201,26 @@ def test_the_printed_sql_gives_the_schema_of_a_new_engine(old: str) -> None:
     execute(old, run(old, "migrate", "--sql").stdout)
     new = servers.postgres_url()
     run(new, "migrate")
+    execute(old, "DROP FUNCTION choose_runs")  # A claim of the previous release may be running it.
     assert dump(old, "--schema-only") == dump(new, "--schema-only")
     assert run(old, "runs").returncode == 0
+
+
+@needs_postgres
+@pytest.mark.parametrize(
+    "authorize",
+    [
+        "GRANT ALL ON ALL TABLES IN SCHEMA {schema} TO {role}",
+        "ALTER TABLE kv OWNER TO {role}",
+    ],
+    ids=["granted", "owner"],
+)
+def test_the_role_of_the_nodes_may_use_a_table_that_an_administrator_adds(old: str, authorize: str) -> None:
+    role = servers.fresh_name("nodes")
+    execute(old, f"CREATE ROLE {role}; " + authorize.format(schema=old.partition("?schema=")[2], role=role))
+    run(old, "migrate")
+    for privilege in ("SELECT", "INSERT", "DELETE"):
+        execute(old, f"DO $$ BEGIN ASSERT has_table_privilege('{role}', 'full_keys', '{privilege}'); END $$")
 
 
 @needs_postgres

@@ -93,7 +93,7 @@ async def test_a_run_is_inserted_only_once(runs: Runs) -> None:
     with pytest.raises(Conflict):
         await insert(runs, new(run.id, MAILS))
     assert await runs.read(run.path) == run
-    assert await runs.storage.ready_queues() == [ReadyQueue.of(run)]
+    assert [front.ready for front in await runs.storage.fronts(1)] == [ReadyQueue.of(run)]
 
 
 async def test_an_update_from_an_old_version_changes_nothing(runs: Runs) -> None:
@@ -104,7 +104,7 @@ async def test_an_update_from_an_old_version_changes_nothing(runs: Runs) -> None
         await runs.replace(stored, claimed(stored.run, "two"))
     assert await runs.find("send/a") == (claimed(stored.run, "one"), version)
     assert await runs.storage.owners() == ["one"]
-    assert await runs.storage.ready_queues() == []
+    assert await runs.storage.fronts(1) == []
 
 
 async def test_a_node_owns_a_run_until_it_is_released_or_cleaned_up(runs: Runs) -> None:
@@ -151,8 +151,13 @@ async def test_a_ready_queue_is_in_the_order_of_priority_and_arrival(runs: Runs)
     elsewhere = new("e", Routing(queue="mails2"))
     await insert(runs, first, urgent, elsewhere)
     await insert(runs, new("b", MAILS, workflow="bill", created=3), new("a", MAILS, created=4))
-    assert await runs.storage.ready_queues() == [ReadyQueue.of(first), ReadyQueue.of(elsewhere)]
-    assert await runs.storage.queued(ReadyQueue.of(first), 3) == [("send/d", 2), ("send/c", 1), ("bill/b", 3)]
+    mails = ReadyQueue.of(first)
+    assert (mails, 1, ("send/d", 2)) in await runs.storage.fronts(1)
+    assert sorted(await runs.storage.fronts(10)) == [
+        (mails, 1, ("bill/b", 3)),
+        (mails, 3, ("send/c", 1)),
+        (ReadyQueue.of(elsewhere), 1, ("send/e", elsewhere.request.created)),
+    ]
     assert await runs.storage.count_arrivals(first, since=2.5, limit=10) == 2
     assert await runs.storage.count_arrivals(first, since=2.5, limit=1) == 1
 
@@ -262,7 +267,7 @@ async def test_an_app_does_not_see_the_runs_of_another(runs: Runs) -> None:
     )
     other = open_storage(runs.runtime.ports.store_engine, runs.store, "other")
     assert await other.owners() == []
-    assert await other.ready_queues() == []
+    assert await other.fronts(1) == []
     assert await other.slots("mails") == {}
     assert await other.tally("x") == (0, 0)
     assert await other.count(Filter()) == {}

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 import servers
-from core.runs.real_nodes import eventually, query, results, running
+from core.runs.real_nodes import eventually, query, results, running, until_status
 from core.worker.engine_proxy import EngineProxy, Exchange
 from seeds import exhaustive
 from virtual import increment
@@ -51,6 +51,7 @@ class Shop:
         async def reserve() -> None:
             await step(sign)
 
+        self.single = single
         self.ship = ship
         self.charge = charge
         self.order = order
@@ -171,3 +172,24 @@ async def test_the_end_of_a_run_and_the_next_claim_share_a_statement(postgres_ur
         await results(*runs)
     shared = [each for each in proxy.commits if each.ended_runs and each.claimed_run]
     assert len(shared) >= 15, "only an end that finds another claim in flight goes alone"
+
+
+async def test_the_end_of_an_unrelated_run_brings_no_claim_while_a_queue_is_full(postgres_url: str) -> None:
+    shop = Shop()
+
+    @shop.app.task
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    @shop.app.task
+    async def greet() -> None: ...
+
+    proxy = EngineProxy(postgres_url)
+    async with proxy.listening() as url, running(shop.app, url), shop.app.connect(postgres_url):
+        holder, _ = [await hang.options(queue=shop.single).start() for _ in range(2)]
+        await until_status(holder, "running")
+        for _ in range(10):
+            await results(await greet.start())
+    ends = [each for each in proxy.commits if each.ended_runs]
+    assert len(ends) == 10
+    assert sum(b'"pools"' in each.request for each in ends) < 5, "only a poll's claim may join an end"

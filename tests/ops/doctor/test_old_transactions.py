@@ -1,9 +1,14 @@
-"""The doctor names a transaction that holds back PostgreSQL's vacuum."""
+"""The doctor names a transaction or a replica that holds back PostgreSQL's vacuum."""
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import AsyncExitStack
+
+import lab
 import psycopg
 import pytest
+from virtual import until
 
 from coterie import App
 from coterie._ops.doctor.checks import Finding
@@ -48,3 +53,44 @@ async def test_a_transaction_is_named_after_an_hour_until_it_ends(postgres_url: 
         assert f"{name} (report, idle in transaction)" in finding.summary
         await session.execute("ROLLBACK")
         assert not [each for each in await findings_after(cluster, 3600) if name in each.summary]
+
+
+@pytest.mark.servers("postgres")
+@pytest.mark.parametrize("holder", ["standby", "replication slot"])
+async def test_a_replica_is_named_once_it_is_far_behind(holder: str) -> None:
+    app = App("a")
+
+    @app.task
+    async def nothing() -> None:
+        pass
+
+    async def summaries() -> str:
+        findings = diagnose(await gather(cluster.nodes[0].runtime))
+        return "".join(each.summary for each in findings if each.check == "old_replica")
+
+    settings = {"fsync": "off", "hot_standby_feedback": "on", "wal_receiver_status_interval": "1s"}
+    async with AsyncExitStack() as stack:
+        server = await stack.enter_async_context(lab.start("postgres", members=3, settings=settings))
+        urls = [f"postgresql://postgres@{address}/postgres" for address in server.addresses]
+        primary, standby, _ = [stack.enter_context(psycopg.connect(url, autocommit=True)) for url in urls]
+        cluster = await stack.enter_async_context(Cluster(app, nodes=1, lease_s=60, engine=urls[0]))
+        if holder == "replication slot":
+            primary.execute("SELECT pg_create_physical_replication_slot('reports')")
+            standby.execute("ALTER SYSTEM SET primary_slot_name = 'reports'")
+            standby.execute("SELECT pg_reload_conf()")
+        standby.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        feedback = {"standby": "backend_xmin FROM pg_stat_replication"}.get(
+            holder, "xmin FROM pg_replication_slots"
+        )
+        await until(lambda: any(map(any, primary.execute(f"SELECT {feedback}"))), every_s=0.1)
+        assert await summaries() == ""
+
+        commits = "DO $$ BEGIN FOR n IN 1..100100 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"
+        await asyncio.to_thread(primary.execute, commits)
+        assert f"for the {holder} '" in await summaries()
+        standby.execute("ROLLBACK")
+
+        async def is_cured() -> bool:
+            return not await summaries()
+
+        await until(is_cured)

@@ -26,8 +26,10 @@ __all__ = [
     "ClaimResult",
     "ConnectionLimit",
     "ErrorGroup",
+    "GroupFront",
     "HasRunTable",
     "JournalPut",
+    "OldReplica",
     "OldTransaction",
     "OwnedRow",
     "QueueClaim",
@@ -125,6 +127,8 @@ class Claim(msgspec.Struct, kw_only=True):
     """What is put in front of the value of each claimed run. No two claims have the same note."""
     room: Mapping[str, int]
     queues: Sequence[QueueClaim]
+    busy_s: float = 0.01
+    """When to try again if another claim holds the lock of a queue."""
 
 
 class ClaimResult(NamedTuple):
@@ -195,6 +199,15 @@ class TimedKey(NamedTuple):
     time: float
 
 
+class GroupFront(NamedTuple):
+    """How many runs are at the front of a group, and which of them has waited longest."""
+
+    group: str
+    runs: int
+    oldest_key: str
+    oldest_time: float
+
+
 class QueuedRow(NamedTuple):
     """A queued run, and its place in its group."""
 
@@ -243,6 +256,13 @@ class OldTransaction(NamedTuple):
     age_s: float
 
 
+class OldReplica(NamedTuple):
+    """A standby or a replication slot that keeps vacuum from removing what recent transactions have left."""
+
+    description: str
+    transactions: int
+
+
 class RunListener(Protocol):
     """A node's interest in the runs of its app."""
 
@@ -278,12 +298,8 @@ class RunTable(Protocol):
         """Tell the listeners in other processes that there are runs to claim."""
         ...
 
-    async def groups(self, app: str) -> list[str]:
-        """Return the groups that have runs."""
-        ...
-
-    async def queued(self, app: str, prefix: str, *, limit: int) -> list[TimedKey]:
-        """Return the first runs of the groups that start with `prefix`."""
+    async def fronts(self, app: str, *, limit: int) -> list[GroupFront]:
+        """Sum up the first `limit` runs of each group."""
         ...
 
     async def count_queued(self, app: str, prefix: str, *, since: float, limit: int) -> int:
@@ -308,6 +324,10 @@ class RunTable(Protocol):
 
     async def slots(self, app: str, queue: str) -> list[SlotRow]:
         """Return the runs that hold a slot in a queue."""
+        ...
+
+    async def count_slots(self, app: str, queue: str) -> int:
+        """Count the runs that hold a slot in a queue."""
         ...
 
     async def find(self, wanted: RowFilter, *, limit: int) -> list[RunRow]:
@@ -348,6 +368,10 @@ class RunTable(Protocol):
 
     async def oldest_transaction(self) -> OldTransaction | None:
         """Return the oldest transaction that holds back vacuum, as far as this login may see it."""
+        ...
+
+    async def oldest_replica(self) -> OldReplica | None:
+        """Return the standby or replication slot that holds back vacuum furthest, if any does."""
         ...
 
 

@@ -22,6 +22,7 @@ class RunKeys:
         self.records: str = f"{app}/run/"
         self.unwatched: str = f"{app}/runs/"
         self.batches: str = f"{self.unwatched}batch/"
+        self.backlog_sample: str = f"{self.unwatched}backlog-sample"
 
     def record(self, path: str) -> str:
         """Return the key of a run's record. The final slash keeps it from being a prefix of another."""

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import aclosing
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
 
-from ..errors import InvalidArgument
+from ..errors import CorruptData, InvalidArgument, NotFound
+from ..maps.batches import read_many
 from .client import Runs
 from .filters import Filter, RunFilter, parse_filter
-from .ready_queues import Need, ReadyQueue
 from .state import RunRecord
 from .storage import PAGE, TimedRun
 
-__all__ = ["checked_filter", "due_runs", "find_runs", "waiting_since"]
+__all__ = ["checked_filter", "due_runs", "find_runs", "read_runs"]
 
 
 async def find_runs(
@@ -50,15 +50,13 @@ async def due_runs(runs: Runs, now: float, limit: int) -> list[TimedRun]:
     return due[:limit]
 
 
-async def waiting_since(runs: Runs, queue: str, limit: int) -> list[float]:
-    """Return since when each of the first `limit` runs has waited for a slot in `queue`.
+async def read_runs(runs: Runs, paths: Sequence[str]) -> dict[str, RunRecord]:
+    """Return runs by their paths, with few round trips. Missing and corrupt ones are left out."""
+    found = {}
 
-    If `queue` is empty, this is about the runs that wait for a node, and are in no queue or unroutable.
-    """
-    ready_queues = [ReadyQueue(Need.SLOT, queue)]
-    if not queue:
-        ready_queues = [ready for ready in await runs.storage.ready_queues() if not ready.queue]
-    since: list[float] = []
-    for ready in ready_queues:
-        since.extend(run.time for run in await runs.storage.queued(ready, limit))
-    return sorted(since)[:limit]
+    async def read(path: str) -> None:
+        with suppress(NotFound, CorruptData):
+            found[path] = await runs.read(path)
+
+    await read_many(runs.store, paths, read)
+    return {path: found[path] for path in paths if path in found}

@@ -18,7 +18,17 @@ from .filters import Filter
 from .ready_queues import ReadyQueue
 from .state import RunRecord, Status
 
-__all__ = ["FIRST_PAGE", "PAGE", "Assignment", "Counts", "RunStorage", "Slot", "Successes", "TimedRun"]
+__all__ = [
+    "FIRST_PAGE",
+    "PAGE",
+    "Assignment",
+    "Counts",
+    "Front",
+    "RunStorage",
+    "Slot",
+    "Successes",
+    "TimedRun",
+]
 
 PAGE = 500
 """The most runs that are read or handled in one batch."""
@@ -43,6 +53,14 @@ class TimedRun(NamedTuple):
 
     path: str
     time: float
+
+
+class Front(NamedTuple):
+    """The runs of one workflow at the front of a ready queue."""
+
+    ready: ReadyQueue
+    runs: int
+    oldest: TimedRun
 
 
 class Assignment(NamedTuple):
@@ -89,12 +107,11 @@ class RunStorage(Protocol):
         """Return the runs of one node."""
         ...
 
-    async def ready_queues(self) -> list[ReadyQueue]:
-        """Return the ready queues that have runs."""
-        ...
+    async def fronts(self, limit: int) -> list[Front]:
+        """Sum up the queued runs by ready queue and workflow.
 
-    async def queued(self, ready: ReadyQueue, limit: int) -> list[TimedRun]:
-        """Return runs from the front of a ready queue."""
+        This covers at least the first `limit` runs of each ready queue, and at most `limit` of each workflow.
+        """
         ...
 
     async def count_arrivals(self, run: RunRecord, since: float, limit: int) -> int:
@@ -103,6 +120,10 @@ class RunStorage(Protocol):
 
     async def slots(self, queue: str) -> Mapping[str, Slot]:
         """Return the occupied slots of a queue, by the path of their run."""
+        ...
+
+    async def count_slots(self, queue: str) -> int:
+        """Return how many slots of a queue are occupied."""
         ...
 
     def find(self, wanted: Filter, page_size: int = PAGE) -> AsyncGenerator[list[RunRecord], None]:

@@ -19,8 +19,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from operator import attrgetter
 
 from ..cluster.clock import ClusterClock
 from ..cluster.timers import timer_key
@@ -35,7 +36,7 @@ from .filters import Cursor, Filter
 from .keys import RunKeys
 from .ready_queues import Need, ReadyQueue, rank_of
 from .state import LATEST, ON_TIMER, RunRecord, Status, encode
-from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Slot, Successes, TimedRun
+from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Front, Slot, Successes, TimedRun
 
 __all__ = ["StoreStorage", "after_all_under", "first_segment", "path_in_index"]
 
@@ -220,6 +221,7 @@ class StoreStorage:
         return [Assignment(path_in_index(entry.key), bool(entry.value)) for entry in entries]
 
     async def ready_queues(self) -> list[ReadyQueue]:
+        """Return the ready queues that have runs."""
         return [ReadyQueue.decode(name) for name in await self._segments_under(self._ready)]
 
     async def _segments_under(self, prefix: str) -> list[str]:
@@ -232,7 +234,18 @@ class StoreStorage:
             page = await self._store.scan(prefix, after=after_all_under(prefix, segment), limit=1)
         return segments
 
-    async def queued(self, ready: ReadyQueue, limit: int) -> list[TimedRun]:
+    async def fronts(self, limit: int) -> list[Front]:
+        fronts = []
+        for ready in await self.ready_queues():
+            by_workflow = defaultdict[str, list[TimedRun]](list)
+            for run in await self._queued(ready, limit):
+                by_workflow[run.path.partition("/")[0]].append(run)
+            for runs in by_workflow.values():
+                oldest = min(runs, key=attrgetter("time"))
+                fronts.append(Front(ready, len(runs), oldest))
+        return fronts
+
+    async def _queued(self, ready: ReadyQueue, limit: int) -> list[TimedRun]:
         found: list[TimedRun] = []
         async for entries in pages(self._store, self.in_ready_queue(ready), size=min(limit, 1000)):
             found.extend(_timed_runs(entries))
@@ -252,6 +265,9 @@ class StoreStorage:
             key, workflow, id_, *lender = entry.key.removeprefix(prefix).split("/")
             slots[f"{workflow}/{id_}"] = Slot(key, "/".join(lender))
         return slots
+
+    async def count_slots(self, queue: str) -> int:
+        return len(await self.slots(queue))
 
     # Searching. No index has the runs in the order of their start, so a search reads all candidates.
 

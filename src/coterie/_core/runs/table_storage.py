@@ -16,7 +16,7 @@ from .keys import RunKeys
 from .queues import DEFAULT, TICKS
 from .ready_queues import ReadyQueue
 from .state import RunRecord, Status, encode
-from .storage import FIRST_PAGE, PAGE, Assignment, Counts, RunStorage, Slot, Successes, TimedRun
+from .storage import FIRST_PAGE, PAGE, Assignment, Counts, Front, RunStorage, Slot, Successes, TimedRun
 from .store_storage import StoreStorage
 
 __all__ = ["TableStorage", "open_storage"]
@@ -69,12 +69,12 @@ class TableStorage:
         rows = await self.table.owned_by(self._app, owner)
         return [Assignment(self._keys.path_in(row.key), row.has_error, row.note) for row in rows]
 
-    async def ready_queues(self) -> list[ReadyQueue]:
-        groups = await self.table.groups(self._app)
-        return sorted({ReadyQueue.of_group(group).ready for group in groups})
-
-    async def queued(self, ready: ReadyQueue, limit: int) -> list[TimedRun]:
-        return self._timed_runs(await self.table.queued(self._app, ready.group(""), limit=limit))
+    async def fronts(self, limit: int) -> list[Front]:
+        fronts = []
+        for row in await self.table.fronts(self._app, limit=limit):
+            oldest = TimedRun(self._keys.path_in(row.oldest_key), row.oldest_time)
+            fronts.append(Front(ReadyQueue.of_group(row.group).ready, row.runs, oldest))
+        return fronts
 
     async def count_arrivals(self, run: RunRecord, since: float, limit: int) -> int:
         return await self.table.count_queued(
@@ -85,6 +85,9 @@ class TableStorage:
         path_in = self._keys.path_in
         rows = await self.table.slots(self._app, queue)
         return {path_in(row.key): Slot(row.queue_key, path_in(row.lender or "")) for row in rows}
+
+    async def count_slots(self, queue: str) -> int:
+        return await self.table.count_slots(self._app, queue)
 
     def _conditions(self, wanted: Filter) -> RowFilter:
         queues = []

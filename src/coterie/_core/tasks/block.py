@@ -96,8 +96,7 @@ class WorkflowBlock(Block):
     async def unfinished(self) -> Iterable[str]:
         runs = self.runtime.bindings[Runs]
         paths = [timer.path for timer in await due_runs(runs, await runs.clock.now(), limit=1)]
-        for ready in await runs.storage.ready_queues():
-            paths.extend(run.path for run in await runs.storage.queued(ready, limit=1))
+        paths.extend(front.oldest.path for front in await runs.storage.fronts(limit=1))
         for owner in await runs.storage.owners():
             paths.extend(run.path for run in (await runs.storage.owned_by(owner))[:1])
         retrying = await runs.storage.count(Filter(statuses=(Status.RETRYING,)))

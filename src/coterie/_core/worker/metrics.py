@@ -7,15 +7,18 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import NoReturn
 
+import msgspec
+from msgspec.structs import replace
+
 from ..effects import OUTAGES
-from ..errors import CoterieError, TimedOut
+from ..errors import Conflict, CoterieError, TimedOut
+from ..ports.store import Check, Commit, Put, version_of
 from ..ports.usage import Usage
 from ..replay.definition import Definitions
 from ..runs.causes import Cause
 from ..runs.client import Runs
 from ..runs.filters import Filter
-from ..runs.queues import DEFAULT, TICKS, Queue
-from ..runs.search import waiting_since
+from ..runs.queues import DEFAULT, TICKS, Queue, served_as
 from ..runs.state import RunRecord, Status
 from ..tasks.block import RUNS
 from ..telemetry import Counter, Family, Key, Meter, gauges
@@ -23,6 +26,7 @@ from ..telemetry import Counter, Family, Key, Meter, gauges
 __all__ = ["BacklogSampler", "RunMetrics"]
 
 _SAMPLE_S = 30.0
+_READ_S = 5.0
 _MAX_QUEUED = 10_000
 
 
@@ -59,8 +63,24 @@ class RunMetrics:
             meter.ended(run.running_s(run.outcome.ended, has_body=self._definitions[run.workflow].has_body))
 
 
+class _Sample(msgspec.Struct, frozen=True):
+    """The figures of the whole app, by the name of the queue, as the Store has them."""
+
+    begun_at: float = 0.0
+    """When a node last began to count. It may have failed."""
+    counted_at: float = 0.0
+    parked: int = 0
+    queued: dict[str, int] = {}
+    lag_s: dict[str, float] = {}
+    slots: dict[str, int] = {}
+
+
 class BacklogSampler:
-    """Periodically counts the parked and queued runs in the engine."""
+    """Periodically counts the parked and queued runs in the engine.
+
+    The first node that finds the stored sample too old replaces it, and the others only read it. So any node
+    can report the backlog, and the cost of counting does not grow with their number.
+    """
 
     def __init__(self, runs: Runs) -> None:
         self.slots: dict[str, Usage] = {}
@@ -70,35 +90,61 @@ class BacklogSampler:
         self._lag_s: dict[Key, float] = {}
 
     async def run(self) -> NoReturn:
-        """Take samples, forever."""
+        """Keep the figures current, forever."""
         while True:
             # Keep the last counts on failure, so that an outage does not resolve an alert.
             with suppress(CoterieError):
-                await self._sample()
-            await asyncio.sleep(_SAMPLE_S)
+                await self._refresh()
+            await asyncio.sleep(_READ_S)
 
-    async def _sample(self) -> None:
+    async def _refresh(self) -> None:
+        entry = await self._runs.store.get(self._runs.keys.backlog_sample)
+        sample = _Sample()
+        if entry is not None:
+            sample = msgspec.json.decode(entry.value, type=_Sample)
+        now = await self._runs.clock.now()
+        if abs(now - sample.begun_at) >= _SAMPLE_S:
+            with suppress(Conflict):  # Another node is counting.
+                version = await self._save(replace(sample, begun_at=now), version_of(entry))
+                sample = await self._count()
+                await self._save(sample, version)
+        if now - sample.counted_at < 2 * _SAMPLE_S:
+            self._show(sample)
+
+    async def _save(self, sample: _Sample, version: int) -> int:
+        key = self._runs.keys.backlog_sample
+        put = Put(key, msgspec.json.encode(sample))
+        return await self._runs.store.commit(Commit((put,), checks=(Check(key, version),), relaxed=True))
+
+    async def _count(self) -> _Sample:
         runs = self._runs
         parked = await runs.storage.count(Filter(statuses=(Status.PARKED,)))
-        self._parked[()] = parked.total()
-        declared = runs.runtime.app.declared(Queue)
-        waiting = {name: await waiting_since(runs, name, _MAX_QUEUED) for name in await self._queue_names()}
-        waiting.setdefault(DEFAULT, []).extend(await waiting_since(runs, "", _MAX_QUEUED))
+        fronts = await runs.storage.fronts(_MAX_QUEUED)
         now = runs.clock.time()
-        for name, since in waiting.items():
-            self._queued[name,] = min(len(since), _MAX_QUEUED)
-            self._lag_s[name,] = max(0.0, now - min(since, default=now))
-        for name in declared:
-            queue = runs.queue_in_force(name)
-            if queue.concurrency is not None:
-                taken = await runs.storage.slots(name)
-                self.slots[name] = Usage("workflow_queue", name, len(taken), queue.concurrency)
+        sample = _Sample(begun_at=now, counted_at=now, parked=parked.total())
+        for front in fronts:
+            if front.ready.queue != TICKS.name:
+                name = served_as(front.ready.queue)
+                sample.queued[name] = min(sample.queued.get(name, 0) + front.runs, _MAX_QUEUED)
+                sample.lag_s[name] = max(sample.lag_s.get(name, 0.0), now - front.oldest.time)
+        for name in self._concurrencies():
+            sample.slots[name] = await runs.storage.count_slots(name)
+        return sample
 
-    async def _queue_names(self) -> list[str]:
-        """Return the queues to count. Nobody declares Celery's, and one that has emptied must fall to 0."""
-        names = {*self._runs.runtime.app.declared(Queue), *(name for (name,) in self._queued)}
-        names.update(ready.queue for ready in await self._runs.storage.ready_queues())
-        return sorted(names - {"", TICKS.name})
+    def _concurrencies(self) -> dict[str, int]:
+        queues = map(self._runs.queue_in_force, self._runs.runtime.app.declared(Queue))
+        return {queue.name: queue.concurrency for queue in queues if queue.concurrency is not None}
+
+    def _show(self, sample: _Sample) -> None:
+        self._parked[()] = sample.parked
+        # Nobody declares Celery's queues, and one that has emptied must fall to 0.
+        shown = [name for (name,) in self._queued]
+        for name in {DEFAULT, *self._runs.runtime.app.declared(Queue), *shown, *sample.queued} - {TICKS.name}:
+            self._queued[name,] = sample.queued.get(name, 0)
+            self._lag_s[name,] = sample.lag_s.get(name, 0.0)
+        for name, concurrency in self._concurrencies().items():
+            if name in sample.slots:  # The node that has counted may not know a new queue.
+                self.slots[name] = Usage("workflow_queue", name, sample.slots[name], concurrency)
 
     def collect(self) -> Iterable[Family]:
         """Yield the latest samples."""

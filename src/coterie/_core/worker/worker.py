@@ -123,7 +123,7 @@ class Worker:
         """Start the background loops that find work."""
         self._claimer.context = copy_context()  # A lifespan may have set context variables.
         self._background.run("the controls of the queues", self._controls.follow)
-        self._fetching.run("runs that are ready", self._fetcher.run)
+        self._fetching.run("claiming runs", self._fetcher.run)
         self._background.run("the timers of runs", self._scheduler.run)
         self._background.run("runs without a node", self._rescuer.run)
 

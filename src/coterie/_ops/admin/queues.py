@@ -15,7 +15,7 @@ from coterie._core.runs.client import Runs
 from coterie._core.runs.controls import Controls, Limits
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.queues import DEFAULT, Queue, served_as
-from coterie._core.runs.search import find_runs, waiting_since
+from coterie._core.runs.search import find_runs
 from coterie._core.runs.state import Status
 from coterie._core.tasks.block import definitions_of
 
@@ -74,22 +74,20 @@ async def list_queues(runtime: Runtime) -> QueueList:
     runs = runs_of(runtime)
     controls = await runs.controls.read()
     counts: Counter[tuple[str, Status]] = Counter()
-    since: dict[str, list[float]] = {}
     for (queue, status), count in (await runs.storage.count_by_queue()).items():
         counts[served_as(queue), status] += count
-        if status is Status.QUEUED:
-            since.setdefault(served_as(queue), []).extend(await waiting_since(runs, queue, _FRONT))
+    oldest_s: dict[str, float] = {}
+    for front in await runs.storage.fronts(_FRONT):
+        name = served_as(front.ready.queue)
+        oldest_s[name] = max(oldest_s.get(name, 0.0), runs.clock.time() - front.oldest.time)
     queues = []
     for name in sorted(_known_names(runs, controls) | {name for name, _ in counts}):
-        oldest_s = None
-        if since.get(name):
-            oldest_s = max(0.0, runs.clock.time() - min(since[name]))
         summary = QueueSummary(
             queue=name,
             paused=controls.is_paused(name),
             waiting=counts[name, Status.QUEUED],
             running=counts[name, Status.RUNNING],
-            oldest_s=oldest_s,
+            oldest_s=oldest_s.get(name),
             in_code=Limits.of(runs.queues.get(name) or Queue(name)),
             changed=controls.limits.get(name, Limits()),
         )

@@ -6,17 +6,16 @@ import asyncio
 import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import Literal
 
 import msgspec
 
 from coterie._core.cluster.members import ExternalWorker, Member, MemberState, members_of
-from coterie._core.errors import CorruptData, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import DEFAULT, served_as
-from coterie._core.runs.ready_queues import EXTERNAL, Need, ReadyQueue
+from coterie._core.runs.ready_queues import EXTERNAL, Need
+from coterie._core.runs.search import read_runs
 from coterie._core.runs.state import RunRecord, Status
 
 from ..reports.health import HEALTH, Death, Health
@@ -126,12 +125,11 @@ def serves_queue_of(member: Member, run: RunRecord) -> bool:
 async def unserved_queues(runs: Runs, members: Sequence[Member]) -> list[UnservedQueue]:
     """Return the queues whose first runs include some that none of `members` would take."""
     stranded = defaultdict[str, list[RunRecord]](list)
-    for ready in await runs.storage.ready_queues():
-        if ready.need not in {Need.ROOM, Need.SLOT}:
-            continue
-        for run in await _first_of_each_task(runs, ready):
-            if not any(serves_queue_of(member, run) for member in members):
-                stranded[served_as(ready.queue)].append(run)
+    fronts = await runs.storage.fronts(_FRONT)
+    paths = [front.oldest.path for front in fronts if front.ready.need in {Need.ROOM, Need.SLOT}]
+    for run in (await read_runs(runs, paths)).values():
+        if not any(serves_queue_of(member, run) for member in members):
+            stranded[served_as(run.routing.queue)].append(run)
     if not stranded:
         return []
     waiting = Counter[str]()
@@ -142,17 +140,6 @@ async def unserved_queues(runs: Runs, members: Sequence[Member]) -> list[Unserve
         UnservedQueue(queue, waiting[queue], _command_for(runs, first[0]), tuple(run.path for run in first))
         for queue, first in sorted(stranded.items())
     ]
-
-
-async def _first_of_each_task(runs: Runs, ready: ReadyQueue) -> list[RunRecord]:
-    paths: dict[str, str] = {}
-    for queued in await runs.storage.queued(ready, _FRONT):
-        paths.setdefault(queued.path.partition("/")[0], queued.path)
-    first = []
-    for path in paths.values():
-        with suppress(NotFound, CorruptData):
-            first.append(await runs.read(path))
-    return first
 
 
 def _command_for(runs: Runs, run: RunRecord) -> str:

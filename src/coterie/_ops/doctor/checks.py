@@ -294,6 +294,12 @@ CHECKS = DoctorChecks({
         "slowly. End a process with pg_terminate_backend, or commit or roll back a prepared transaction, and "
         "check again. The setting idle_in_transaction_session_timeout ends forgotten sessions.",
     ),
+    "old_replica": DoctorCheck(
+        "warning", "engine", "coterie doctor TARGET",
+        "With hot_standby_feedback, the primary keeps the old rows that a query on a standby may need, so "
+        "tables grow and tasks start more slowly. End the long query on the standby, or repair its "
+        "replication. Drop a slot that is no longer needed with pg_drop_replication_slot.",
+    ),
     "mixed_versions": DoctorCheck(
         "warning", "nodes", "coterie status TARGET --json",
         "An upgrade seems to be stuck. Finish it or roll it back before you begin the next one.",

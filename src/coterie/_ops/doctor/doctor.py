@@ -151,6 +151,7 @@ async def _sessions(runtime: Runtime, facts: Facts) -> None:
     runs = runtime.bindings.get(Runs)
     if runs is not None and isinstance(runs.storage, TableStorage):
         facts.oldest_transaction = await runs.storage.table.oldest_transaction()
+        facts.oldest_replica = await runs.storage.table.oldest_replica()
         facts.connections = await runs.storage.table.connections()
 
 

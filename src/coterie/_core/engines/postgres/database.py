@@ -22,6 +22,8 @@ QUERIES_AT_ONCE = 3
 """The maximum number of concurrent queries. The other connections stay free for commits and renewals."""
 _BACK_OFF_S = (0.02, 1.0)
 _CLOSE_S = 2.0
+_TIMER_ERROR_S = 0.01
+"""How much earlier than its deadline a timer may fire."""
 _AD_HOC_SETTINGS = "SET LOCAL jit = off; SET LOCAL plan_cache_mode = force_custom_plan"
 
 # SQLSTATEs, by what they mean for the statement that failed.
@@ -159,12 +161,21 @@ class PostgresDatabase:
             pause_s = min(pause_s * (1.5 + self._entropy.random()), _BACK_OFF_S[1])
             is_unsafe_to_retry = outcome is Outcome.UNKNOWN and not idempotent
             if self.pool.closed or is_unsafe_to_retry or self._loop.time() + pause_s >= deadline:
-                raise self._outage(trouble, outcome) from trouble
+                raise self._outage(trouble, outcome, deadline) from trouble
             await asyncio.sleep(pause_s)
 
-    def _outage(self, trouble: Exception, outcome: Outcome) -> Unavailable:
+    def _outage(self, trouble: Exception, outcome: Outcome, deadline: float) -> Unavailable:
         if isinstance(trouble, Unavailable) and trouble.hint:  # It names the host, and says what to do.
             return Unavailable(trouble.message, hint=trouble.hint, outcome=outcome)
+        was_sent = not isinstance(trouble, CoterieError)
+        if was_sent and self._loop.time() > deadline - _TIMER_ERROR_S and not self.pool.locked:
+            return Unavailable(
+                f"a statement on {self.config.server_name} timed out after "
+                f"{self.config.operation_timeout_s:g} s",
+                hint="if pg_stat_activity shows it, it is slow or waits for a standby. If not, check the "
+                "network",
+                outcome=outcome,
+            )
         return Unavailable(
             f"{self.config.server_name} does not answer: {self.pool.locked or text_of(trouble)}",
             hint="is it running, and can this machine reach it?",

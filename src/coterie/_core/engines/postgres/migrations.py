@@ -30,19 +30,26 @@ from .scripts import ROUTINES_REVISION, in_schema, read_routines, read_script
 
 __all__ = ["PostgresMigrations"]
 
-# Some databases do not give EXECUTE to PUBLIC, so nodes could not call a new routine. Routines run with the
-# privileges of their caller, so this lets no role do more than it could before.
-_GRANT_ROUTINES = """
+# The roles of the nodes need a new table as they need `kv`. Some databases do not give EXECUTE to PUBLIC, so
+# they could not call a new routine either. Routines run with the privileges of their caller, so this lets no
+# role do more than it could before.
+_GRANT = """
 DO $grant$ DECLARE v record; BEGIN
-  FOR v IN SELECT routine.oid::regprocedure AS routine, grantee::regrole AS role
-      FROM pg_proc routine, pg_class kv, aclexplode(kv.relacl)
-      WHERE pronamespace = 'coterie'::regnamespace AND proname = ANY (string_to_array('{names}', ' '))
-        AND kv.oid = 'coterie.kv'::regclass AND privilege_type = 'UPDATE' AND grantee <> 0
-        AND NOT has_function_privilege(grantee, routine.oid, 'EXECUTE') LOOP
-    EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', v.routine, v.role);
+  FOR v IN WITH on_kv AS (
+      SELECT grantee, privilege_type FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
+      WHERE oid = 'coterie.kv'::regclass)
+    SELECT 'EXECUTE' AS privilege, 'ROUTINE ' || oid::regprocedure AS object, grantee FROM pg_proc, on_kv
+      WHERE pronamespace = 'coterie'::regnamespace AND proname = ANY (string_to_array('{routines}', ' '))
+        AND privilege_type = 'UPDATE' AND grantee <> 0 AND NOT has_function_privilege(grantee, oid, 'EXECUTE')
+    UNION ALL
+    SELECT privilege_type, 'TABLE ' || name, grantee FROM unnest(string_to_array('{tables}', ' ')) name, on_kv
+  LOOP
+    EXECUTE format('GRANT %s ON %s TO %s', v.privilege, v.object,
+      CASE v.grantee WHEN 0 THEN 'PUBLIC' ELSE v.grantee::regrole::text END);
   END LOOP;
 END $grant$;
 """
+_TABLE = re.compile(r"CREATE TABLE IF NOT EXISTS ([\w.]+)")
 _ROUTINE = re.compile(r"^CREATE (FUNCTION|PROCEDURE|VIEW) coterie\.(\w+)", re.MULTILINE)
 _INDEX = re.compile(r"CREATE (?:UNIQUE )?INDEX CONCURRENTLY IF NOT EXISTS (\w+)")
 _INDEX_STATE = """
@@ -109,7 +116,7 @@ class PostgresMigrations:
         await check_sequences(self._config, connection.fetch)
         if meta["routines"] >= ROUTINES_REVISION:
             return SchemaPlan()
-        description = f"revision {ROUTINES_REVISION}: new stored procedures and views"
+        description = f"revision {ROUTINES_REVISION}: new tables, stored procedures and views"
         return SchemaPlan((description,), self._script())
 
     def _script(self) -> str:
@@ -127,9 +134,10 @@ class PostgresMigrations:
         """Return the statements that replace the routines, and then declare the migration complete."""
         routines = read_routines()
         names = " ".join(name for _, name in _ROUTINE.findall(routines))
+        tables = " ".join(_TABLE.findall("".join(self._additions)))
         statements = [
             _ROUTINE.sub(r"CREATE OR REPLACE \1 coterie.\2", routines),
-            _GRANT_ROUTINES.replace("{names}", names),
+            _GRANT.format(routines=names, tables=tables),
             f"UPDATE coterie.meta SET routines = greatest(routines, {ROUTINES_REVISION});",
         ]
         return in_schema("".join(statements), self._config.schema)

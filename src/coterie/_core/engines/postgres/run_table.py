@@ -17,6 +17,8 @@ from ...ports.run_table import (
     ClaimResult,
     ConnectionLimit,
     ErrorGroup,
+    GroupFront,
+    OldReplica,
     OldTransaction,
     OwnedRow,
     QueuedRow,
@@ -29,6 +31,7 @@ from ...ports.run_table import (
     TimedKey,
 )
 from ...ports.store import Entry
+from ..common.prefixes import prefix_upper_bound
 from .database import AdHocQuery, PostgresDatabase
 from .operations import ClaimOperation
 from .poller import Poller
@@ -42,15 +45,17 @@ _CLAIMED = """
 SELECT key, record, version, lease FROM coterie.run_rows WHERE app = $1 AND owner = $2 AND note = $3
 ORDER BY rank, sort_at
 """
-_QUEUED = """
-SELECT key, sort_at FROM unnest(coterie.run_groups($1)) g, LATERAL (
-  SELECT key, rank, sort_at FROM coterie.run_rows
-  WHERE app = $1 AND ready = g ORDER BY rank, queue_key, sort_at LIMIT $3) AS first
-WHERE starts_with(g, $2) ORDER BY rank, sort_at LIMIT $3
+# This counts in the index, and reads only one row of each group from the table.
+_FRONTS = """
+SELECT g, runs, key, since FROM unnest(coterie.run_groups($1)) g,
+  LATERAL (SELECT count(*) AS runs, min(sort_at) AS since FROM (SELECT sort_at FROM coterie.run_rows
+    WHERE app = $1 AND ready = g ORDER BY rank, queue_key, sort_at LIMIT $2) AS first) AS front,
+  LATERAL (SELECT key FROM coterie.run_rows
+    WHERE app = $1 AND ready = g AND sort_at = since ORDER BY rank, queue_key LIMIT 1) AS oldest
 """
 _COUNT_QUEUED = """
 SELECT count(*) FROM (SELECT FROM coterie.run_rows
-  WHERE app = $1 AND sort_at > $3 AND starts_with(ready, $2) LIMIT $4) AS recent
+  WHERE app = $1 AND ready >= $2 AND ready < $3 AND sort_at > $4 LIMIT $5) AS recent
 """
 _IN_GROUP = """
 SELECT rank, queue_key, sort_at, key FROM coterie.run_rows
@@ -66,6 +71,7 @@ _OWNED = """
 SELECT key, note, error_type IS NOT NULL FROM coterie.run_rows WHERE app = $1 AND owner = $2 ORDER BY key
 """
 _SLOTS = "SELECT key, queue_key, lender FROM coterie.run_rows WHERE app = $1 AND queue = $2 AND has_slot"
+_COUNT_SLOTS = "SELECT count(*) FROM coterie.run_rows WHERE app = $1 AND queue = $2 AND has_slot"
 _TALLY = """
 SELECT coalesce(sum(inputs), 0), coalesce(sum(failed_inputs), 0) FROM coterie.run_rows
 WHERE app = $1 AND batch = $2
@@ -100,6 +106,16 @@ SELECT description, date_part('epoch', now() - began) FROM (
   UNION ALL SELECT format('the prepared transaction %L', gid), prepared
     FROM pg_prepared_xacts WHERE database = current_database()
 ) AS open WHERE began IS NOT NULL ORDER BY began LIMIT 1
+"""
+# A replica cannot get past an open transaction of the primary, so only the distance to that is its fault.
+_OLDEST_REPLICA = """
+SELECT description, age(horizon) - age(pg_snapshot_xmin(pg_current_snapshot())::xid) FROM (
+  SELECT format('the standby %L (process %s)', application_name, pid) AS description, backend_xmin AS horizon
+    FROM pg_stat_replication
+  UNION ALL SELECT format('the replication slot %L (%s)', slot_name,
+      CASE WHEN active THEN 'active' ELSE 'inactive' END), xmin
+    FROM pg_replication_slots
+) AS replicas WHERE horizon IS NOT NULL ORDER BY age(horizon) DESC LIMIT 1
 """
 
 
@@ -153,15 +169,11 @@ class PostgresRunTable:
     def send_hint(self, app: str) -> None:
         self._poller.queued_runs(app)
 
-    async def groups(self, app: str) -> list[str]:
-        [[groups]] = await self._database.query("SELECT coterie.run_groups($1)", app)
-        return list(groups)
-
-    async def queued(self, app: str, prefix: str, *, limit: int) -> list[TimedKey]:
-        return [TimedKey(*row) for row in await self._database.query(_QUEUED, app, prefix, limit)]
+    async def fronts(self, app: str, *, limit: int) -> list[GroupFront]:
+        return [GroupFront(*row) for row in await self._search(_FRONTS, app, limit)]
 
     async def count_queued(self, app: str, prefix: str, *, since: float, limit: int) -> int:
-        [[count]] = await self._database.query(_COUNT_QUEUED, app, prefix, since, limit)
+        [[count]] = await self._search(_COUNT_QUEUED, app, prefix, prefix_upper_bound(prefix), since, limit)
         return int(count)
 
     async def in_group(self, app: str, group: str, *, after: QueuedRow | None, limit: int) -> list[QueuedRow]:
@@ -182,6 +194,10 @@ class PostgresRunTable:
 
     async def slots(self, app: str, queue: str) -> list[SlotRow]:
         return [SlotRow(*row) for row in await self._database.query(_SLOTS, app, queue)]
+
+    async def count_slots(self, app: str, queue: str) -> int:
+        [[count]] = await self._database.query(_COUNT_SLOTS, app, queue)
+        return int(count)
 
     async def find(self, wanted: RowFilter, *, limit: int) -> list[RunRow]:
         search = Search(wanted)
@@ -234,3 +250,9 @@ class PostgresRunTable:
         if not rows:
             return None
         return OldTransaction(*rows[0])
+
+    async def oldest_replica(self) -> OldReplica | None:
+        rows = await self._database.query(_OLDEST_REPLICA)
+        if not rows:
+            return None
+        return OldReplica(*rows[0])

@@ -6,4 +6,17 @@
 --     CREATE TABLE IF NOT EXISTS coterie.name (...);
 --     CREATE INDEX CONCURRENTLY IF NOT EXISTS name ON coterie.run_rows (...);
 --
+-- The index of a new table needs no CONCURRENTLY, which would wait for all open transactions.
 -- After a release, delete the statements.
+
+CREATE TABLE IF NOT EXISTS coterie.full_keys (
+  holder text COLLATE "C",
+  ready text COLLATE "C",
+  rank int,
+  queue_key text COLLATE "C",
+  app text COLLATE "C" NOT NULL,
+  queue text COLLATE "C" NOT NULL,
+  slots int NOT NULL,
+  PRIMARY KEY (holder, ready, rank, queue_key)
+) WITH (vacuum_index_cleanup = on, autovacuum_vacuum_scale_factor = 0.005);
+CREATE INDEX IF NOT EXISTS full_keys_turn ON coterie.full_keys (app, queue, slots, ready, rank, queue_key);

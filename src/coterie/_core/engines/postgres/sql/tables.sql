@@ -19,7 +19,7 @@ CREATE TABLE coterie.meta (
   format int NOT NULL,
   routines int NOT NULL DEFAULT 0
 );
-INSERT INTO coterie.meta VALUES (true, 10, 4);
+INSERT INTO coterie.meta VALUES (true, 10, 5);
 
 
 -- Sessions: the recorded response of each batch of writes. See record_answer in routines/common.sql.
@@ -197,6 +197,19 @@ CREATE INDEX run_rows_lease ON coterie.run_rows (lease) WHERE lease <> 0;
 CREATE INDEX run_rows_batch ON coterie.run_rows (app, batch) WHERE batch IS NOT NULL;
 CREATE INDEX run_rows_attributes ON coterie.run_rows USING gin (attributes jsonb_path_ops)
   WHERE attributes IS NOT NULL;
+
+-- The keys whose queued runs are set aside: see routines/full_keys.sql.
+CREATE TABLE coterie.full_keys (
+  holder text COLLATE "C",
+  ready text COLLATE "C",
+  rank int,
+  queue_key text COLLATE "C",
+  app text COLLATE "C" NOT NULL,
+  queue text COLLATE "C" NOT NULL,
+  slots int NOT NULL,
+  PRIMARY KEY (holder, ready, rank, queue_key)
+) WITH (vacuum_index_cleanup = on, autovacuum_vacuum_scale_factor = 0.005);
+CREATE INDEX full_keys_turn ON coterie.full_keys (app, queue, slots, ready, rank, queue_key);
 
 -- All entries of the Store.
 CREATE VIEW coterie.entries AS

@@ -263,6 +263,7 @@ BEGIN
         RETURNING key
       )
       SELECT o_logged || array_agg(key) INTO o_logged FROM logged;
+      PERFORM coterie.reopen_keys(w_key[v_done[3] + 1 : v_end[3]]);
     END IF;
 
     -- Write the ordinary keys.
