@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from virtual import FaultyCluster, entries, on_cluster, virtual
@@ -157,3 +158,20 @@ async def test_a_long_run_is_not_replayed_for_each_signal(cluster: Cluster) -> N
 async def test_waits_take_no_time_in_run_workflow() -> None:
     async with asyncio.timeout(60):  # They last for over ten minutes.
         assert await run_workflow(app, patient, crash_at="") is None
+
+
+@app.task
+async def remind(number: int) -> None: ...
+
+
+@virtual
+async def test_the_nodes_share_a_burst_of_timers() -> None:
+    async with FaultyCluster(app, nodes=3, lease_s=30) as cluster:
+        at = datetime.now(UTC) + timedelta(seconds=60)
+        runs = [await remind.options(at=at).start(number) for number in range(1200)]
+        cluster.fault = lambda _: ("slow", 0.05)  # So the timers of the second page are overdue.
+        cluster.writes.clear()
+        for run in runs:
+            await run.result()
+        firings = sum("/runs/timer/" in write for write in cluster.writes)
+        assert 1200 <= firings < 1500

@@ -22,7 +22,7 @@ from ..runs.expiry import has_timed_out, time_out
 from ..runs.hints import POLL_S
 from ..runs.ready_queues import ReadyQueue
 from ..runs.state import ON_TIMER
-from ..runs.storage import TimedRun
+from ..runs.storage import FIRST_PAGE, TimedRun
 from .work_sharing import for_each, shares
 
 __all__ = ["Scheduler"]
@@ -42,6 +42,8 @@ class Scheduler:
         self._next_at = math.inf
         """When the earliest timer that this node knows is due."""
         self._expected = math.inf
+        self._last_pass_at = -math.inf
+        """The time at which the previous pass read its last page of timers."""
         self._woken = asyncio.Event()
 
     def wake(self) -> None:
@@ -72,6 +74,7 @@ class Scheduler:
     async def _fire_due(self) -> float:
         """Fire the timers that are due, and return the time at which to check again."""
         check_at = math.inf
+        now = self._last_pass_at
         async with aclosing(self._runs.storage.timers(self._runs.clock)) as pages:
             async for timers in pages:
                 now = await self._runs.clock.now()
@@ -80,15 +83,20 @@ class Scheduler:
                     check_at = min(check_at, await self._fire_share(due, now))
                 later = [timer.time for timer in timers if timer.time > now]
                 check_at = min([check_at, *later])
+        self._last_pass_at = now
         return check_at
 
     async def _fire_share(self, due: Sequence[TimedRun], now: float) -> float:
-        """Fire this node's share of due timers, and overdue ones. Return when the next one is overdue."""
+        """Fire this node's share of due timers, and overdue ones. Return when the next one is overdue.
+
+        All timers of a burst are overdue before their owners get to them. So those wait for the next pass.
+        """
         overdue_at = {timer.path: timer.time + _GRACE_S for timer in due}
+        is_new_burst = len(due) >= FIRST_PAGE and due[-1].time > self._last_pass_at
         own, *others = shares(list(overdue_at), self._runs.hints.timekeepers(), self._runs.runtime.id)
         next_overdue_at = math.inf
         for path in itertools.chain(*others):
-            if overdue_at[path] <= now:
+            if overdue_at[path] <= now and not is_new_burst:
                 own.append(path)
             else:
                 next_overdue_at = min(next_overdue_at, overdue_at[path])
