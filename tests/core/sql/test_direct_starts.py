@@ -18,6 +18,7 @@ from payload_codecs import Encrypting
 from coterie import Handle, NodeConfig
 from coterie._core.engines.postgres.config import PostgresConfig
 from coterie._core.runs.payloads import INLINE_BYTES
+from coterie._core.sql.tables import _NOTIFY_IN_COMMIT
 from coterie._ops.data import copy_data
 from coterie.errors import Conflict, InvalidArgument
 
@@ -337,3 +338,31 @@ async def test_the_relay_does_not_scan_a_backlog_for_each_batch_after_a_quiet_ti
         while not await asyncio.to_thread(shop.sql, rows_read):
             await asyncio.sleep(0.2)
     assert shop.sql(rows_read)[0] < 10 * rows
+
+
+@on_each_driver
+async def test_of_the_connections_that_commit_together_only_one_notifies_at_its_commit(shop: Sender) -> None:
+    """A transaction that notifies holds a server-wide lock until its commit is durable."""
+    channel = PostgresConfig.from_url(shop.engine_url).schema
+
+    async def commit_a_start() -> None:
+        await asyncio.sleep(0.05)  # A process notifies at most every 20 ms.
+        if shop.is_async:
+            async with shop.engine.begin() as connection:
+                await shop.db.start(connection, shop.echo, "tea")
+        else:
+            with shop.engine.begin() as connection:
+                shop.db.start(connection, shop.echo, "tea")
+
+    with shop.outside.connect() as listener, shop.outside.connect() as other:
+        driver = listener.connection.driver_connection
+        driver.autocommit = True
+        driver.execute(f"LISTEN {channel}")
+        other.execute(sa.text(f"SELECT {channel}.insert_runs('shop', engine_id, '[]') FROM coterie_engine"))
+        await commit_a_start()
+        assert next(driver.notifies()).payload == "inserting"
+
+        other.execute(sa.text(_NOTIFY_IN_COMMIT), {"channel": channel, "text": "other"})
+        await commit_a_start()
+        driver.execute(f"NOTIFY {channel}, 'end'")
+        assert next(driver.notifies()).payload == "end"

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from pathlib import Path
 
 import pytest
+import servers
 import sqlalchemy as sa
+from core.runs.real_nodes import eventually, running
 from core.sql.own_shop import Shop
 from payload_codecs import Encrypting
 from sqlalchemy.orm import Session
+from virtual import until
 
-from coterie import receive
+from coterie import receive, step
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.sql import relay
 from coterie._core.sql.block import TablesBlock
 from coterie._ops.doctor.diagnosis import Finding
 from coterie._ops.doctor.doctor import doctor
+from coterie.engines.api import Commit
 from coterie.errors import InvalidArgument, NotFound, TooLarge
 
 Urls = tuple[sa.URL, sa.URL]
@@ -210,3 +215,59 @@ async def test_the_handle_of_a_unique_start_refers_to_its_own_run(urls: Urls) ->
             run = await call("start", shop.note.options(id="x", unique=True), text)
             await call("commit")
             assert await run.result() == text
+
+
+@pytest.mark.servers
+@pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
+@pytest.mark.parametrize("engine", ["postgres", "redis"])
+async def test_the_relay_moves_two_hundred_rows_in_one_commit(urls: Urls, engine: str) -> None:
+    url = servers.postgres_url()
+    if engine == "redis":
+        url = f"{servers.shared('redis').url}?prefix={servers.fresh_name('relay')}"
+    shop = Orders(urls)
+    unserved = shop.app.queue("unserved")
+    with Session(shop.outside) as session, session.begin():
+        shop.db.start_many(session, shop.note.options(queue=unserved), [(str(n),) for n in range(400)])
+    async with running(shop.app, url, queues="default") as node:
+        await eventually(lambda: not shop.sql("SELECT id FROM coterie_outbox"))
+        page = await node.runtime.ports.store.scan("shop/run/note/")
+    await shop.dispose()
+    assert list(Counter(entry.version for entry in page.entries).values()) == [200, 200]
+
+
+@pytest.mark.servers("postgres")
+@pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
+async def test_the_relay_signals_many_runs_that_keep_changing(urls: Urls, postgres_url: str) -> None:
+    shop = Orders(urls)
+    steps = Counter[int]()
+    sizes: list[int] = []
+
+    async def work(number: int) -> None:
+        steps[number] += 1
+        await asyncio.sleep(0.3 + number / 500)
+
+    @shop.app.workflow
+    async def busy(number: int) -> None:
+        for turn in range(1000):
+            await step(work, number, key=str(turn))
+
+    def signal_all() -> None:
+        with Session(shop.outside) as session, session.begin():
+            for run in runs:
+                shop.db.signal(session, run, shop.paid, "")
+
+    async def commit_slowly(commit: Commit) -> int:
+        if commit.bulk:  # During a whole batch, some run then changes for certain.
+            sizes.append(len(commit.puts))
+            await asyncio.sleep(len(commit.puts) / 1000)
+        return await commit_now(commit)
+
+    async with running(shop.app, postgres_url) as node:
+        store = node.runtime.ports.store
+        commit_now, store.commit = store.commit, commit_slowly
+        runs = [await busy.start(number) for number in range(200)]
+        await until(lambda: len(steps) == 200 and min(steps.values()) > 2)
+        await asyncio.to_thread(signal_all)
+        await until(lambda: not shop.sql("SELECT id FROM coterie_outbox"), 60)
+    await shop.dispose()
+    assert sizes[1] < sizes[0], "the same batch would meet a conflict again"

@@ -51,6 +51,7 @@ __all__ = [
     "Store",
     "StoreGuarantees",
     "Watch",
+    "max_keys_of",
     "validate_commit",
     "validate_key",
     "validate_prefix",
@@ -134,6 +135,8 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
 
     An engine may acknowledge a `relaxed` commit before the commit is on disk. Such a commit may be lost if
     the engine's machine loses power, in which case all later commits are lost too.
+
+    A `bulk` commit may have up to the engine's `max_bulk_keys`. It is for a writer that sends one at a time.
     """
 
     puts: tuple[Put, ...] = ()
@@ -142,6 +145,7 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     fences: tuple[Fence, ...] = ()
     ranges: tuple[KeyRange, ...] = ()
     relaxed: bool = False
+    bulk: bool = False
 
 
 class Change(msgspec.Struct, frozen=True, gc=False):
@@ -188,6 +192,8 @@ class StoreGuarantees(msgspec.Struct, frozen=True, kw_only=True):
     max_value_bytes: int = 1024 * 1024
     max_commit_keys: int = 128
     """The maximum total number of puts, deletes, checks, ranges and fences in one commit."""
+    max_bulk_keys: int = 0
+    """The higher limit for a `bulk` commit, or 0 if there is none."""
     min_lease_s: float = 1.0
     max_keys: int = 0
     """How many keys the engine handles well, or 0 for no limit. `coterie doctor` warns above this number."""
@@ -332,8 +338,16 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
     if written > 1 and not guarantees.multi_key_commit:
         raise InvalidArgument(f"{guarantees.engine} can write only one key in a commit, got {written}")
     total = len(keys) + len(ranges)
-    if total > guarantees.max_commit_keys:
-        raise TooLarge(f"a commit names {total} keys; the limit is {guarantees.max_commit_keys}")
+    max_keys = max_keys_of(guarantees, bulk=commit.bulk)
+    if total > max_keys:
+        raise TooLarge(f"a commit names {total} keys; the limit is {max_keys}")
+
+
+def max_keys_of(guarantees: StoreGuarantees, *, bulk: bool) -> int:
+    """Return how many keys a commit may name."""
+    if bulk and guarantees.max_bulk_keys:
+        return guarantees.max_bulk_keys
+    return guarantees.max_commit_keys
 
 
 def validate_prefix(prefix: str) -> None:

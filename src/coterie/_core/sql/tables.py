@@ -71,6 +71,11 @@ _INSERT = "INSERT INTO coterie_outbox (source, token, lane, subject, body, retry
 _ROW = "(:source, :token_{0}_, :lane_{0}_, :subject_{0}_, :body_{0}_, 0)"
 _ROWS_PER_STATEMENT = 100
 _NOTIFY = "SELECT set_config('synchronous_commit', 'off', true), pg_notify(:channel, :text)"
+# A transaction that notifies holds a server-wide lock while it commits. So of those that commit at the same
+# time, only one does.
+_NOTIFY_IN_COMMIT = """
+SELECT pg_notify(:channel, :text) WHERE pg_try_advisory_xact_lock(hashtextextended('commit ' || :channel, 7))
+"""
 _QUIET_S = 0.02
 """After sending a notification, a process sends no other for this long."""
 
@@ -231,7 +236,7 @@ class BaseTables:
             return
         self._notified_at[channel] = now
         if committing is not None:  # The pool may have no second connection.
-            committing.execute("SELECT pg_notify(:channel, :text)", channel=channel, text=text)
+            committing.execute(_NOTIFY_IN_COMMIT, channel=channel, text=text)
             return
         try:
             with self._connector.connect() as sql:

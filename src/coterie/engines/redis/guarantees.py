@@ -22,6 +22,7 @@ def guarantees(durability: Durability, notes: Notes = ()) -> tuple[StoreGuarante
         consistency=Consistency.LINEARIZABLE,
         durability=durability,
         scope=SharingScope.NETWORK,
+        max_bulk_keys=1024,
         min_lease_s=0.1,
         notes=(_PROMOTION, _CLOCK, *notes),
     )
