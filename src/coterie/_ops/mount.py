@@ -39,7 +39,7 @@ _LOOP_S = 30.0
 def asgi(app: Extensible, *, config: NodeConfig | None = None, member: bool = True) -> MountedNode:
     """Return an ASGI app that runs a node of `app`, configured as `coterie run` would be."""
     if config is None:
-        config, _ = resolve({"http": "off"}, os.environ, extensions=app._extensions)
+        config, _ = resolve({"http": "off"}, os.environ, app=app)
     return MountedNode(app, config, member=member)
 
 

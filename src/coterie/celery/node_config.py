@@ -37,7 +37,7 @@ class NodeSettings(NamedTuple):
 
 def node_settings(app: App, worker: WorkerOptions) -> NodeSettings:
     """Return the configuration of a worker's node."""
-    config, settings = resolve({}, os.environ, extensions=app._extensions)
+    config, settings = resolve({}, os.environ, app=app)
     unset = {each.option.name for each in settings if each.source == "default"}
     if "http" in unset:  # Several workers on one machine would clash.
         config = dataclasses.replace(config, http="off")

@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.utils.module_loading import import_string
 
 from coterie import App, PayloadCodec
-from coterie.errors import NotRunning
 
-from .connections import is_testing, keep_async_connections, managed
-from .tables import DjangoTables
+from .tables import TARGET, DjangoTables
 
 __all__ = ["SIMULATED", "TARGET", "app", "app_name", "db"]
 
-TARGET = f"{__package__}.setup"
-"""The module that nodes and worker processes import to load the project."""
 SIMULATED = f"{__package__}.simulation"
 """The module that `coterie sim` imports to load the project."""
 
@@ -39,19 +34,7 @@ def _payload_codec() -> PayloadCodec | None:
     return codec
 
 
-def _refuse_in_tests() -> None:
-    if is_testing():
-        raise NotRunning(
-            "a test must not reach the configured engine",
-            hint="give it a cluster with coterie.django.testing.running_cluster(), and use .sync or db.start",
-        )
-
-
 app: App = App(app_name(), payload_codec=_payload_codec())
 db: DjangoTables = DjangoTables(app)
 
-app.lifespan(keep_async_connections)
-app.around_attempt(lambda _run: managed())
-app._presence.imports[TARGET] = str(Path(__file__).with_name("setup.py"))
 app._presence.launcher = "python manage.py"
-app._presence.check_engine = _refuse_in_tests

@@ -61,7 +61,7 @@ def _run(work: Coroutine[object, None, T]) -> T:
 
 
 def _named_settings() -> NodeConfig:
-    config, _ = resolve({}, os.environ, extensions=app._extensions, strict=False)
+    config, _ = resolve({}, os.environ, app=app, strict=False)
     return config
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
+from operator import attrgetter
 from typing import Any, Protocol, TypeVar, cast, overload
+from weakref import WeakSet
 
 from ..codec import PayloadHook
 from ..codec.annotations import signature_of
@@ -15,7 +17,7 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidConfiguration
 from .authorization import Authorizer, default_authorizer
 
-__all__ = ["Declarations", "Inventory", "checked_function", "checked_name"]
+__all__ = ["Declarations", "Inventory", "all_apps", "checked_function", "checked_name"]
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 
@@ -34,6 +36,14 @@ class Inventory(list[tuple[str, Any]]):
     """All declarations of an app in order, each paired with the noun that messages use for it."""
 
 
+_APPS: WeakSet[Declarations] = WeakSet()
+
+
+def all_apps() -> list[Declarations]:
+    """Return the apps in this process, sorted by name."""
+    return sorted(_APPS, key=attrgetter("name"))
+
+
 class Declarations:
     """The declarations of one application.
 
@@ -49,10 +59,11 @@ class Declarations:
         """The exceptions declared with `error`."""
         self._payload_hook: PayloadHook = PayloadHook(payload_codec)
         """Encodes the payloads that the app stores."""
-        self._presence: Presence = Presence(self._connect_implicitly)
+        self._presence: Presence = Presence(self.name, self._connect_implicitly)
         """Lets threads find the nodes and connections of this app that run in this process."""
         self._declared: dict[type, dict[str, Any]] = {}
         self._state: dict[type, object] = {}
+        _APPS.add(self)
 
     @property
     def authorizer(self) -> Authorizer:

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
-from ..errors import NotRunning
+from ..errors import InvalidConfiguration, NotRunning
 from ..kernel.operations import Observer
 from ..kernel.runtime import Block, Ports, Runtime
 from ..kernel.settings.config import NodeConfig
@@ -60,7 +60,7 @@ async def connect(
     from .opening import open_runtime
 
     if config is None:
-        config, _ = resolve({"engine": engine}, os.environ, extensions=app._extensions)
+        config, _ = resolve({"engine": engine}, os.environ, app=app)
     elif engine is not None:
         config = dataclasses.replace(config, engine=engine)
     if app._presence.tested and ports is None and _is_configured(app, config):
@@ -68,15 +68,18 @@ async def connect(
             "a test has a cluster of this app, so nothing may connect to the configured engine",
             hint="leave out app.connect(): handles already use the test's cluster",
         )
+    _refuse_namesake(app, config)
     async with open_runtime(
         app, config, ports, blocks, name="caller", node=False, observers=observers, timeout_s=timeout_s
     ) as runtime:
         call = runtime.call
         if timeout_s is not None:
             call = replace(call, deadline=asyncio.get_running_loop().time() + timeout_s)
+        connection = Connection(runtime)
+        runtime.bindings[Connection] = connection
         token = CURRENT.set(call)
         try:
-            yield Connection(runtime)
+            yield connection
         finally:
             CURRENT.reset(token)
             await runtime.leave()
@@ -92,8 +95,25 @@ async def connect_implicitly(app: Extensible) -> AsyncIterator[None]:
         yield
 
 
+def _refuse_namesake(app: Extensible, config: NodeConfig) -> None:
+    """Refuse to connect inside the connection of another app that has this name, but another engine.
+
+    Handles find their connection by the name, so the runs of both apps would go to one engine.
+    """
+    here = CURRENT.get(None)
+    outer = None if here is None else here.bindings.get(Connection)
+    if outer is None or outer.runtime.app is app or outer.runtime.app.name != app.name:
+        return
+    urls = outer.runtime.config.engine_url(app.name), with_default_engine(app, config).engine_url(app.name)
+    if urls[0] != urls[1]:
+        raise InvalidConfiguration(
+            f"two apps named {app.name!r} have different engines: {' and '.join(map(mask_url, urls))}",
+            hint="give each cell its own name",
+        )
+
+
 def _is_configured(app: Extensible, config: NodeConfig) -> bool:
     """Return whether `config` names the engine that `coterie run` would use here."""
-    usual, _ = resolve({}, os.environ, extensions=app._extensions)
+    usual, _ = resolve({}, os.environ, app=app)
     usual_url = with_default_engine(app, usual).engine_url(app.name)
     return with_default_engine(app, config).engine_url(app.name) == usual_url

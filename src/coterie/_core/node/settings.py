@@ -27,6 +27,7 @@ from ..kernel.settings.config import (
     NodeConfig,
     Option,
     Settings,
+    app_variable,
     check_lines,
     options_of,
 )
@@ -35,9 +36,12 @@ from ..ranges import check_known
 from .default_engine import with_default_engine
 from .extensions import Extensible, Extension
 
-__all__ = ["Setting", "all_options", "configured", "settings_of", "warn_of_old_name"]
+__all__ = ["Setting", "all_options", "apps_in_file", "configured", "settings_of", "warn_of_old_name"]
 
 _log = logging.getLogger("coterie")
+
+_APPS = "apps"
+"""The table of coterie.toml that has a table for each app with an engine of its own."""
 
 
 class Setting(msgspec.Struct, frozen=True):
@@ -87,16 +91,19 @@ def resolve(
     environ: Mapping[str, str],
     directory: Path | None = None,
     *,
+    app: Extensible | None = None,
     extensions: Sequence[type[Extension]] = (),
     strict: bool = True,
 ) -> tuple[NodeConfig, list[Setting]]:
-    """Return the configuration, with the settings of `extensions`, and each setting's source.
+    """Return the configuration of `app`, or else one with the settings of `extensions`, and their sources.
 
     `command_line` has the options by name; None means that an option was not given. Raises
     `InvalidConfiguration`, naming the source, for unknown keys and invalid values. With `strict=False`,
     unknown tables are ignored, for a caller that does not know the app's extensions.
     """
     path = (directory or Path()) / CONFIG_FILE
+    if app is not None:
+        extensions = app._extensions
     options = all_options(extensions)
     for name, value in command_line.items():
         if value is not None and name not in options:
@@ -106,6 +113,11 @@ def resolve(
     environ = _with_new_variables(environ)
     file = read_file(path, extensions, strict=strict)
     settings = {name: _find(option, command_line, environ, file, path) for name, option in options.items()}
+    if app is not None:
+        table = _table(_table(file, _APPS, path), app.name, path)
+        own = _find(OPTIONS["engine"], command_line, environ, table, path, prefix=app_variable(app.name, ""))
+        if own.value:
+            settings["engine"] = own
     try:
         added = tuple(_build(kind, settings, file, path) for kind in settings_of(extensions))
         for name, value in (pair for each in added for pair in each.node_defaults().items()):
@@ -141,16 +153,19 @@ def _find(
     environ: Mapping[str, str],
     file: Mapping[str, object],
     path: Path,
+    *,
+    prefix: str = "COTERIE_",
 ) -> Setting:
+    variable = prefix + option.name.upper()
     if command_line.get(option.name) is not None:
         value = command_line[option.name]
         source = f"command line ({option.flag})"
-    elif secret_file := _secret_file(option, environ, file, path):
+    elif secret_file := _secret_file(option, environ, file, path, prefix):
         value = _read_setting(option, secret_file)
         source = f"the file {secret_file}"
-    elif option.environment in environ:
-        value = environ[option.environment]
-        source = f"environment ({option.environment})"
+    elif variable in environ:
+        value = environ[variable]
+        source = f"environment ({variable})"
     elif option.name in file:
         value = file[option.name]
         source = str(path)
@@ -183,14 +198,14 @@ def _with_sources(error: InvalidConfiguration, settings: Mapping[str, Setting]) 
 
 
 def _secret_file(
-    option: Option, environ: Mapping[str, str], file: Mapping[str, object], path: Path
+    option: Option, environ: Mapping[str, str], file: Mapping[str, object], path: Path, prefix: str
 ) -> Path | None:
     """Return the path of the file that holds a setting's value, or None if no such file is configured."""
     if not option.file_key:
         return None
     keys = (option.name, option.file_key)
     given: dict[str, object] = {
-        key: environ[variable] for key in keys if (variable := f"COTERIE_{key.upper()}") in environ
+        key: environ[variable] for key in keys if (variable := prefix + key.upper()) in environ
     }
     given = given or {key: file[key] for key in keys if key in file}
     if len(given) > 1:
@@ -250,7 +265,7 @@ def read_file(
     places = _tables_by_key(extensions)
     tables = tuple(dict.fromkeys(filter(None, places.values())))
     for key, value in content.items():
-        if key in tables:
+        if key in tables or key == _APPS:
             continue
         if key in places or not isinstance(value, dict):
             _check_key_table(key, "", places, tables, path)
@@ -259,6 +274,7 @@ def read_file(
                 f"{path} has an unknown table [{key}], or that of an extension which the app does not use"
             )
             check_known(key, tables, problem)
+    _check_tables_of_apps(_table(content, _APPS, path), path)
     given = {name: dict(_table(content, name, path)) for name in tables}
     found = {key: value for key, value in content.items() if key not in tables}
     for name, table in given.items():
@@ -271,6 +287,20 @@ def read_file(
                 _check_key_table(key, name, places, (), path)
                 found[key] = table.pop(key)
     return found | {"gateway": given["gateway"]}
+
+
+def apps_in_file(extensions: Sequence[type[Extension]]) -> list[str]:
+    """Return the names of the apps that have a table in `coterie.toml`."""
+    path = Path(CONFIG_FILE)
+    return list(_table(read_file(path, extensions), _APPS, path))
+
+
+def _check_tables_of_apps(apps: Mapping[str, object], path: Path) -> None:
+    engine = OPTIONS["engine"]
+    for app in apps:
+        for key in _table(apps, app, path):
+            problem = f"{path} has an unknown key {key!r} under [{_APPS}.{app}]"
+            check_known(key, (engine.name, engine.file_key), problem)
 
 
 def _tables_by_key(extensions: Sequence[type[Extension]]) -> dict[str, str]:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from ..errors import Conflict, InvalidConfiguration
+from ..kernel.settings.config import app_variable
 from ..ports import Entropy, mask_url
 from ..ports.store import ABSENT, Check, Commit, Put, Store
 from .connector import Connector, Dialect, Sql
@@ -94,10 +95,12 @@ class EngineRecord:
                 hint="if the first engine was deleted, run `coterie data reset-engine`; if it is in another "
                 "container, set COTERIE_ENGINE to a server that all containers share",
             )
+        own_variable = app_variable(self._source.partition("/")[0], "engine")
         raise InvalidConfiguration(
             message,
-            hint="set COTERIE_ENGINE to the first engine, or move its data with `coterie data copy`; "
-            "to abandon it and its unfinished runs, use `coterie data reset-engine`",
+            hint=f"set COTERIE_ENGINE to the first engine (for a cell, {own_variable}), or move its data "
+            "with `coterie data copy`; to abandon it and its unfinished runs, use "
+            "`coterie data reset-engine`",
         )
 
     def claim(self, sql: Sql, engine: EngineIdentity) -> None:

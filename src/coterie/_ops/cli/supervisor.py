@@ -217,7 +217,7 @@ class ProcessSupervisor:
                     stdin=asyncio.subprocess.PIPE,
                     stdout=stdout,
                     stderr=stderr,
-                    env={**os.environ, **child.environment},
+                    env=_environment_of(child),
                     start_new_session=True,
                 )
             child.pid = process.pid
@@ -312,3 +312,10 @@ def node_arguments(target: str, name: str, http: str, listen: str, *flags: str) 
     """Return the command line that starts one node."""
     options = ("--name", name, "--http", http, "--listen", listen, "--json", "--until-eof", *flags)
     return (sys.executable, "-m", "coterie", "run", *options, "--", target)
+
+
+def _environment_of(child: NodeProcess) -> dict[str, str]:
+    """Return a child's environment. A variable that it gets replaces the same one with `_FILE` as well."""
+    replaced = {f"{name}_FILE" for name in child.environment}
+    inherited = {name: value for name, value in os.environ.items() if name not in replaced}
+    return {**inherited, **child.environment}

@@ -55,7 +55,8 @@ def is_target(word: str) -> bool:
         return True
     module, _, attribute = word.partition(":")
     top, *below = module.split(".")
-    if not all(each.isidentifier() for each in (top, *below, *(attribute or "app").split("."))):
+    attribute = attribute.replace("-", "_") or "app"  # The name of an app may have hyphens.
+    if not all(each.isidentifier() for each in (top, *below, *attribute.split("."))):
         return False  # Such as `redis://host`, or `shop.orders=debug`.
     if PathFinder.find_spec(top, [str(Path.cwd())]):
         return True

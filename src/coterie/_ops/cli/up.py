@@ -15,7 +15,7 @@ from msgspec import Meta
 from coterie._core.concurrency.loops import run_async
 from coterie._core.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie._core.kernel.settings.addresses import is_loopback, parse_advertise
-from coterie._core.kernel.settings.config import OPTIONS, options_of
+from coterie._core.kernel.settings.config import OPTIONS, app_variable, options_of
 from coterie._core.node import App, NodeConfig
 from coterie._core.node.default_engine import require_engine
 from coterie._core.node.engines import check_guarantees, open_engine
@@ -84,6 +84,8 @@ def command(
     environment = {
         known[name].environment: str(value) for name, value in options.items() if value is not None
     }
+    if options.get("engine"):  # Otherwise the app's own engine would override it.
+        environment[app_variable(app.name, "engine")] = config.engine
     children = [
         NodeProcess(
             name=each.name,

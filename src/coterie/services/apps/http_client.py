@@ -12,10 +12,11 @@ from typing import TypeVar
 
 import aiohttp
 
+from coterie._core.kernel.settings.config import app_variable
 from coterie.errors import CoterieError, InvalidConfiguration
 
 from ..settings import ProviderSettings
-from .providers import TokenSource, variable_of
+from .providers import TokenSource
 from .transport import ConnectionBroke, NotSent, Request, Response
 
 __all__ = ["HttpClient"]
@@ -121,7 +122,7 @@ class HttpClient:
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
             return NotSent(
                 f"{message}: {error.certificate_error}",
-                hint=f"if a private CA signed its certificate, set {variable_of(self._app, 'ca_file')}",
+                hint=f"if a private CA signed its certificate, set {app_variable(self._app, 'ca_file')}",
             )
         reason = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else "timed out"
         return NotSent(

@@ -15,12 +15,13 @@ from coterie._core.concurrency.synchronous.plain import in_thread, is_async
 from coterie._core.effects.steps import within_scope
 from coterie._core.kernel.declarations import checked_name
 from coterie._core.kernel.secrets import read_secret
+from coterie._core.kernel.settings.config import app_variable
 from coterie._core.telemetry.logs import conceal
 from coterie.errors import InvalidConfiguration
 
 from ..settings import ProviderSettings
 
-__all__ = ["Provider", "Token", "TokenSource", "variable_of", "variables_of"]
+__all__ = ["Provider", "Token", "TokenSource", "variables_of"]
 
 Token: TypeAlias = str | Callable[[], str | Awaitable[str]]
 """A bearer token, or a function that returns the current one."""
@@ -50,8 +51,8 @@ class Provider(msgspec.Struct, frozen=True):
         """Return the settings that apply. Raises `InvalidConfiguration` if there is no valid URL."""
         given = {}
         for name in ProviderSettings.__struct_fields__:
-            if environ.get(variable_of(self.app, name)):
-                given[name] = environ[variable_of(self.app, name)]
+            if environ.get(app_variable(self.app, name)):
+                given[name] = environ[app_variable(self.app, name)]
         if "token" in given or "token_file" in given:  # Either replaces both settings of the file.
             given = {"token": "", "token_file": "", **given}
         if self.url is not None:
@@ -60,7 +61,8 @@ class Provider(msgspec.Struct, frozen=True):
         if not settings.url:
             raise InvalidConfiguration(
                 f"the app {self.app!r} has no URL",
-                hint=f"set {variable_of(self.app, 'url')}, or url in [services.apps.{self.app}], or pass at=",
+                hint=f"set {app_variable(self.app, 'url')}, or url in [services.apps.{self.app}], "
+                "or pass at=",
             )
         _check_url(self.app, settings.url)
         if settings.token and settings.token_file:
@@ -111,14 +113,9 @@ class TokenSource:
         self._read_at = self._monotonic()
 
 
-def variable_of(app: str, setting: str) -> str:
-    """Return the environment variable for a setting of another app, such as `COTERIE_APP_BILLING_URL`."""
-    return f"COTERIE_APP_{app}_{setting}".upper().replace("-", "_")
-
-
 def variables_of(app: str) -> list[str]:
     """Return the environment variables for all settings of another app."""
-    return [variable_of(app, name) for name in ProviderSettings.__struct_fields__]
+    return [app_variable(app, name) for name in ProviderSettings.__struct_fields__]
 
 
 def _check_url(app: str, url: object) -> None:
@@ -131,7 +128,7 @@ def _check_url(app: str, url: object) -> None:
     if "@" in urlsplit(url).netloc:
         raise InvalidConfiguration(
             f"the URL of the app {app!r} must not contain credentials",
-            hint=f"set {variable_of(app, 'token')}, or pass token=",
+            hint=f"set {app_variable(app, 'token')}, or pass token=",
         )
 
 

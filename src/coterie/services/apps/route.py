@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.errors import error_of_code
+from coterie._core.kernel.settings.config import app_variable
 from coterie._core.ports.context import Metadata
 from coterie.errors import (
     CoterieError,
@@ -30,7 +31,6 @@ from ..directory import ServiceEndpoint
 from ..outcomes import KeyExpired, too_late
 from ..spec import MethodSpec, ServiceSpec
 from .messages import ReceivedProblem, failure_of, read_problem, request_of, result_of
-from .providers import variable_of
 from .transport import ConnectionBroke, Response, TokenRefused, Transport
 
 __all__ = ["ProviderRoute", "explained"]
@@ -205,7 +205,7 @@ class ProviderRoute:
     def _token_refused(self, why: str, outcome: Outcome) -> TokenRefused:
         return TokenRefused(
             f"the app {self._app!r} refused this app's credentials: {why}",
-            hint=f"get a token from its team, and set {variable_of(self._app, 'token')} or pass token=",
+            hint=f"get a token from its team, and set {app_variable(self._app, 'token')} or pass token=",
             outcome=outcome,
         )
 

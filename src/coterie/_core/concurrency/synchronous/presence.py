@@ -72,7 +72,11 @@ class Presence:
     barred: ClassVar[Callable[[], Exception] | None] = None
     """Set in a process that must not access the engine. Returns the error that explains why."""
 
-    def __init__(self, connect: Callable[[], AbstractAsyncContextManager[object]] | None = None) -> None:
+    def __init__(
+        self, name: str = "", connect: Callable[[], AbstractAsyncContextManager[object]] | None = None
+    ) -> None:
+        self.name: str = name
+        """The name of the app. Two versions of a program have one name."""
         self._connect = connect
         self.running: list[Call] = []
         """The root calls of the running nodes and connections, oldest first."""
@@ -155,12 +159,15 @@ class Presence:
     def is_at_hand(self) -> bool:
         """Call `join`, and return whether async code can use handles directly, without `forwarding`.
 
-        That includes the context of another app's node or of a stopped node, where handles raise an error.
+        That includes a run of another app, and the context of a stopped node, where handles raise an error.
         """
         self.join()
         here = CURRENT.get(None)
         if here is None or is_detached(here):
             return self._connect is None
+        if self._connect is not None and _is_caller_of_another_app(here, self):
+            is_in_test = bool(here.bindings[Presence].tested)  # A test must not reach the configured engine.
+            return is_in_test and not (self.tested or self.running)
         if here.execution is not None or here.bindings.is_of_this_thread():
             return True
         # The context was copied from a thread, as by Starlette's `TestClient` or by `async_to_sync`.
@@ -234,12 +241,17 @@ def attached(root: Call) -> Call:
     if here is not None and here.bindings is root.bindings:
         return here
     call = replace(root, acted=False, changing=0)
-    if here is None or not is_detached(here):
+    if here is None or not (is_detached(here) or _is_caller_of_another_app(here, root.bindings[Presence])):
         return call
     deadline = root.deadline
     if here.deadline is not None:
         deadline = root.bindings[ProgramThreads].loop.time() + here.deadline - detached_time()
     return replace(call, deadline=deadline, metadata=here.metadata, key=here.key)
+
+
+def _is_caller_of_another_app(here: Call, presence: Presence) -> bool:
+    """Return whether code that is no run belongs to another app, as in nested `connect` blocks."""
+    return here.execution is None and (here.bindings.get(Presence) or presence).name != presence.name
 
 
 def detached_time() -> float:

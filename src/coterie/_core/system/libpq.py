@@ -1,0 +1,38 @@
+"""The conventions of libpq and PostgreSQL that both the engine and the application's connections follow."""
+
+from __future__ import annotations
+
+import re
+
+__all__ = ["REFUSED_LOGIN", "TLS_NOT_OFFERED", "UNKNOWN_DATABASE", "is_misconfiguration", "pair_hosts"]
+
+# Errors in connecting are known by their words: libpq gives them no code, and PgBouncer gives all the same.
+REFUSED_LOGIN = re.compile(
+    r"authentication failed|no password supplied|pg_hba\.conf|not permitted to log in|no such user"
+    r'|role ".*" does not exist|permission denied for database'
+)
+UNKNOWN_DATABASE = re.compile(r'no such database|database ".*" does not exist')
+TLS_NOT_OFFERED = re.compile("does not support SSL|rejected SSL upgrade")
+_BAD_CERTIFICATE = re.compile(
+    r'certificate verify failed|does not match host name|certificate file ".*" does not exist'
+)
+
+
+def is_misconfiguration(error: BaseException) -> bool:
+    """Return whether an error in connecting is due to a wrong login, database or TLS setting."""
+    causes = (REFUSED_LOGIN, UNKNOWN_DATABASE, TLS_NOT_OFFERED, _BAD_CERTIFICATE)
+    return any(cause.search(str(error)) for cause in causes)
+
+
+def pair_hosts(hosts: str, ports: str) -> list[tuple[str, str]] | None:
+    """Return each of the comma-separated `hosts` with its port, or None if their numbers do not match.
+
+    A single port applies to all hosts. An empty one stands for the default.
+    """
+    names = hosts.split(",")
+    numbers = ports.split(",")
+    if len(numbers) == 1:
+        numbers *= len(names)
+    if len(numbers) != len(names):
+        return None
+    return list(zip(names, numbers, strict=True))
