@@ -27,6 +27,7 @@ FILES = (
     "docs/**/*.md",
     "docs/images/*",
     "benchmarks/work/shop.py",
+    "deploy/Containerfile",
     "deploy/README.md",
     "deploy/**/*.yaml",
     "examples/**/README.md",
