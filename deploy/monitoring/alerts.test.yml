@@ -81,6 +81,10 @@ tests:
     input_series:
       - {series: 'coterie_workflows_parked{job="fine"}', values: 1 0x20}
       - {series: 'coterie_workflows_parked{job="shop"}', values: 2x20}
+      - {series: 'coterie_oldest_wait_seconds{job="fine"}', values: 0+60x4 0x16}
+      - {series: 'coterie_oldest_wait_seconds{job="shop"}', values: 0+60x20}
+      - {series: 'coterie_outbox_age_seconds{job="fine"}', values: 1x20}
+      - {series: 'coterie_outbox_age_seconds{job="shop"}', values: 0+60x20}
       - {series: 'coterie_transactions_in_doubt{job="fine"}', values: 1 0x20}
       - {series: 'coterie_transactions_in_doubt{job="shop"}', values: 2x20}
       - {series: 'coterie_detection_suspects{job="fine"}', values: 1 0x20}
@@ -93,6 +97,8 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="CoterieWorkflowsParked", job="shop"}', value: 1}
+          - {labels: '{alertname="CoterieWorkWaiting", job="shop"}', value: 1}
+          - {labels: '{alertname="CoterieOutboxBehind", job="shop"}', value: 1}
           - {labels: '{alertname="CoterieTransactionsInDoubt", job="shop"}', value: 1}
           - {labels: '{alertname="CoterieNodesSuspected", job="shop"}', value: 1}
 

@@ -85,6 +85,20 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has parked workflow runs: {{ $value }}."
           description: "They wait until you retry or cancel them. Run `coterie doctor APP`."
+      - alert: CoterieWorkWaiting
+        expr: max by (job) (coterie_oldest_wait_seconds) > 300
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Work of {{ $labels.job }} has waited for {{ $value | humanizeDuration }}."
+          description: "The wait uses no attempts, so it does not end by itself. Run `coterie doctor APP`."
+      - alert: CoterieOutboxBehind
+        expr: max by (job, database) (coterie_outbox_age_seconds) > 300
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The outbox of {{ $labels.database }} has a row that is {{ $value | humanizeDuration }} old."
+          description: "Its task, signal or event has not reached the engine. Run `coterie doctor APP`."
       - alert: CoterieActorsParked
         expr: sum by (job, actor) (increase(coterie_actor_events_total{event="parked"}[15m])) > 0
         labels: {severity: warning}

@@ -16,6 +16,7 @@ from coterie._core.cluster.members import EventKind, MemberEvent
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.codec.values import UNREADABLE
 from coterie._core.concurrency.background import Background, cancel_and_wait
+from coterie._core.effects.stalls import StalledWork
 from coterie._core.kernel.channels import Channels
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.requirement import Requirement
@@ -273,7 +274,7 @@ class ActorBlock(Extension):
                 activation.reload()
             for number, partition in host.partitions.items():
                 if stored.startswith(host.spec._keys.reminders_in(number)):
-                    partition.reminders.failing.discard(stored)
+                    partition.reminders.failing.pop(stored, None)
                     partition.owned.schedule.add(stored, 0.0)
 
     def queues(self) -> Iterable[Usage]:
@@ -281,6 +282,11 @@ class ActorBlock(Extension):
             yield Usage(
                 "actor_mailbox", name, max((each.pending for each in host.hot), default=0), host.spec.mailbox
             )
+
+    def _stalled(self) -> Iterable[StalledWork]:
+        for host in self.hosts.values():
+            for partition in host.partitions.values():
+                yield from filter(None, partition.reminders.failing.values())
 
     def collect(self) -> Iterable[Family]:
         yield self.events.family()

@@ -1,4 +1,4 @@
-"""The checks of `coterie doctor` for actors: parked or failing reminders, stuck messages and hot actors."""
+"""The checks of `coterie doctor` for actors: parked or failing reminders and messages, and hot actors."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.storage.names import unquoted
 from coterie._core.storage.reading import pages
 from coterie._ops.admin.text import counted
-from coterie._ops.doctor.checks import ENGINE_DOWN, DoctorCheck, DoctorChecks, Finding
+from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
 from coterie._ops.doctor.diagnosis import MAX_COUNTED, Facts
 
 from .records import UNFINISHED, read_reminder
@@ -16,22 +16,12 @@ from .spec import ActorSpec
 
 __all__ = ["CHECKS", "ReminderSummary", "actor_findings", "find_reminders"]
 
-_MANY_OUTAGES = 20
-"""The doctor reports an unfinished message once outages have failed this many of its attempts in a row."""
-
 CHECKS = DoctorChecks({
     "actor_parked": DoctorCheck(
         "warning", "actors", "coterie actors resume-reminder TARGET {0} {1} {2}",
         "The message is not retried until you resume it. If it had an effect, its actor refuses all calls "
         "meanwhile. Correct the cause and resume it. --restart repeats its effects, and cancel-reminder "
         "ends it.",
-    ),
-    "actor_waiting": DoctorCheck(
-        "warning", "actors", "coterie actors reminders TARGET --failing {0}",
-        "The actor handles nothing else meanwhile. A retry replays the reads from before the last effect, "
-        "so code that raises until such a value changes never finishes. Check the value before the first "
-        "effect.",
-        causes=ENGINE_DOWN,
     ),
     "reminders_failing": DoctorCheck(
         "warning", "actors", "coterie actors reminders TARGET --failing",
@@ -96,9 +86,6 @@ async def actor_findings(runtime: Runtime, facts: Facts) -> list[Finding]:
         subjects = (each.type, each.key, each.name)
         if each.parked:
             found.append(finding("actor_parked", f"{what} is parked: {each.error}", *subjects))
-        elif each.name == UNFINISHED and each.outages >= _MANY_OUTAGES:
-            summary = f"{what} is half done, and waits for an outage to end"
-            found.append(finding("actor_waiting", summary, *subjects))
     all_parked = reminders and all(each.parked for each in reminders)
     for name, status in statuses.items():
         failing = status.get("failing_reminders")

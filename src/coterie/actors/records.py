@@ -18,6 +18,7 @@ import msgspec
 
 from coterie import Principal
 from coterie._core.codec.records import record_decoder
+from coterie._core.effects.stalls import Stall, continued, waits_for_after
 from coterie._core.effects.supervisor import Again, Failed
 from coterie._core.ports.context import Caller
 from coterie._core.ports.store import Entry
@@ -125,6 +126,8 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether retries have stopped until an operator intervenes. A parked message blocks its actor."""
     outages: int = 0
     """How many attempts in a row have failed because of an outage."""
+    stall: Stall | None = None
+    """What those attempts wait for."""
 
     @classmethod
     def of_cleanup(cls, key: str, id_: str) -> Reminder:
@@ -154,8 +157,12 @@ class Reminder(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         error = type(verdict.error).__name__ if verdict.error else self.error
         if isinstance(verdict.error, Diverged):
             error = f"{error}: {verdict.error}".encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
+        stall = self.stall if verdict.tries.outages else None
+        if verdict.tries.outages and verdict.error is not None:
+            stall = continued(stall, waits_for_after(verdict.error), error, now)
         return msgspec.structs.replace(
             self,
+            stall=stall,
             failures=max(1, verdict.tries.failures + verdict.tries.deaths),
             error=error,
             retry_at=now + verdict.pause_s if isinstance(verdict, Again) else 0.0,

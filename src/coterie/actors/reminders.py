@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from coterie._core.cluster.claims import Lost
 from coterie._core.concurrency.background import wait_at_most
+from coterie._core.effects.stalls import StalledWork
 from coterie._core.effects.supervisor import SUSPECT, Again, Done, Failed
 from coterie._core.ports.store import Check, Commit, Entry, Put
 from coterie._core.storage.reading import pages
@@ -49,7 +50,8 @@ class Reminders:
     def __init__(
         self, resources: Resources, partition: OwnedPartition, activation_of: Callable[[str], Activation]
     ) -> None:
-        self.failing: set[str] = set()
+        self.failing: dict[str, StalledWork | None] = {}
+        """By key, the reminders whose last attempt has failed, and what they wait for after an outage."""
         self._resources = resources
         self._partition = partition
         self._schedule = partition.schedule
@@ -107,8 +109,15 @@ class Reminders:
     def _read(self, entry: Entry) -> Reminder:
         reminder = read_reminder(entry.value)
         if reminder.failures and len(self.failing) < MAX_IN_MEMORY:
-            self.failing.add(entry.key)
+            self.failing[entry.key] = self._stalled(reminder)
         return reminder
+
+    def _stalled(self, reminder: Reminder) -> StalledWork | None:
+        if reminder.stall is None:
+            return None
+        name = self._resources.spec.name
+        command = ("actors", "reminders", "--failing", "TARGET", name)
+        return StalledWork(f"the actor {name}[{reminder.actor_key}]", reminder.stall, command)
 
     async def _attempt(self, key: str) -> None:
         resources = self._resources
@@ -117,7 +126,7 @@ class Reminders:
             with resources.logging_failure(f"reading {key}"), suppress(Conflict, Lost, Unavailable):
                 await self._partition.owner.settle()
                 entry = await resources.store.get(key)
-                self.failing.discard(key)
+                self.failing.pop(key, None)
                 if entry is not None:
                     await self._run_if_due(entry, self._read(entry))
                 has_failed = False
@@ -136,7 +145,7 @@ class Reminders:
             )
         elif is_intent(entry):
             await self._wake(reminder)
-            self.failing.discard(entry.key)
+            self.failing.pop(entry.key, None)
         elif reminder.actor_key in self._partition.unfinished:
             await self._defer(entry, reminder)
         else:
@@ -189,7 +198,7 @@ class Reminders:
         )
         self._inherited.discard(entry.key)
         if isinstance(verdict, Done):
-            self.failing.discard(entry.key)
+            self.failing.pop(entry.key, None)
             resources.count("reminded")
             return
         if verdict.error is not None and needs_new_activation(verdict.error):

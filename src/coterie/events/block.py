@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 from coterie import NodeConfig
 from coterie._core.codec.descriptions import fingerprint
 from coterie._core.concurrency.background import Background
+from coterie._core.effects.stalls import StalledWork
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.requirement import Requirement
 from coterie._core.kernel.runtime import Runtime
@@ -42,6 +43,7 @@ from .storage.retention import LogClock
 from .testing import unrelayed
 from .topic import BaseTopic, Subscription, Topics
 from .views import Views, check_version, coordinator_unit
+from .views.coordinator import ViewCoordinator
 
 __all__ = ["TopicBlock"]
 
@@ -259,6 +261,14 @@ class TopicBlock(Extension):
             progress = progress_of(owner)
             if progress is not None:
                 yield Usage("consumer", owner.unit, progress.load, 1)
+
+    def _stalled(self) -> Iterable[StalledWork]:
+        if self._groups is None:
+            return
+        for owner in self._groups.owned.values():
+            if isinstance(owner.worker, Consumer | ViewCoordinator):
+                yield from owner.worker.stalled()
+        yield from self._groups.stalled()
 
     def collect(self) -> Iterable[Family]:
         if self._groups is not None and self._lag is not None:

@@ -11,7 +11,7 @@ import re
 import signal
 import ssl
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cache, partial
 from http import HTTPStatus
@@ -23,6 +23,7 @@ import msgspec
 
 from coterie import App, Query, step, step_key
 from coterie._core.effects.outages import retry_during_outage
+from coterie._core.effects.stalls import blockage
 from coterie._core.ports.engine import mask_url
 from coterie._core.replay.commands import Coro
 from coterie._core.system.entropy import SystemEntropy
@@ -145,9 +146,7 @@ class Yarn:
                 submitter.start([part.replace(_TAGS, tags) for part in command], self._environment)
             while True:
                 is_submitting = submitter.is_running()
-                job = await retry_during_outage(
-                    partial(self._only_job, known, submitter.tag), self._entropy.random
-                )
+                job = await self._despite_outages(partial(self._only_job, known, submitter.tag))
                 if job is not None:
                     latest = job.described()
                     if latest != known:
@@ -167,6 +166,17 @@ class Yarn:
             if submitter.tag in job.application_tags and submitter.has_failed():
                 raise JobFailed(f"the command failed after it submitted {job.id}:\n{submitter.output_tail()}")
         return known
+
+    async def _despite_outages(self, find: Callable[[], Awaitable[_Report | None]]) -> _Report | None:
+        async def attempt() -> _Report | None:
+            try:
+                return await find()
+            except Unavailable as error:
+                blocked.set("YARN", str(error))
+                raise
+
+        with blockage() as blocked:
+            return await retry_during_outage(attempt, self._entropy.random)
 
     async def _only_job(self, known: Application | None, tag: str) -> _Report | None:
         """Return the step's job, and kill any duplicate that a frozen node may have submitted."""

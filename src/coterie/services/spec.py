@@ -43,6 +43,7 @@ __all__ = [
     "MethodSpec",
     "ParameterSpec",
     "ServiceSpec",
+    "UnreadableResult",
     "admission_of",
     "describe",
     "describe_method",
@@ -94,6 +95,10 @@ class ParameterSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def required(self) -> bool:
         return self.default is inspect.Parameter.empty
+
+
+class UnreadableResult(RemoteError):
+    """A call has succeeded, but its result does not fit the declaration in this process."""
 
 
 class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
@@ -287,12 +292,12 @@ class MethodSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         return canonical_digest(self.given(arguments), _DIGEST_BYTES)
 
     def decode_result(self, body: Buffer) -> Any:
-        """Return the result, or the item of a stream, in `body`; raise `RemoteError` if its type is wrong."""
+        """Return the result, or the item of a stream, in `body`; raise `UnreadableResult` otherwise."""
         read = self.result.read
         try:
             return read(body)
         except UNREADABLE as error:
-            raise self.bad_result(error) from error
+            raise UnreadableResult(self.bad_result(error).message) from error
 
     def bad_result(self, problem: BaseException | None) -> RemoteError:
         """Return the error for a result that is not of the declared type."""

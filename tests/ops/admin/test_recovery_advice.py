@@ -160,7 +160,7 @@ async def test_a_running_run_shows_why_its_step_waits(cluster: Cluster) -> None:
     assert shown.status == "running"
     assert "attempt 2" in shown.story
     assert "SMTP_HOST" in shown.story
-    assert [each.action for each in shown.choices] == ["retry"]
+    assert [each.action for each in shown.choices] == ["retry", "cancel"]
 
 
 @on_cluster(app, needs_virtual_time=True)

@@ -23,7 +23,7 @@ import math
 from bisect import bisect
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 from ..concurrency.background import wait_at_most
@@ -83,7 +83,7 @@ class Replay:
         records: Iterable[Record],
         branches: TaskBranches,
         changed: Collection[str],
-        showing_stall: Callable[[str], AbstractAsyncContextManager[None]],
+        showing_stall: Callable[[str], AbstractContextManager[object]],
     ) -> None:
         self.unmatched: OrderedDict[int, Record] = OrderedDict(enumerate(records))
         """The records that have not been delivered yet, by their position in the journal."""
@@ -301,7 +301,7 @@ class Replay:
                 f"{_PATIENCE_S - _WARNING_S:g} s. {_STALL_REMEDY}"
             )
             _log.warning("%s", reason)
-            async with self._showing_stall(reason):
+            with self._showing_stall(reason):
                 await wait_at_most(self._changed, _PATIENCE_S - _WARNING_S)
             if not self._changed.is_set():
                 self._is_ordered = False

@@ -27,6 +27,7 @@ from ..errors import (
     Diverged,
     InvalidArgument,
     Outcome,
+    Parked,
     TimedOut,
     error_of_code,
     outcome_of,
@@ -55,6 +56,7 @@ __all__ = [
     "check_attempt",
     "current_scope",
     "keep_reads",
+    "parked_if_durable",
     "recorded",
     "recording",
     "within_scope",
@@ -121,6 +123,20 @@ def check_attempt() -> None:
     found = None if here is None or here.execution is None else here.execution.scope()
     if isinstance(found, Execution) and found.is_stopped and current_scope() is OUTLIVED:
         raise OUTLIVED.refusal()
+
+
+def parked_if_durable(error: CoterieError) -> CoterieError:
+    """Return the error to raise when only an operator can help, as with a refused credential.
+
+    Failing would undo durable work, so its attempt is stopped with `Parked`, even if the code catches that.
+    Other code gets `error`.
+    """
+    scope = current_scope()
+    if not isinstance(scope, Execution):
+        return error
+    parked = Parked(str(error))
+    scope.stop(parked)
+    return parked
 
 
 def begin_step(name: str, *arguments: object) -> Step:
@@ -487,6 +503,10 @@ class Intent(RecordedStep):
     def withdraw(self) -> None:
         """Treat the intent as a read, because its call had no effect and a substitute result is used."""
         self._intent.kind = RecordKind.INTENT
+
+    def note_refusal(self, error: BaseException) -> None:
+        """Record that `error` is the callee's final reply, so that sending the call again cannot help."""
+        self.execution.refusal = error, self._intent
 
     def _store(self, commit: Commit) -> Awaitable[int]:
         # Relaxed durability is safe: a power failure that loses the intent loses the callee's later commits

@@ -18,6 +18,7 @@ from ..concurrency.synchronous import Presence
 from ..concurrency.thread_slots import ThreadSlots
 from ..concurrency.threads import SPARE_THREADS, ProgramThreads
 from ..effects import Supervisor, install_task_factory
+from ..effects.stalls import StalledWork
 from ..errors import AlreadyExists, CoterieError, InvalidConfiguration
 from ..ports import Clock, Engine, Entropy, Log, Store, Wire
 from ..ports.bindings import Bindings
@@ -413,6 +414,14 @@ class Block:
     def queues(self) -> Iterable[Usage]:
         """Return how full the block's queues and pools are."""
         return ()
+
+    def _stalled(self) -> Iterable[StalledWork]:
+        """Return the work on this node that waits without using attempts. The doctor asks for it."""
+        return ()
+
+    def _stalled_since(self) -> float | None:
+        """Return since when the block's oldest stall has lasted, for the metric."""
+        return min((each.stall.since for each in self._stalled()), default=None)
 
     def collect(self) -> Iterable[Family]:
         """Return the block's other metrics. Called only when metrics are scraped or pushed."""

@@ -28,6 +28,8 @@ class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The end of the traceback. Empty if nothing was raised, as for a cancellation or a crashed worker."""
     preserved: bytes = b""
     """The serialized exception, to raise in a body. In a run's outcome, the payload codec has encoded it."""
+    is_stored_reply: bool = False
+    """Whether the error is a callee's stored reply, which a retry would get again without asking."""
 
     @classmethod
     def of(cls, failure: Failure) -> Cause:

@@ -19,6 +19,7 @@ from . import transitions
 from .causes import Cause
 from .client import Runs, check_cleaned_up
 from .ending import end_run
+from .stalls import RunStalls
 from .state import RunRecord, Status
 from .writer import RunWriter
 
@@ -28,23 +29,25 @@ _TERMINATE_S = 60.0
 _PARTS_PER_PAGE = 8
 
 
-async def cancel(runs: Runs, path: str, step: Step = PLAIN) -> bool:
+async def cancel(runs: Runs, path: str, step: Step = PLAIN, *, interrupt: bool = False) -> bool:
     """Cancel a run, so that its steps are undone.
 
     This changes the record's version, so writes that the owner has in flight can no longer be applied.
-    Returns False if the run has ended or is already being undone. Raises `Conflict` once the run has reached
-    its pivot.
+    Returns False if the run has ended or, without `interrupt`, is already being undone. Raises `Conflict`
+    once the run has reached its pivot.
     """
     cause = Cause.of(to_failure(Cancelled(f"the run {path} was cancelled")))
 
     def change(run: RunRecord) -> RunRecord | None:
-        if run.has_ended or run.is_being_undone:
+        if run.has_ended or (run.is_being_undone and not interrupt):
             return None
         if run.progress.pivot:
             raise Conflict(
                 f"the run {path} cannot be cancelled after its pivot {run.progress.pivot!r}",
                 hint="the run must complete: if it is parked, fix the cause and retry it",
             )
+        if interrupt:
+            return transitions.interrupt(run, now=runs.clock.time(), cause=cause)
         return transitions.cancel(run, now=runs.clock.time(), cause=cause)
 
     return await runs.update(path, change, step)
@@ -70,6 +73,7 @@ async def _terminate(runs: Runs, path: str) -> bool:
             await writer.apply(partial(transitions.begin_termination, now=runs.clock.time()))
             runs.hints.notify_owner(run)
             await writer.load_journal()
+            await RunStalls(writer).load()  # So that their index entries are deleted too.
             await writer.load_answers()
             await writer.load_output()
             journal = writer.final_journal().encoded

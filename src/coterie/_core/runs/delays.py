@@ -1,4 +1,4 @@
-"""Says why a running run makes no progress: a step waits out a backoff, or its replay is blocked.
+"""Says that a step of a running run waits out a backoff, and lets `retry` end that.
 
 Writing that to the run's record would change its version, and so fence off the other steps in progress. Each
 delay is therefore an entry of its own, which is deleted with the journal at the latest.
@@ -24,8 +24,9 @@ class Delay(NamedTuple):
 
     reason: str
     attempt: int
-    """The number of the step's current or next attempt."""
-    is_backoff: bool
+    """The number of the step's next attempt."""
+    is_backoff: bool = True
+    """False only in the entries of release 0.4 for a blocked replay."""
 
 
 _read = record_decoder(Delay, "the delay of a step")

@@ -22,6 +22,7 @@ class RunKeys:
         self.records: str = f"{app}/run/"
         self.unwatched: str = f"{app}/runs/"
         self.batches: str = f"{self.unwatched}batch/"
+        self.stalled: str = f"{self.unwatched}stalled/"
         self.backlog_sample: str = f"{self.unwatched}backlog-sample"
 
     def record(self, path: str) -> str:

@@ -24,7 +24,7 @@ class RemoteWait(NamedTuple):
     began: float
     cancelled_at: float | None = None
     state: str = ""
-    """Why the wait may take longer than expected, as a relative clause about the run."""
+    """Only release 0.4 uses this. The step's `Stall` has replaced it."""
 
 
 _read = record_decoder(RemoteWait, "the wait for a remote run")
@@ -50,11 +50,10 @@ async def delete_wait(writer: RunWriter, step_key: str) -> None:
 
 
 async def describe_wait(runs: Runs, run: RunRecord, position: str) -> str | None:
-    """Return the remote run that the step at `position` waits for, with its state, if there is one."""
+    """Return the remote run that the step at `position` waits for, if there is one."""
     entry = await runs.store.get(
         runs.keys.journal(run.path, run.progress.generation) + position + REMOTE_SUFFIX
     )
     if entry is None:
         return None
-    wait = _read(read_record(entry.value).detail)
-    return ", ".join(filter(None, (wait.run, wait.state)))
+    return _read(read_record(entry.value).detail).run

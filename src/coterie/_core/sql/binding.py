@@ -10,11 +10,12 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 from ..concurrency.threads import Threads
 from ..effects.error_registry import ErrorRegistry
+from ..effects.stalls import mark_waiting_on
 from ..errors import Outcome, Unavailable
 from ..kernel.runtime import Runtime
-from .connector import Connector, Dialect, OwnSql, Sql, SqlResult
+from .connector import THE_DATABASE, Connector, Dialect, OwnSql, Sql, SqlResult
 from .engine_record import EngineIdentity, EngineRecord, engine_identity
-from .outbox import apply_row, is_plain_start, lane_of
+from .outbox import apply_row, is_plain_start, lane_of, time_in
 from .schema import listed
 
 __all__ = ["HELD_LANES", "KEPT_S", "StuckRow", "TablesBinding"]
@@ -76,7 +77,8 @@ class TablesBinding:
                     return await self.connector.bridged(work)
                 return await asyncio.get_running_loop().run_in_executor(self._threads, work)
         except TimeoutError:
-            raise Unavailable(f"the database did not respond within {_TIMEOUT_S:g} s") from None
+            outage = Unavailable(f"the database did not respond within {_TIMEOUT_S:g} s")
+            raise mark_waiting_on(outage, THE_DATABASE) from None
 
     async def execute(self, *statements: str, **parameters: object) -> SqlResult:
         """Commit each statement in turn, and return the result of the last. Statements may use `:source`."""
@@ -217,6 +219,11 @@ class TablesBinding:
             if await read_first() != rows:
                 return None
         return str(rows[0][-1]) if rows else None
+
+    async def oldest_row_time(self) -> float | None:
+        """Return when the first row of the outbox was written, if there is one and its token says so."""
+        rows = await self.read_outbox(("lane",), "1 = 1", 1, by_index=True)
+        return time_in(rows[0][1]) if rows else None
 
     def next_check(self, needed_s: float = 0.0) -> int:
         """Return when to check whether a step's record can be deleted, if it is needed for `needed_s`."""

@@ -6,13 +6,16 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
+from typing import NoReturn
 
 from ..concurrency.background import Background
+from ..effects.stalls import StalledWork, stalled_tasks
 from ..errors import CoterieError, InvalidConfiguration, Outcome, Unavailable
 from ..kernel.declarations import Declarations
 from ..kernel.requirement import Requirement
 from ..kernel.runtime import Block, Runtime
 from ..runs.client import Runs
+from ..telemetry import Family, Key, gauges
 from .binding import TablesBinding
 from .connector import is_transient, reason_of
 from .schema import check_tables
@@ -21,6 +24,7 @@ from .tables import BaseTables
 __all__ = ["TablesBlock"]
 
 _CHECK_S = 2.0
+_SAMPLE_S = 30.0
 
 
 class TablesBlock(Block):
@@ -34,6 +38,10 @@ class TablesBlock(Block):
         super().__init__(runtime)
         self.databases: list[TablesBinding] = []
         self._relays = Background(runtime.ports.entropy.random, longest_pause_s=5.0)
+        self._sampler = Background(runtime.ports.entropy.random)
+        self._sampling: asyncio.Task[None] | None = None
+        self._oldest_rows: dict[str, float | None] = {}
+        """When the first row of each outbox was written, by source."""
 
     @classmethod
     def requires(cls, app: Declarations) -> Iterable[Requirement]:
@@ -65,7 +73,7 @@ class TablesBlock(Block):
     async def run(self) -> None:
         if self.runtime.node:
             for tables in self.runtime.app.declared(BaseTables).values():
-                self._relays.run(f"watching the outbox of {tables._source}", tables._relay)
+                self._relays.run(f"the relay of the outbox of {tables._source}", tables._relay)
 
     async def retire(self) -> None:
         await self._relays.stop()
@@ -73,11 +81,34 @@ class TablesBlock(Block):
     async def leave(self) -> None:
         await self._relays.stop()
 
+    def _stalled(self) -> Iterable[StalledWork]:
+        now = self.runtime.ports.clock.time()
+        return stalled_tasks(self._relays.failing(), now, "logs", "errors", "TARGET")
+
+    def collect(self) -> Iterable[Family]:
+        if self._sampling is None and self.runtime.node:  # Sampling costs reads, so it waits for a scrape.
+            self._sampling = self._sampler.run("reading the age of the outbox", self._keep_sampling)
+        now = self.runtime.ports.clock.time()
+        ages: dict[Key, float] = {
+            (source,): max(0.0, now - (at or now)) for source, at in self._oldest_rows.items()
+        }
+        yield gauges(
+            "coterie_outbox_age_seconds", "The age of the oldest row in a SQL outbox.", ("database",), ages
+        )
+
+    async def _keep_sampling(self) -> NoReturn:
+        while True:
+            for binding in self.databases:
+                with suppress(CoterieError):  # Keep the last time, so that an outage resolves no alert.
+                    self._oldest_rows[binding.source] = await binding.oldest_row_time()
+            await asyncio.sleep(_SAMPLE_S)
+
     async def unfinished(self) -> Iterable[str]:
         return [f"the outbox of {each.source}" for each in self.databases if await each.has_pending()]
 
     async def close(self) -> None:
         await self._relays.stop()
+        await self._sampler.stop()
         for binding in self.databases:
             await binding.close()
 

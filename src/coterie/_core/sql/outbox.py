@@ -19,6 +19,7 @@ from ..kernel.runtime import Runtime
 from ..maps.draft import Draft
 from ..maps.staged import Destinations, Serialized
 from ..ports import Entropy
+from ..ports.clock import Clock
 from ..ports.context import CURRENT, Call, Carrier, Metadata
 from ..runs.client import Runs
 from ..runs.mailbox import SignalMessage
@@ -42,6 +43,7 @@ __all__ = [
     "of_signal",
     "of_start",
     "stage",
+    "time_in",
 ]
 
 D = TypeVar("D")
@@ -161,9 +163,22 @@ def of_message(hook: PayloadHook, message: Serialized) -> OutboxRow:
 
 
 def _row(hook: PayloadHook, name: str, content: object, ordered_by: str, subject: str) -> OutboxRow:
-    token = _entropy().secret(16).hex()
+    token = f"t{int(_clock().time()):010}{_entropy().secret(16).hex()}"
     envelope = _RowBody(name, hook.encode(_encode(content)), forwarded_metadata().context)
     return OutboxRow(token, lane_of(ordered_by or token), subject, _encode(envelope))
+
+
+def time_in(token: str) -> float | None:
+    """Return when a row was written. The token holds that, so that the table needs no new column.
+
+    The tokens of release 0.4 are only random.
+    """
+    return int(token[1:11]) if token.startswith("t") else None
+
+
+def _clock() -> Clock:
+    here = CURRENT.get(None)
+    return (here and here.bindings.get(Clock)) or SystemClock()
 
 
 def _entropy() -> Entropy:

@@ -11,17 +11,22 @@ import msgspec
 
 from ..codec import text_digest
 from ..effects import Execution, Failed
+from ..effects.stalls import Blockage, MayStall
 from ..errors import Diverged, Outcome, Parked
 from ..ports.context import CURRENT, Call, RunInfo
 from ..replay.commands import Arguments, Coro, StepCall
 from ..runs.causes import Cause
 from ..runs.journal import UNDO
+from ..runs.stalls import RunStalls
 from ..runs.state import RunRecord
 from ..runs.writer import RunWriter
 
-__all__ = ["RunOfStep", "RunningStep", "StepKind", "salted"]
+__all__ = ["RunOfStep", "RunningStep", "StepKind", "is_without_effect", "mark_without_effect", "salted"]
 
 T = TypeVar("T")
+E = TypeVar("E", bound=BaseException)
+
+_WITHOUT_EFFECT = "_coterie_without_effect"
 
 
 class StepKind(ABC):
@@ -61,6 +66,8 @@ class RunOfStep(Protocol):
 
     writer: RunWriter
     """Its `version` does not change during an attempt, unless the run is cancelled."""
+
+    stalls: RunStalls
 
     @property
     def record(self) -> RunRecord:
@@ -106,6 +113,15 @@ class RunningStep(msgspec.Struct, frozen=True):
         return salted(self.key, self.run.record)
 
     @property
+    def position(self) -> str:
+        """The position of the step, or of its undo."""
+        return self.key.removeprefix(self.run.writer.journal.prefix)
+
+    def blockage(self) -> Blockage:
+        """Implement `MayStall`."""
+        return self.run.stalls.blockage(self.position)
+
+    @property
     def timeout_s(self) -> float:
         """The time limit of the step, which does not apply to its undo. Infinite if there is none."""
         if self.call.timeout_s is None or self.key.endswith(UNDO):
@@ -116,6 +132,20 @@ class RunningStep(msgspec.Struct, frozen=True):
         """Make the running code act as the app itself, outside any attempt."""
         runtime = self.run.writer.runs.runtime
         CURRENT.set(Call(runtime.name, runtime.bindings))
+
+
+MayStall.register(RunningStep)  # A struct cannot inherit from an abstract class.
+
+
+def mark_without_effect(error: E) -> E:
+    """Record that the child run behind `error` has not started or has undone itself. Return `error`."""
+    vars(error)[_WITHOUT_EFFECT] = True
+    return error
+
+
+def is_without_effect(error: BaseException) -> bool:
+    """Return whether `error` has passed through `mark_without_effect`."""
+    return hasattr(error, _WITHOUT_EFFECT)
 
 
 def salted(key: str, run: RunRecord) -> str:

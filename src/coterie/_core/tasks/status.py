@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from ..effects.stalls import Stall
 from ..runs.delays import Delay
 from ..runs.filters import Cursor
 from ..runs.state import RunRecord, Status
@@ -47,15 +48,25 @@ class RunStatus:
     """When a retrying task is queued again."""
     cursor: str = ""
     """The value for `after` with which `find` returns the runs that follow this one."""
+    blocked_by: str = ""
+    """What the run waits for without using attempts, such as "the app 'bank'". `error` then has the details.
+
+    Only `Handle.status` sets this. A timer or a signal does not count.
+    """
+    blocked_since: datetime | None = None
 
     @classmethod
-    def _of(cls, run: RunRecord, delay: Delay | None = None) -> RunStatus:
+    def _of(cls, run: RunRecord, delay: Delay | None = None, stall: Stall | None = None) -> RunStatus:
         """Return the status of a run."""
         error = run.outcome.error or str(run.outcome.cause or "")
         attempt = run.progress.attempts
         if delay is not None:
             error = delay.reason
             attempt = delay.attempt
+        blocked_since = None
+        if stall is not None:
+            error = run.outcome.error or stall.error
+            blocked_since = datetime.fromtimestamp(stall.since, UTC)
         next_attempt = None
         if run.status is Status.RETRYING:
             next_attempt = datetime.fromtimestamp(run.wait.wake_at, UTC)
@@ -74,4 +85,6 @@ class RunStatus:
             last_error=redact(run.progress.last_error),
             next_attempt=next_attempt,
             cursor=Cursor.of(run).encode(),
+            blocked_by="" if stall is None else stall.waits_for,
+            blocked_since=blocked_since,
         )

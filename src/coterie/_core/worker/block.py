@@ -89,6 +89,9 @@ class WorkerBlock(Block):
         if any(definition.pool == THREADS for definition in self._definitions.values()):
             yield Usage("workflows", "threads", self.runtime.threads.busy, self.runtime.threads.size)
 
+    def _stalled_since(self) -> float | None:
+        return self._sampler.stalled_since  # Runs store their stalls, so this covers the whole app.
+
     def collect(self) -> Iterable[Family]:
         if self._sampling is None and not self.worker.is_leaving:
             # Counting costs Store reads, so it begins only with the first metrics scrape.

@@ -17,14 +17,14 @@ from msgspec.structs import replace
 
 from ..effects import OUTAGES, FinalStep, StepRecord, read_record
 from ..effects.raised import attach_original
-from ..errors import Conflict, NotFound
+from ..errors import Conflict, InvalidArgument, NotFound
 from ..ports.store import ABSENT, Check
 from ..replay.commands import Arguments
 from ..runs.causes import Cause
 from ..runs.control import cancel
 from ..runs.encoding import decode_run
 from ..runs.exceptions import MustPark
-from ..runs.history import with_result_loaded
+from ..runs.history import was_undone, with_result_loaded
 from ..runs.journal import CHILD
 from ..runs.payloads import blob_prefix
 from ..runs.starting import Start, start_run
@@ -32,7 +32,7 @@ from ..runs.state import Parent, RunRecord, Status
 from ..runs.watching import wait_until_settled
 from ..runs.writer import RunWriter
 from ..tasks.hooks import with_inherited_context
-from ..tasks.running_step import RunningStep, StepKind
+from ..tasks.running_step import RunningStep, StepKind, mark_without_effect
 from ..tasks.workflow import Starter
 
 __all__ = ["ChildStep"]
@@ -63,11 +63,20 @@ class ChildStep(StepKind):
         path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
         child = await _wait_for_child(step, path)
         child = await parent.retry_outages(partial(with_result_loaded, parent.runs, child))
+        if child.status is Status.DONE:
+            try:
+                return workflow.result_of(child)
+            except InvalidArgument as error:  # The child has succeeded, so failing would undo too much.
+                raise MustPark(f"the result of the child run {path} is {error.message}") from None
         cause = child.outcome.cause
-        if child.has_ended and cause is not None and cause.preserved:
-            preserved = parent.runs.payload_hook.decode(cause.preserved)
-            raise attach_original(parent.runs.error_of(cause), preserved)
-        return workflow.result_of(child)
+        if not child.has_ended or cause is None:
+            return workflow.result_of(child)  # This raises `Parked`.
+        failure = parent.runs.error_of(cause)
+        if step.call.pivot and await parent.retry_outages(partial(was_undone, parent.runs, child)):
+            mark_without_effect(failure)
+        if cause.preserved:
+            raise attach_original(failure, parent.runs.payload_hook.decode(cause.preserved))
+        raise failure
 
     async def _settle(self, step: RunningStep, cause: Cause) -> bool:
         """Cancel the child and wait for it to end. It has left no effect if it undid all its steps."""

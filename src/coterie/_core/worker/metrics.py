@@ -19,6 +19,7 @@ from ..runs.causes import Cause
 from ..runs.client import Runs
 from ..runs.filters import Filter
 from ..runs.queues import DEFAULT, TICKS, Queue, served_as
+from ..runs.stalls import oldest_stall_time
 from ..runs.state import RunRecord, Status
 from ..tasks.block import RUNS
 from ..telemetry import Counter, Family, Key, Meter, gauges
@@ -73,6 +74,7 @@ class _Sample(msgspec.Struct, frozen=True):
     queued: dict[str, int] = {}
     lag_s: dict[str, float] = {}
     slots: dict[str, int] = {}
+    stalled_since: float | None = None
 
 
 class BacklogSampler:
@@ -84,6 +86,7 @@ class BacklogSampler:
 
     def __init__(self, runs: Runs) -> None:
         self.slots: dict[str, Usage] = {}
+        self.stalled_since: float | None = None
         self._runs = runs
         self._parked: dict[Key, float] = {}
         self._queued: dict[Key, float] = {}
@@ -120,8 +123,9 @@ class BacklogSampler:
         runs = self._runs
         parked = await runs.storage.count(Filter(statuses=(Status.PARKED,)))
         fronts = await runs.storage.fronts(_MAX_QUEUED)
+        stalled_since = await oldest_stall_time(runs)
         now = runs.clock.time()
-        sample = _Sample(begun_at=now, counted_at=now, parked=parked.total())
+        sample = _Sample(begun_at=now, counted_at=now, parked=parked.total(), stalled_since=stalled_since)
         for front in fronts:
             if front.ready.queue != TICKS.name:
                 name = served_as(front.ready.queue)
@@ -137,6 +141,7 @@ class BacklogSampler:
 
     def _show(self, sample: _Sample) -> None:
         self._parked[()] = sample.parked
+        self.stalled_since = sample.stalled_since
         # Nobody declares Celery's queues, and one that has emptied must fall to 0.
         shown = [name for (name,) in self._queued]
         for name in {DEFAULT, *self._runs.runtime.app.declared(Queue), *shown, *sample.queued} - {TICKS.name}:

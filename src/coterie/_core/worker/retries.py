@@ -30,6 +30,8 @@ _UNDO_POLICY = RetryPolicy(attempts=100, longest_s=60.0)
 """An undo is retried for most of an hour, and then the run is parked."""
 _MANY_OUTAGES = 5
 """After this many outages, the retries of a step are logged as warnings."""
+_LONG_PAUSE_S = 10.0
+"""During an outage, only a longer backoff is stored so that `retry` can end it. That costs two commits."""
 
 
 def retry_policy(call: StepCall, *, undoes: bool) -> RetryPolicy:
@@ -65,15 +67,20 @@ async def back_off(owned: OwnedRun, call: StepCall, execution: Execution, verdic
         text = "%s of %s failed and will be retried: %s"
         _log.log(level, text, call.name, owned.writer.path, format_error(error), exc_info=unexpected(error))
     if owned.definition.has_body:
-        reason = f"the step {call.name!r} has failed and will be retried"
-        if error is not None:
-            reason += f": {format_error(error)}"
-        delay = Delay(reason, verdict.tries.failures + 1, is_backoff=True)
-        await owned.back_off(call.position, delay, verdict.pause_s)
+        await owned.back_off(call.position, _delay_of(call, verdict), verdict.pause_s)
     elif error is not None:  # Without an error, the task's timer has fired, whatever this node's clock says.
         await _store_backoff(owned, execution, verdict, format_error(error))
         raise RunSuspended
     await owned.writer.check_owned()  # Otherwise the retry could run after another node has undone the step.
+
+
+def _delay_of(call: StepCall, verdict: Again) -> Delay | None:
+    if verdict.tries.outages and verdict.pause_s <= _LONG_PAUSE_S:
+        return None
+    reason = f"the step {call.name!r} has failed and will be retried"
+    if verdict.error is not None:
+        reason += f": {format_error(verdict.error)}"
+    return Delay(reason, verdict.tries.failures + 1)
 
 
 async def _store_backoff(owned: OwnedRun, execution: Execution, verdict: Again, error: str) -> None:

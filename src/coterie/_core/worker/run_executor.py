@@ -81,6 +81,7 @@ class RunExecutor:
             # Otherwise the task's context would keep the run alive through its last step.
             CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
             await self.steps.stop_saving()
+            await self.owned.stalls.close()
             if self.writer.output is not None:
                 await self.writer.output.close()
 
@@ -106,6 +107,7 @@ class RunExecutor:
         if self._runtime.app.declared(Query):
             await writer.load_answers()
         await writer.load_journal()
+        await self.owned.stalls.load()
         if writer.run.progress.retries:
             await restore_steps(writer)
         if self._runtime.app.declared(Output):
@@ -115,8 +117,9 @@ class RunExecutor:
             if entries <= writer.run.ownership.entries_at_limit:
                 raise MustPark(f"{_MAX_TAKEOVERS} nodes in a row have died at the same step of this run")
             await writer.apply(partial(transitions.with_takeovers, takeovers=1, entries_at_limit=entries))
-        for record in writer.records.values():
-            await self.owned.conclude_pending(record)
+        for position, record in writer.records.items():
+            await self.owned.conclude_pending(position, record)
+        await self.owned.stalls.end_recorded()
 
     async def _park(self, error: BaseException) -> None:
         writer = self.writer
@@ -127,6 +130,7 @@ class RunExecutor:
         mismatch = ""
         if isinstance(self._executor, WorkflowExecutor):
             mismatch = self._executor.mismatch
+        await self.owned.stalls.end_all()
         await writer.apply(partial(transitions.park, error=reason, mismatch=mismatch))
         text = f"the run {writer.path} is parked: {reason}"
         if isinstance(error, MustPark):
@@ -151,6 +155,8 @@ class RunExecutor:
         if current.version == known.version:
             return True
         if not current.run.has_claim_of(known.run):
+            return False
+        if current.run.outcome.interrupting_claim != known.run.outcome.interrupting_claim:
             return False
         if current.run.outcome.cause == known.run.outcome.cause:
             return True  # The change is the run's own write, whose response was lost.

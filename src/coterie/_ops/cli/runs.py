@@ -281,7 +281,9 @@ def _summary_lines(program: CliProgram, run: RunDetail) -> Iterator[str]:
     if run.retry_refusal:
         yield click.style(f"A retry would be refused: {visible(run.retry_refusal)}", fg="yellow")
     for each in run.choices:
-        shown = program.suggest(_ACTIONS[each.action], name=each.signal, value="VALUE", paths=[run.run])
+        flags = {each.option: True} if each.option else {}
+        action = _ACTIONS[each.action]
+        shown = program.suggest(action, name=each.signal, value="VALUE", paths=[run.run], **flags)
         yield f"  {each.effect}:\n    {shown}"
     yield ""
 

@@ -150,7 +150,7 @@ function linksIn(json) {
 /** @param {RunDetail} run */
 function choices({ run, status, steps, choices: advised }) {
   const paths = [run];
-  const offers = advised.map(({ action, effect, signal }) => {
+  const offers = advised.map(({ action, effect, signal, option }) => {
     const options = { effect: `${capitalize(effect)}.`, primary: action === "retry" };
     if (action === "fork") {
       return offer("Fork", "fork_runs", { paths, from_step: "" }, { ...options, fields: FORK_FIELDS });
@@ -164,10 +164,10 @@ function choices({ run, status, steps, choices: advised }) {
       );
     }
     const verb = /** @type {"retry" | "cancel" | "terminate"} */ (action);
-    return offer(verb === "cancel" ? "Cancel run" : capitalize(verb), `${verb}_runs`, { paths }, options);
+    const given = option ? { paths, [option]: true } : { paths };
+    return offer(verb === "cancel" ? "Cancel run" : capitalize(verb), `${verb}_runs`, given, options);
   });
-  if (status === "running" || ICONS[status] === "wait")
-    return [offers, offer("Cancel run", "cancel_runs", { paths })];
+  if (status === "running" || ICONS[status] === "wait") return offers;
   if (advised.some(({ action }) => action === "fork")) return offers;
   // A fork starts at a recorded step outside of any `gather`. The last one repeats the least.
   const last = steps.findLast(

@@ -9,7 +9,16 @@ import msgspec
 
 from coterie._core.telemetry.logs import redact
 
-__all__ = ["CAUSES", "CHECKS", "ENGINE_DOWN", "DoctorCheck", "DoctorChecks", "Finding", "Urgency"]
+__all__ = [
+    "CAUSES",
+    "CHECKS",
+    "ENGINE_DOWN",
+    "DoctorCheck",
+    "DoctorChecks",
+    "Finding",
+    "Urgency",
+    "command_of",
+]
 
 Urgency = Literal["critical", "warning", "healing"]
 """`critical`: act now. `warning`: act soon. `healing`: no action is needed."""
@@ -67,6 +76,12 @@ class DoctorChecks(dict[str, DoctorCheck]):
             ),
             subjects=subjects,
         )
+
+
+def command_of(arguments: tuple[str, ...]) -> str:
+    """Return the `coterie` command with these arguments. Its options must come before `TARGET`."""
+    target = arguments.index("TARGET") + 1
+    return " ".join(("coterie", *arguments[:target], *_arguments(arguments[target:])))
 
 
 def _arguments(names: tuple[str, ...]) -> list[str]:
@@ -193,6 +208,12 @@ CHECKS = DoctorChecks({
     "parked_workflows": DoctorCheck(
         "warning", "workflows", "coterie runs retry TARGET {0}",
         "A parked run neither continues nor undoes its steps until you retry it.",
+    ),
+    "long_wait": DoctorCheck(
+        "warning", "workflows", "coterie runs show TARGET RUN",
+        "Such a wait uses no attempts, so it neither fails nor ends by itself. Nothing is lost, and the work "
+        "continues once the cause is removed.",
+        causes=_WAITING,
     ),
     "all_paused": DoctorCheck(
         "warning", "workflows", "coterie queues resume TARGET --all",

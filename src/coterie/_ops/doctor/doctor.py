@@ -21,6 +21,7 @@ from coterie._core.node.status import FACTS
 from coterie._core.runs.client import Runs
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.search import find_runs
+from coterie._core.runs.stalls import stalled_runs
 from coterie._core.runs.state import Status
 from coterie._core.runs.table_storage import TableStorage
 from coterie._core.schedules import Schedule, Schedules
@@ -35,7 +36,7 @@ from ..admin.workers import unserved_queues
 from ..reports.health import HEALTH
 from .backlogs import backlogs
 from .checks import Finding
-from .diagnosis import MAX_COUNTED, Facts, diagnose
+from .diagnosis import LAG_S, MAX_COUNTED, Facts, diagnose
 
 __all__ = ["Diagnosis", "doctor", "gather"]
 
@@ -97,6 +98,7 @@ async def gather(runtime: Runtime) -> Facts:
         read("the sessions of the database", _sessions(runtime, facts)),
         read("locks and schedules", _coordination(runtime, facts)),
         read("workflows", _workflows(runtime, facts)),
+        read("waiting runs", _stalled_runs(runtime, facts)),
         read("failed runs", _failed_runs(runtime, facts)),
         *(read(f"the outbox of {each._source}", _outbox(runtime, facts, each)) for each in databases),
     )
@@ -187,6 +189,11 @@ async def _workflows(runtime: Runtime, facts: Facts) -> None:
         facts.backlogs = await backlogs(runs, facts.controls, facts.now, MAX_COUNTED)
         if facts.members:
             facts.unserved = await unserved_queues(runs, facts.members)
+
+
+async def _stalled_runs(runtime: Runtime, facts: Facts) -> None:
+    if (runs := runtime.bindings.get(Runs)) is not None:
+        facts.stalled_runs = await stalled_runs(runs, before=facts.now - LAG_S)
 
 
 async def _failed_runs(runtime: Runtime, facts: Facts) -> None:

@@ -25,7 +25,7 @@ from .config import GatewayConfig
 from .exchange import JSON, Exchange, WebSocketExchange
 from .guard import RequestGuard
 from .operators import Console, ConsoleParts
-from .problems import PROBLEM_HEADERS, Problem, ResponseHeaders, internal_problem, problem_of
+from .problems import NO_ROUTE, PROBLEM_HEADERS, Problem, ResponseHeaders, internal_problem, problem_of
 from .request import Disconnected, Receive, Scope, Send, check_head
 from .tracing import end_span
 
@@ -217,9 +217,9 @@ class Gateway:
         if exchange.is_anonymous:
             self.access.authorize(exchange, "view", "pages")
         if not self.access.admits(exchange, "view", "pages"):
-            raise NotFound("no route matches this path")
+            raise NotFound(f"{NO_ROUTE} this path")
         paths = [*self.paths, *([] if self.console_off else ["/console/"])]
-        raise NotFound(f"no route matches {exchange.path[:200]!r}", hint=f"there are: {', '.join(paths)}")
+        raise NotFound(f"{NO_ROUTE} {exchange.path[:200]!r}", hint=f"there are: {', '.join(paths)}")
 
     async def _health(self, exchange: Exchange) -> None:
         has_failed = self._runtime.failure is not None  # Only a restart of its server brings the node back.

@@ -38,6 +38,7 @@ from coterie._core.errors import (
 )
 
 __all__ = [
+    "NO_ROUTE",
     "PROBLEM_HEADERS",
     "STATUSES",
     "ArgumentFault",
@@ -52,6 +53,9 @@ __all__ = [
 ]
 
 ResponseHeaders = list[tuple[bytes, bytes]]
+
+NO_ROUTE = "no route matches"
+"""How a 404 for an unknown path begins. By this, other apps tell a wrong URL from a method's `NotFound`."""
 
 PROBLEM_HEADERS: ResponseHeaders = [
     (b"content-type", b"application/problem+json"),

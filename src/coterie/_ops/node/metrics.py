@@ -87,6 +87,11 @@ class NodeMetrics:
         )
         yield gauge("coterie_node_ready", "Whether the node is ready for traffic.", self._is_ready())
         yield gauge("coterie_node_uptime_seconds", "How long the node has been up.", self.uptime_s)
+        yield gauge(
+            "coterie_oldest_wait_seconds",
+            "How long work has waited without using attempts, as for an outage or a lock.",
+            self._oldest_wait_s(),
+        )
         yield self._lag.family()
         yield gauge("coterie_loop_tasks", "Tasks in the event loop.", len(asyncio.all_tasks()))
         yield gauges(
@@ -103,6 +108,10 @@ class NodeMetrics:
             "Samples whose details were dropped for lack of room.",
             self._history.dropped,
         )
+
+    def _oldest_wait_s(self) -> float:
+        now = self._runtime.ports.clock.time()
+        return now - min(now, *(block._stalled_since() or now for block in self._runtime.blocks))
 
     def _engines(self) -> Iterable[Family]:
         families: dict[str, Family] = {}  # The Store and the Log may be two engines of one kind.

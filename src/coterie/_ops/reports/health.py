@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import math
 from collections import deque
 from collections.abc import Awaitable
@@ -14,6 +15,7 @@ from coterie._core.cluster.membership import Member, MembershipBlock
 from coterie._core.cluster.membership.absence import Absence
 from coterie._core.cluster.node_requests import PING, NodeRequest, is_on_foreign_loopback
 from coterie._core.concurrency.background import Background, wait_at_most
+from coterie._core.effects.stalls import StalledWork
 from coterie._core.errors import CoterieError
 from coterie._core.kernel.runtime import Block, Runtime
 from coterie._core.ports.store import RemembersFailure
@@ -37,6 +39,7 @@ _FEW_PEERS = 8
 _SPREAD_S = 5.0
 """Pings that no caller waits for are spread over this time, since 50 nodes open 2,450 connections."""
 _MAX_REMEMBERED = 200
+_MAX_STALLS = 100
 
 
 class Death(msgspec.Struct, frozen=True):
@@ -78,6 +81,8 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """The total number of log lines that the node has dropped, or 0 if it has dropped none recently."""
     worker_silent_s: float = 0.0
     """The seconds since the node last heard from its `ExternalWorker`."""
+    stalled: list[StalledWork] = []
+    """The node's oldest stalls. They do not include those of runs, which are stored."""
 
 
 HEALTH = NodeRequest[float, Health]("health")
@@ -160,7 +165,12 @@ class HealthBlock(Block):
             silences=[(id_, now - at) for id_, at in self._silences if now - at < RECENT_S],
             dropped_lines=LogHandler.dropped if received - LogHandler.dropped_at < RECENT_S else 0,
             worker_silent_s=external.silent_s(),
+            stalled=self._oldest_stalls(),
         )
+
+    def _oldest_stalls(self) -> list[StalledWork]:
+        stalled = (each for block in self.runtime.blocks for each in block._stalled())
+        return heapq.nsmallest(_MAX_STALLS, stalled, key=lambda each: each.stall.since)
 
     def _peers(self) -> list[Member]:
         if not self.runtime.has_peers:

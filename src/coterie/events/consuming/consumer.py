@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import NoReturn
 
-from coterie._core.concurrency.background import Background
+from coterie._core.concurrency.background import Background, FailingTask
 from coterie._core.effects.outages import OUTAGES
+from coterie._core.effects.stalls import StalledWork, stalled_tasks
 from coterie._core.kernel.runtime import Runtime
 
 from ..external.consumer_groups import GroupMember
@@ -65,6 +66,19 @@ class Consumer:
     def progress(self) -> GroupProgress | None:
         """The group's in-memory progress in this partition, or None while it is not loaded."""
         return None if self._dispatcher is None else self._dispatcher.progress
+
+    def stalled(self) -> Iterator[StalledWork]:
+        """Yield the subscription if an event waits without using attempts, or if reading keeps failing."""
+        if self._dispatcher is None:
+            return
+        subscription = self._handler.subscription
+        name = f"the subscription {subscription.name}"
+        command = ("topics", "TARGET", subscription.topic.name)
+        stall = self._dispatcher.progress.stall
+        if stall is not None:
+            yield StalledWork(name, stall, command)
+        failing = [each._replace(name=name) for each in self._dispatcher.failing_jobs()]
+        yield from stalled_tasks(failing, self._runtime.ports.clock.time(), *command)
 
     async def run(self) -> None:
         """Handle events until cancelled. After an error, the next call resumes from the saved progress."""
@@ -132,6 +146,9 @@ class _Dispatcher:
         self._save_due = asyncio.Event()
         self._save_at_records = _MAX_RECORDS
         self._ended: asyncio.Future[BaseException] = self._loop.create_future()
+
+    def failing_jobs(self) -> list[FailingTask]:
+        return self._background.failing()
 
     async def run(self) -> NoReturn:
         jobs = {

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from coterie._core.effects.outages import is_outage, retry_during_outage
 from coterie._core.effects.pages import Tries
+from coterie._core.effects.stalls import stall_after
 from coterie._core.effects.supervisor import Again, Failed
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.telemetry.logs import unexpected
@@ -27,8 +28,6 @@ __all__ = ["FailureHandler"]
 
 _log = logging.getLogger("coterie.topics")
 
-_MANY_OUTAGES = 20
-"""After this many outage retries in a row (about a minute), the doctor reports a half-handled event."""
 _HOLD_S = 300.0
 """The retry delay for an event whose handler diverged or crashed its nodes, if dead letters are disabled."""
 
@@ -51,6 +50,7 @@ class FailureHandler:
         self._progress = deliverer.progress
         self._shared = deliverer.shared
         self._supervisor = runtime.supervisor
+        self._clock = runtime.ports.clock
         self._random = runtime.ports.entropy.random
         self._dispatch = dispatch
 
@@ -92,7 +92,10 @@ class FailureHandler:
             await self._split_batch(queues)
         is_indivisible = len(scope.events) == 1 or queue.batch is not None
         if isinstance(verdict, Again) and (is_indivisible or verdict.tries.outages):
-            queue.waiting = verdict.tries.outages >= _MANY_OUTAGES and execution.pages.have_effects
+            if verdict.tries.outages and verdict.error is not None:
+                self._stall(queue, verdict.error)
+            elif self._subscription.dead_letter is not None:
+                queue.stall = None
             self._retry(queues, verdict)
         elif isinstance(verdict, Failed) and is_indivisible:
             await self._give_up(queues, verdict, has_effects=execution.has_effects)
@@ -102,6 +105,9 @@ class FailureHandler:
             for each, count in queues.items():
                 each.alone = count
             self._release(queues)
+
+    def _stall(self, queue: KeyQueue, error: BaseException) -> None:
+        queue.stall = stall_after(self._progress.stall_of(queue), error, self._clock.time())
 
     def _reduce_batch_size(self, events: int, error: BaseException) -> bool:
         """Reduce the batch size if `error` calls for it, and return whether it does.
@@ -169,6 +175,7 @@ class FailureHandler:
         tries = verdict.tries
         error = verdict.error
         if self._subscription.dead_letter is None:
+            self._stall(next(iter(queues)), error)
             self._retry(queues, Again(_HOLD_S, Tries(max(1, tries.failures))))
             text = "%s: the event at offset %d cannot be handled: %s"
             _log.error(text, self._subscription.name, events[0].offset, error)

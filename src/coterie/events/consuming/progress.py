@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie._core.codec.records import record_decoder
+from coterie._core.effects.stalls import Stall
 from coterie._core.effects.supervisor import Again
 from coterie._core.ports.log import Segment, Stored
 
@@ -72,13 +73,15 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     batches: tuple[tuple[int, ...], ...] = ()
     """The offsets of each batch that must be retried as a whole, because it may have had an effect."""
     waiting: int = 0
-    """How many handlers have had an effect, and have since been blocked by an outage for a long time."""
+    """Only release 0.4 uses this. `stall` has replaced it."""
     has_run: bool = False
     """Whether a consumer has started here, with no key still waiting for events in the parent partition."""
     marks: tuple[Mark, ...] = ()
     """Fingerprints of records that were read, to detect that the partition was recreated or restored."""
     topic_id: str | None = None
     """The id of the external topic that has these offsets, or "" for the app's own Log. None before 0.4."""
+    stall: Stall | None = None
+    """What the event that has waited longest without using attempts is waiting for."""
 
     @property
     def committed(self) -> int:
@@ -132,8 +135,8 @@ class KeyQueue(msgspec.Struct, eq=False):
     """How many attempts at the first event have failed."""
     after: Again | None = None
     """The retry decision after the last failed attempt at the queue's first event."""
-    waiting: bool = False
-    """Whether the first event's handler has had an effect, and has long been blocked by an outage."""
+    stall: Stall | None = None
+    """What the first event waits for, if that uses no attempts."""
     batch: EventBatch | None = None
     """The indivisible batch that the queue's first events belong to, if any."""
 
@@ -192,6 +195,7 @@ class GroupProgress:
         self.topic_id: str | None = cursor.topic_id
         self.replaying: set[int] = set()
         """The negative offsets of the events from `replays` that are not done."""
+        self._loaded = cursor
         self._last: Stored | None = None
         self._bytes = 0
         self._number = cursor.number
@@ -236,11 +240,23 @@ class GroupProgress:
             dict(self.parked),
             retrying=retrying,
             batches=tuple(sorted({queue.batch.offsets for queue in self._queues.values() if queue.batch})),
-            waiting=sum(queue.waiting for queue in self.stuck.values()),
             has_run=not self.held,
             marks=self.marks,
             topic_id=self.topic_id,
+            stall=self.stall,
         )
+
+    @property
+    def stall(self) -> Stall | None:
+        """The oldest stall of an event."""
+        stalls = [queue.stall for queue in self.stuck.values() if queue.stall is not None]
+        return min(stalls, key=attrgetter("since"), default=None)
+
+    def stall_of(self, queue: KeyQueue) -> Stall | None:
+        """Return the stall of a queue's first event, which may have begun under the previous owner."""
+        if queue.stall is None and queue.events[0].offset == self._loaded.committed:
+            return self._loaded.stall
+        return queue.stall
 
     def hold_only(self, keys: Set[str]) -> None:
         """Unblock the keys that were waiting for the parent partition, except for `keys`."""
@@ -365,7 +381,7 @@ class GroupProgress:
             queue.alone -= 1
             queue.failures = 0
             queue.after = None
-            queue.waiting = False
+            queue.stall = None
             if queue.batch is not None and not queue.alone:
                 queue.batch = None
         if self.stuck:

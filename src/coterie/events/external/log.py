@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from coterie._core.effects.stalls import waiting_on
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Bounds, LogGuarantees, Record, Segment, Stored
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
@@ -24,10 +25,15 @@ from ..definition import TopicDefinition
 from ..events import ID, RESERVED, escaped, header, unescaped
 from ..storage.keys import TopicKeys
 
-__all__ = ["ExternalLog", "GroupOffset"]
+__all__ = ["ExternalLog", "GroupOffset", "broker_of"]
 
 _SIGNED = {f"coterie-{name}": name for name in sorted(RESERVED)}
 """Coterie's control headers, by the names under which their signed form is stored on the broker."""
+
+
+def broker_of(topic: str) -> str:
+    """Name the broker of a topic as the cause of a wait."""
+    return f"the broker of the topic {topic}"
 
 
 class GroupOffset(NamedTuple):
@@ -55,6 +61,7 @@ class ExternalLog:
         self._store = runtime.ports.store
         self._entropy = runtime.ports.entropy
         self._topic = topic
+        self._broker = broker_of(topic.name)
         self._writer_key = keys.writer(topic.name)
         self._secret = b""
         self._count_key = keys.broker(topic.name)
@@ -67,7 +74,8 @@ class ExternalLog:
 
     async def describe(self) -> TopicDescription:
         """Ask the broker about the topic, and remember the answer."""
-        found = await self.external.describe()
+        with waiting_on(self._broker):
+            found = await self.external.describe()
         declared = self._topic._declared_partitions
         if found.partitions < declared:
             raise InvalidConfiguration(
@@ -146,11 +154,15 @@ class ExternalLog:
 
     async def append(self, topic: str, partition: int, records: Sequence[Record]) -> int:
         await self._load_secret()
-        return await self.external.append(partition, [self._outgoing(partition, each) for each in records])
+        with waiting_on(self._broker):
+            return await self.external.append(
+                partition, [self._outgoing(partition, each) for each in records]
+            )
 
     async def read(self, topic: str, partition: int, offset: int, *, limit: int = 1000) -> Segment:
         await self._load_secret()
-        segment = await self.external.read(partition, offset, limit=limit)
+        with waiting_on(self._broker):
+            segment = await self.external.read(partition, offset, limit=limit)
         records = []
         for each in segment.records:
             if each.record.headers:
@@ -160,10 +172,12 @@ class ExternalLog:
         return Segment(tuple(records), segment.next_offset)
 
     async def wait(self, topic: str, partition: int, offset: int) -> None:
-        await self.external.wait(partition, offset)
+        with waiting_on(self._broker):
+            await self.external.wait(partition, offset)
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
-        return await self.external.bounds(partition)
+        with waiting_on(self._broker):
+            return await self.external.bounds(partition)
 
     async def trim(self, topic: str, partition: int, before: int) -> None:
         """Do nothing: the owner of an external topic controls its retention."""

@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 from coterie import Durability
 from coterie._core.effects.outages import OUTAGES, outage_backoff_s
+from coterie._core.effects.stalls import waiting_on
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.guarantees import SharingScope
 from coterie._core.ports.log import LogGuarantees, Record
@@ -36,6 +37,7 @@ from ..publishing.appending import MAX_APPEND_BYTES, chunks, size_of
 from ..publishing.publisher import IDS_S, Publisher
 from ..storage.keys import SENDING, TopicKeys
 from ..topic import BaseTopic, Subscription
+from .log import broker_of
 
 __all__ = ["Inbox", "sending_topic"]
 
@@ -93,7 +95,9 @@ class Inbox:
                 limit = await self._wait_for_room() + self._taken
                 until = self._time() + _POLL_S
                 while self._taken < limit and self._time() < until:
-                    await self._accept(await self._queue.receive(min(self._capacity, _MAX_PREFETCH)))
+                    with waiting_on(broker_of(self._topic.name)):
+                        messages = await self._queue.receive(min(self._capacity, _MAX_PREFETCH))
+                    await self._accept(messages)
         finally:
             await self._queue.release()
 

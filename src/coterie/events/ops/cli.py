@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Annotated, Any
 
@@ -74,6 +75,19 @@ def list_topics(found: list[TopicSummary], given: SimpleNamespace) -> None:
         echo("")
         rows = [_partition_row(group, each) for group in groups for each in group.partitions]
         print_table(("group", "partition", "offset", "end", "lag", "oldest", "node"), rows)
+    for line in _waits(found):
+        echo(f"\n{visible(line)}")
+
+
+def _waits(topics: list[TopicSummary]) -> Iterator[str]:
+    """Describe the oldest wait of each group."""
+    for topic in topics:
+        for group in topic.groups:
+            waits = [each.wait for each in group.partitions if each.wait is not None]
+            if waits:
+                wait = min(waits, key=attrgetter("since"))
+                name = f"{group.group}/{topic.topic}"
+                yield f"{name} has waited for {wait.waits_for} since {moment(wait.since)}: {wait.error}"
 
 
 def _rows(facts: TopicSummary) -> Iterator[tuple[Cell, ...]]:

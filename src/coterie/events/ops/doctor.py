@@ -1,4 +1,4 @@
-"""The doctor's checks for topics: brokers, failing publishes, dead letters, stuck handlers and lag."""
+"""The doctor's checks for topics: brokers, failing publishes, dead letters and lag."""
 
 from __future__ import annotations
 
@@ -40,13 +40,6 @@ CHECKS = DoctorChecks({
         "warning", "topics", "coterie topics dead-letters show TARGET {0}",
         "These events stay unhandled until you replay them. Other events are not held up.",
         logger="coterie.topics",
-    ),
-    "handler_waiting": DoctorCheck(
-        "warning", "topics", "coterie topics TARGET {0}",
-        "Later events of the same key wait too. A retry replays the reads from before the last effect, so "
-        "code that raises until such a value changes never finishes. Check the value before the first "
-        "effect.",
-        causes=ENGINE_DOWN,
     ),
     "lag": DoctorCheck(
         "warning", "topics", "coterie topics TARGET {0}",
@@ -123,10 +116,4 @@ async def _groups(runtime: Runtime, facts: Facts, topic: BaseTopic[Any]) -> Asyn
             behind = f"{counted(group.lag, 'event')} and {span(age_s)} behind"
             yield CHECKS.finding(
                 "lag", f"The group {name} is {behind} on {topic.name}{trend}", topic.name, name
-            )
-        waiting = sum(partition.waiting for partition in group.partitions)
-        if waiting:
-            summary = f"The group {name} has {counted(waiting, 'event')} of {topic.name} half handled"
-            yield CHECKS.finding(
-                "handler_waiting", f"{summary}, and waits for an outage to end", topic.name, name
             )

@@ -12,6 +12,7 @@ import msgspec
 
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.concurrency.background import Background
+from coterie._core.effects.stalls import Stall
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Bounds
 from coterie._core.storage.reading import read_all
@@ -57,8 +58,8 @@ class PartitionFacts(msgspec.Struct, frozen=True, kw_only=True):
     expired: bool
     """Whether retention has deleted events that the group has not handled."""
     node: str | None
-    waiting: int = 0
-    """How many handlers have had an effect, and have since been blocked by an outage for a minute or more."""
+    wait: Stall | None = None
+    """What a handler waits for without using attempts, since when, and the last error."""
 
 
 class GroupFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +125,7 @@ async def _partition(runtime: Runtime, topic: BaseTopic[Any], group: str, partit
         oldest_s=round(max(0.0, runtime.ports.clock.time() - oldest[0].time), 3) if oldest else None,
         expired=cursor.committed < bounds.first,
         node=None if owner is None else names.get(owner.value, owner.value.decode()),
-        waiting=cursor.waiting,
+        wait=cursor.stall,
     )
 
 

@@ -26,6 +26,7 @@ from coterie._core.cluster.leases import StoreLease
 from coterie._core.cluster.membership import Member, MembershipBlock, MemberState
 from coterie._core.codec import record_decoder
 from coterie._core.concurrency.background import Background, cancel_and_wait, wait_at_most
+from coterie._core.effects.stalls import StalledWork, stalled_tasks
 from coterie._core.errors import Conflict, LeaseLost
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.store import ABSENT, Change, ChangeBatch, Check, Commit, Put, version_of
@@ -263,6 +264,11 @@ class Groups:
                 await wait_at_most(self._to_plan, _POLL_S)
 
     # The partitions of this node.
+
+    def stalled(self) -> Iterator[StalledWork]:
+        """Yield the partitions whose worker keeps failing."""
+        now = self.runtime.ports.clock.time()
+        return stalled_tasks(self._background.failing(), now, "logs", "errors", "TARGET")
 
     async def _take(self) -> None:
         """Take the partitions that the plans assign to this node, and give up the others."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn, TypeAlias
 
@@ -23,6 +23,7 @@ from coterie import StrongMap, Transaction
 from coterie._core.cluster.clock import ClusterClock
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie._core.effects.outages import is_cancelled, is_outage
+from coterie._core.effects.stalls import Stall, StalledWork, stall_after
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.maps.batches import in_batches
 from coterie._core.maps.transactions import Transactional
@@ -139,6 +140,8 @@ class ViewCoordinator:
         self._keys = TopicKeys(runtime.app.name)
         self._view = view
         self._tables = view._tables
+        self._stall: Stall | None = None
+        """What the deferred callbacks wait for."""
         self._moved: dict[str, tuple[ViewPosition, float]] = {}
         """The view's position in each partition, and the monotonic time at which it last advanced."""
         self._calls_at = 0.0
@@ -345,11 +348,20 @@ class ViewCoordinator:
                     continue
                 if outcome is False or is_outage(outcome) or type(outcome) is Conflict:
                     held.add(call.key)
+                    if isinstance(outcome, BaseException):
+                        self._stall = stall_after(self._stall, outcome, self._clock.time())
                 else:
                     await Transactional(self._call_first)(item.key, outcome)
                     text = "%r: a call for the key %r went to the dead letters: %r"
                     _log.error(text, self._view, call.key, outcome, exc_info=unexpected(outcome))
+        if not held:
+            self._stall = None
         return held
+
+    def stalled(self) -> Iterator[StalledWork]:
+        """Yield the view if its callbacks wait for an outage to end."""
+        if self._stall is not None:
+            yield StalledWork(f"the view {self._view.name}", self._stall, ("logs", "errors", "TARGET"))
 
     async def _call_first(self, txn: Transaction, name: str, error: BaseException | None) -> bool:
         """Run and remove the next view callback in the stored queue `name`. With `error`, dead-letter it.

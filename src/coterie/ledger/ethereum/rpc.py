@@ -12,6 +12,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
+from coterie._core.effects.stalls import mark_waiting_on
 from coterie._core.ports.context import current
 from coterie._core.telemetry.logs import conceal, redact
 from coterie.errors import InvalidConfiguration, Unavailable
@@ -135,7 +136,8 @@ class EthereumRpc:
             raise RpcRefused(
                 f"{self.name} refuses {method}: {_redact_url(self._url, response.error.message)}"
             )
-        raise Unavailable(f"{method} at {self.name} failed with {problem}")
+        outage = Unavailable(f"{method} at {self.name} failed with {problem}")
+        raise mark_waiting_on(outage, "the Ethereum server")
 
 
 def _redact_url(url: str, message: str) -> str:

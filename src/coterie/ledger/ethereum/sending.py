@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from coterie import App, Durability, StrongMap, Transaction, Workflow, step
 from coterie._core.concurrency.threads import run_in_own_thread
 from coterie._core.effects.execution import Execution
+from coterie._core.effects.stalls import Blockage, blockage
 from coterie._core.maps.kinds import declare_map
 from coterie._core.ports.context import current
 from coterie._core.tasks.steps import step_here
@@ -247,6 +248,12 @@ class Sender:
         If a node has died during this step, it returns early and the workflow starts a new step. After two
         deaths, a step would be suspected of causing them, and such steps run one at a time.
         """
+        with blockage() as blocked:
+            return await self._poll_until_final(order, signed, blocked, is_filler=is_filler)
+
+    async def _poll_until_final(
+        self, order: _Order, signed: list[_Signed], blocked: Blockage, *, is_filler: bool
+    ) -> _Status:
         polls = 0
         can_raise = _raised(signed[-1].fee) <= self._max_fee
         while (status := await self._poll(order, signed)).mined is None:
@@ -258,10 +265,14 @@ class Sender:
                     hint=f"if the chain has none of {', '.join(each.hash for each in signed)}, terminate "
                     "this run and send again; otherwise retry it. Let no other program use this account",
                 )
-            if not status.is_in_a_block:
+            if status.is_in_a_block:
+                blocked.clear()
+            else:
                 polls += 1
                 is_due = polls % _POLLS_PER_FEE == 0
                 can_pay = await self._broadcast(signed[-1], logs_errors=is_due)
+                reason = "is not in a block yet" if can_pay else "costs more than its account has"
+                blocked.set("an Ethereum block", f"the transaction {signed[-1].hash} {reason}")
                 if is_due:
                     is_next = await self._fill_nonce_gap(order)
                     if is_next and can_raise and can_pay:

@@ -18,24 +18,25 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from coterie._core.effects.outages import is_outage
+from coterie._core.effects.stalls import mark_waiting_on
 from coterie._core.effects.steps import within_scope
 from coterie._core.ports.context import Metadata, enter, leave
 from coterie._core.runs.exceptions import MustPark
 from coterie._core.runs.remote_waits import RemoteWait, delete_wait, read_wait, store_wait
 from coterie._core.runs.state import Status
-from coterie._core.tasks.running_step import RunningStep
+from coterie._core.tasks.running_step import RunningStep, mark_without_effect
 from coterie.errors import (
     Conflict,
     CoterieError,
     Diverged,
     InvalidArgument,
     Outcome,
-    PermissionDenied,
+    Parked,
     TimedOut,
 )
 
 from .exported import ExportedRuns, RunReport
-from .transport import TokenRefused
+from .transport import NEEDS_OPERATOR
 
 __all__ = ["RemoteChild", "poll_pause_s"]
 
@@ -47,7 +48,6 @@ _SHORTEST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 300.0
 _MIN_RETENTION_S = 3600.0
 """The shortest time for which an app can keep its finished runs: the least value of `keep_runs_s`."""
-_UNREACHABLE = "whose app cannot be reached"
 
 
 def poll_pause_s(waited_s: float) -> float:
@@ -56,10 +56,14 @@ def poll_pause_s(waited_s: float) -> float:
 
 
 class RemoteChild:
-    """The remote run of one step. `runs` is the client of the provider, and `name` describes the run."""
+    """The remote run of one step. `runs` is the client of `provider`, and `name` describes the run."""
 
-    def __init__(self, step: RunningStep, runs: ExportedRuns[Any], arguments: object, name: str) -> None:
+    def __init__(
+        self, step: RunningStep, runs: ExportedRuns[Any], arguments: object, *, provider: str, name: str
+    ) -> None:
         self._step = step
+        self._stalls = step.run.stalls
+        self._provider = provider
         self._writer = step.run.writer
         self._clock = self._writer.runs.clock
         self._runs = runs
@@ -73,7 +77,7 @@ class RemoteChild:
         """Start the run unless it has started, and return its final report.
 
         Raises `TimedOut` if the step's timeout has cancelled the run, or the error with which the provider
-        has refused the start.
+        has refused the start. That is `Parked` if only an operator can help.
         """
         wait = await read_wait(self._writer, self._step.key)
         report = None
@@ -85,9 +89,11 @@ class RemoteChild:
             report = await self._poll()
         if report is None:
             await self._start()
+            await self._stalls.end(self._step.position)
         report = await self._wait_for_end(report)
         if report.status == Status.CANCELLED and await self._time_left_s() <= 0:
-            raise TimedOut(f"{self._name} took longer than {self._step.timeout_s:g} s")
+            late = TimedOut(f"{self._name} took longer than {self._step.timeout_s:g} s")
+            raise mark_without_effect(late) if report.was_undone else late
         return report
 
     async def settle(self) -> bool:
@@ -114,9 +120,11 @@ class RemoteChild:
         except Diverged as error:
             raise MustPark(f"{self._name} cannot be started: {error}") from None
         except CoterieError as error:
+            refusal = Parked(str(error)) if isinstance(error, NEEDS_OPERATOR) else error
             if not self._may_have_started and error.outcome is Outcome.NOT_APPLIED:
                 await delete_wait(self._writer, self._step.key)
-            raise
+                mark_without_effect(refusal)
+            raise refusal from None
 
     async def _send_start(self) -> None:
         age_s = await self._age_s() if self._may_have_started else 0.0
@@ -136,7 +144,7 @@ class RemoteChild:
         try:
             with suppress(Conflict):  # The start has arrived meanwhile, and the run is past its pivot.
                 await self._retrying(partial(self._runs.cancel, self._id, self._arguments))
-        except (InvalidArgument, PermissionDenied):
+        except InvalidArgument:
             return False
         except CoterieError as error:
             raise self._lost_track(error) from None
@@ -168,8 +176,11 @@ class RemoteChild:
             report = await self._retrying(partial(self._runs.poll, self._id))
         except CoterieError as error:
             raise self._lost_track(error) from None
-        is_parked = report is not None and report.status == Status.PARKED
-        await self._show("which is parked" if is_parked else "")
+        if report is not None and report.obstacle:
+            waits_for = f"the operators of the app {self._provider!r}"
+            await self._stalls.show(self._step.position, waits_for, f"{self._name} {report.obstacle}")
+        else:
+            await self._stalls.end(self._step.position)
         return report
 
     def _lost_track(self, why: object) -> MustPark:
@@ -181,14 +192,13 @@ class RemoteChild:
             try:
                 with within_scope(None):
                     return await request()
-            except TokenRefused as error:
-                raise MustPark(str(error)) from None
             except CoterieError as error:
                 if not is_outage(error):
                     raise
-                if self._wait.state != _UNREACHABLE:
-                    _log.warning("%s is waiting for %s: %s", self._writer.path, self._name, error)
-            await self._show(_UNREACHABLE)
+                if self._step.position not in self._stalls:
+                    _log.warning("the run %s is waiting for %s: %s", self._writer.path, self._name, error)
+                mark_waiting_on(error, f"the app {self._provider!r}")
+                await self._stalls.show_error(self._step.position, error)
             await self._pause()
 
     async def _pause(self) -> None:
@@ -204,10 +214,6 @@ class RemoteChild:
 
     async def _time_left_s(self) -> float:
         return self._step.timeout_s - await self._age_s()
-
-    async def _show(self, state: str) -> None:
-        if state != self._wait.state:
-            await self._store(self._wait._replace(state=state))
 
     async def _store(self, wait: RemoteWait) -> None:
         await store_wait(self._writer, self._step.key, wait)

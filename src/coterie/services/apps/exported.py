@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from types import new_class
 from typing import Any, Generic, TypeVar
@@ -9,18 +10,26 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from coterie import Workflow
+from coterie._core.codec import UNENCODABLE
+from coterie._core.effects.error_registry import mark_confidential
 from coterie._core.ports.context import principal_in
 from coterie._core.ranges import DAY_S
-from coterie._core.runs.history import with_result_loaded
+from coterie._core.runs.client import Runs
+from coterie._core.runs.history import was_undone, with_result_loaded
 from coterie._core.runs.state import RunRecord, Status
 from coterie._ops.http.problems import internal_problem, problem_of
+from coterie.errors import CorruptData, InvalidArgument, Outcome, Unavailable
 
 from ..policies import idempotent
 
-__all__ = ["ExportedRuns", "RunReport", "service_class"]
+__all__ = ["RUNS_SUFFIX", "ExportedRuns", "RunReport", "service_class"]
 
 A = TypeVar("A")
 
+_log = logging.getLogger("coterie.workflows")
+
+RUNS_SUFFIX = "_runs"
+"""Follows the name of a workflow in the name of its service."""
 _NEVER_S = 3650 * DAY_S
 
 
@@ -34,10 +43,22 @@ class RunReport(msgspec.Struct, frozen=True):
     """The problem details of the run's error, in JSON."""
     has_effects: bool = False
     """Whether the run has ended without undoing everything."""
+    was_undone: bool = False
+    """Whether the run has ended without an effect, and no retry can give it one."""
+
+    @property
+    def obstacle(self) -> str:
+        """Why the run's outcome will not come without an operator, in words that follow the run's name."""
+        if self.status == Status.PARKED:
+            return "is parked, and only that app's team can retry or cancel it"
+        if self.status == Status.DONE and self.result is None:
+            return "has succeeded, but that app cannot read its result"
+        return ""
 
     @property
     def has_ended(self) -> bool:
-        return self.result is not None or self.problem is not None
+        # Release 0.4 sends a problem with a run that has succeeded if that node cannot read the result.
+        return self.result is not None or (self.problem is not None and self.status != Status.DONE)
 
 
 class ExportedRuns(Generic[A]):
@@ -61,7 +82,9 @@ class ExportedRuns(Generic[A]):
             return None
         if not stored.run.has_ended:
             return RunReport(stored.run.status.value)
-        return self._report_end(await with_result_loaded(runs, stored.run))
+        if stored.run.status is Status.DONE:
+            return RunReport(Status.DONE.value, await self._result(runs, stored.run), has_effects=True)
+        return await self._report_failure(runs, stored.run)
 
     @idempotent(by_nature=True)
     async def cancel(self, id: str, arguments: A | None = None) -> None:  # noqa: A002
@@ -71,16 +94,33 @@ class ExportedRuns(Generic[A]):
             await workflow.options(id=id, after_s=_NEVER_S).start(**_by_name(arguments))
         await workflow.handle(id).cancel()
 
-    def _report_end(self, run: RunRecord) -> RunReport:
-        workflow = self._workflow()
+    async def _result(self, runs: Runs, run: RunRecord) -> str:
+        """Return the result in JSON. If this node cannot read it, the caller must wait for one that can."""
+        definition = self._workflow()._definition
         try:
-            result = workflow._definition.result_of(run)
+            result = definition.result_of(await with_result_loaded(runs, run))
+            return definition.result.encode_json(result).decode()
+        except (InvalidArgument, CorruptData, *UNENCODABLE) as error:
+            _log.warning("cannot read the result of the run %s for another app: %s", run.path, error)
+            unreadable = Unavailable(
+                f"the run {run.path} has succeeded, but this node cannot read its result",
+                hint="that app's team finds the reason in its log; a new field of a result needs a default",
+                outcome=Outcome.NOT_APPLIED,
+            )
+            raise mark_confidential(unreadable, is_secret=False) from None
+
+    async def _report_failure(self, runs: Runs, run: RunRecord) -> RunReport:
+        found = None
+        try:
+            self._workflow()._definition.result_of(run)
         except Exception as error:  # noqa: BLE001 - it is the outcome of the run
-            found = problem_of(error, workflow._definition.runs().errors)
-            problem = internal_problem(run.path) if found is None else found[0]
-            return RunReport(run.status.value, None, msgspec.json.encode(problem).decode(), run.has_effects)
+            found = problem_of(error, runs.errors)
+        problem = internal_problem(run.path) if found is None else found[0]
         return RunReport(
-            Status.DONE.value, workflow._definition.result.encode_json(result).decode(), None, run.has_effects
+            run.status.value,
+            problem=msgspec.json.encode(problem).decode(),
+            has_effects=run.has_effects,
+            was_undone=await was_undone(runs, run),
         )
 
 
@@ -94,7 +134,7 @@ def service_class(
         namespace["__doc__"] = f"The runs of {name}, for other apps."
         namespace["_workflow"] = staticmethod(lambda: workflow)
 
-    return new_class(f"{name.replace('-', '_')}_runs", (generic[arguments],), exec_body=fill)
+    return new_class(f"{name.replace('-', '_')}{RUNS_SUFFIX}", (generic[arguments],), exec_body=fill)
 
 
 def _by_name(arguments: Any) -> dict[str, object]:

@@ -15,22 +15,24 @@ from coterie._core.codec.annotations import signature_of
 from coterie._core.codec.values import Codec
 from coterie._core.concurrency.synchronous import Synchronous, counts_as_async
 from coterie._core.effects.outages import is_outage
-from coterie._core.effects.steps import recorded, within_scope
+from coterie._core.effects.stalls import blockage
+from coterie._core.effects.steps import parked_if_durable, recorded, within_scope
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.remote_methods import describe_with
 from coterie._core.replay.commands import Arguments, Coro
 from coterie._core.replay.definition import WorkflowDefinition
 from coterie._core.runs.causes import Cause
-from coterie._core.runs.exceptions import MustPark
 from coterie._core.runs.watching import in_time
-from coterie._core.tasks.running_step import RunningStep, StepKind
+from coterie._core.tasks.running_step import RunningStep, StepKind, mark_without_effect
 from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, NotFound, RemoteError
 
 from .. import sync_types
+from ..spec import UnreadableResult
 from .child import RemoteChild, poll_pause_s
 from .exported import ExportedRuns, RunReport
 from .messages import failure_of, read_problem
 from .route import explained
+from .transport import NEEDS_OPERATOR
 
 __all__ = ["RemoteHandle", "RemoteWorkflow"]
 
@@ -62,18 +64,13 @@ class _Provided(NamedTuple, Generic[R]):
         names = (*self.given.__struct_fields__[: len(args)], *kwargs)
         return self.given(**{name: getattr(checked, name) for name in names})
 
-    def not_exported(self) -> NotFound:
-        return NotFound(
-            f"the app {self.provider!r} does not export a workflow or task {self.definition.name!r}",
-            hint="check the URL and the name; that app must declare it with @export_workflow",
-        )
-
     def result(self, id_: str, text: str) -> R:
         try:
             return self.definition.result.decode_json(text, strict=False)
         except InvalidArgument as error:
             message = f"the result of {self.describe(id_)} is {error.message}"
-            raise RemoteError(message, hint="copy the signature from that app") from None
+            unreadable = UnreadableResult(message, hint="copy the signature from that app")
+            raise parked_if_durable(unreadable) from None
 
     def error(self, id_: str, report: RunReport) -> Exception:
         problem = read_problem(report.problem or "")
@@ -136,8 +133,11 @@ class RemoteHandle(Synchronous, Generic[R]):
         await self._provided.runs.cancel(self.id)
 
     async def _poll(self) -> RunReport:
-        with within_scope(None):  # Only the last report belongs into the caller's journal.
-            report = await self._provided.runs.poll(self.id)
+        try:
+            with within_scope(None):  # Only the last report belongs into the caller's journal.
+                report = await self._provided.runs.poll(self.id)
+        except NEEDS_OPERATOR as error:
+            raise parked_if_durable(error) from None
         if report is None:
             raise NotFound(
                 f"{self._provided.describe(self.id)} does not exist, or was not started by this app"
@@ -147,20 +147,28 @@ class RemoteHandle(Synchronous, Generic[R]):
     async def _wait_for_end(self) -> RunReport:
         time = asyncio.get_running_loop().time
         began = time()
+        name = self._provided.describe(self.id)
+        app = f"the app {self._provided.provider!r}"
         has_warned = False
-        while True:
-            try:
-                report = await self._poll()
-            except CoterieError as error:
-                if not is_outage(error):
-                    raise
-                if not has_warned:
-                    has_warned = True
-                    _log.warning("still waiting for %s: %s", self._provided.describe(self.id), error)
-            else:
-                if report.has_ended:
-                    return report
-            await asyncio.sleep(poll_pause_s(time() - began))
+        with blockage() as blocked:
+            while True:
+                try:
+                    report = await self._poll()
+                except CoterieError as error:
+                    if not is_outage(error):
+                        raise
+                    blocked.set(app, f"{type(error).__name__}: {error}")
+                    if not has_warned:
+                        has_warned = True
+                        _log.warning("still waiting for %s: %s", name, error)
+                else:
+                    if report.has_ended:
+                        return report
+                    if report.obstacle:
+                        blocked.set(f"the operators of {app}", f"{name} {report.obstacle}")
+                    else:
+                        blocked.clear()
+                await asyncio.sleep(poll_pause_s(time() - began))
 
 
 class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
@@ -212,10 +220,7 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
 
         A task, a step or a handler starts the run once. Other code can use `idempotency_key` for that.
         """
-        try:
-            return self.handle(await self._provided.runs.start(self._provided.arguments(args, kwargs)))
-        except NotFound:
-            raise self._provided.not_exported() from None
+        return self.handle(await self._provided.runs.start(self._provided.arguments(args, kwargs)))
 
     def handle(self, id: str) -> RemoteHandle[R]:  # noqa: A002
         """Return the handle of a run that this app has started."""
@@ -227,16 +232,11 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
         return self._provided.describe(step_key)
 
     async def _attempt(self, step: RunningStep, given: Arguments) -> R:
-        try:
-            report = await self._child(step, given).run()
-        except NotFound:
-            raise self._provided.not_exported() from None
-        if report.result is None:
-            raise self._provided.error(step.step_key, report)
-        try:
+        report = await self._child(step, given).run()
+        if report.result is not None:
             return self._provided.result(step.step_key, report.result)
-        except RemoteError as error:  # The run has succeeded, so failing the step would undo it.
-            raise MustPark(str(error)) from None
+        error = self._provided.error(step.step_key, report)
+        raise mark_without_effect(error) if report.was_undone else error
 
     async def _settle(self, step: RunningStep, cause: Cause) -> bool:
         step.detach()
@@ -248,7 +248,13 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
 
     def _child(self, step: RunningStep, given: Arguments) -> RemoteChild:
         arguments = self._provided.arguments(given.positional, given.keywords)
-        return RemoteChild(step, self._provided.runs, arguments, self._remote_run(step.step_key))
+        return RemoteChild(
+            step,
+            self._provided.runs,
+            arguments,
+            provider=self._provided.provider,
+            name=self._remote_run(step.step_key),
+        )
 
 
 def _with_optional_fields(arguments: type[msgspec.Struct]) -> type[msgspec.Struct]:

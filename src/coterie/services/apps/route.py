@@ -14,6 +14,7 @@ from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.errors import error_of_code
 from coterie._core.kernel.settings.config import app_variable
 from coterie._core.ports.context import Metadata
+from coterie._ops.http.problems import NO_ROUTE
 from coterie.errors import (
     CoterieError,
     DeadlineExceeded,
@@ -29,9 +30,10 @@ from coterie.errors import (
 from ..calling.plans import MAX_TIMEOUT_S
 from ..directory import ServiceEndpoint
 from ..outcomes import KeyExpired, too_late
-from ..spec import MethodSpec, ServiceSpec
+from ..spec import MethodSpec, ServiceSpec, UnreadableResult
+from .exported import RUNS_SUFFIX
 from .messages import ReceivedProblem, failure_of, read_problem, request_of, result_of
-from .transport import ConnectionBroke, Response, TokenRefused, Transport
+from .transport import ConnectionBroke, NoRoute, Response, ResponseTooLarge, TokenRefused, Transport
 
 __all__ = ["ProviderRoute", "explained"]
 
@@ -175,7 +177,7 @@ class ProviderRoute:
 
     def _check_size(self, body: bytearray) -> None:
         if len(body) > _MAX_RESPONSE_BYTES:
-            raise TooLarge(
+            raise ResponseTooLarge(
                 f"a response of the app {self._app!r} must have at most {_MAX_RESPONSE_BYTES:,} bytes",
                 hint="use a stream, or return a reference to the data",
                 outcome=Outcome.UNKNOWN,
@@ -188,7 +190,7 @@ class ProviderRoute:
             raise self._mismatch(method, f"the result is {error.message}") from None
 
     def _mismatch(self, method: MethodSpec, how: str) -> RemoteError:
-        return RemoteError(
+        return UnreadableResult(
             f"{method.target} does not match the method of the app {self._app!r}: {how}",
             hint="copy the signature from that app",
         )
@@ -197,9 +199,22 @@ class ProviderRoute:
         problem = read_problem(body)
         if problem is None:
             return self._not_from_the_gateway(method, response.status)
-        if problem.code == "unauthorized" and not self._errors.declares(problem.code):
+        if self._errors.declares(problem.code):
+            return failure_of(problem, self._errors, response.retry_after)
+        if problem.code == "unauthorized":
             return self._token_refused(problem.detail, problem.outcome)
+        has_no_route = problem.code == NotFound.code and problem.detail.startswith(NO_ROUTE)
         problem = explained(problem, self._app, method.target, self._errors)
+        if has_no_route and method.service.endswith(RUNS_SUFFIX):
+            name = method.service.removesuffix(RUNS_SUFFIX)
+            return NoRoute(
+                f"the app {self._app!r} does not export a workflow or task {name!r}",
+                hint="check the URL and the name; that app must declare it with @export_workflow",
+            )
+        if has_no_route:
+            return NoRoute(problem.detail, hint=problem.hint, outcome=problem.outcome)
+        if problem.code == PermissionDenied.code:  # The call runs as this app, so no user is to blame.
+            return TokenRefused(problem.detail, hint=problem.hint, outcome=problem.outcome)
         return failure_of(problem, self._errors, response.retry_after)
 
     def _token_refused(self, why: str, outcome: Outcome) -> TokenRefused:

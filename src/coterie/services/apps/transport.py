@@ -6,9 +6,21 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
-from coterie.errors import Outcome, PermissionDenied, Unavailable
+from coterie.errors import NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
 
-__all__ = ["ConnectionBroke", "NotSent", "Request", "Response", "TokenRefused", "Transport"]
+from ..spec import UnreadableResult
+
+__all__ = [
+    "NEEDS_OPERATOR",
+    "ConnectionBroke",
+    "NoRoute",
+    "NotSent",
+    "Request",
+    "Response",
+    "ResponseTooLarge",
+    "TokenRefused",
+    "Transport",
+]
 
 
 class NotSent(Unavailable):
@@ -22,7 +34,19 @@ class ConnectionBroke(Unavailable):
 
 
 class TokenRefused(PermissionDenied):
-    """Another app has refused this app's token. Only an operator can fix that, so durable work is parked."""
+    """Another app has refused this app's token, or the token lacks a role."""
+
+
+class NoRoute(NotFound):
+    """The gateway at the provider's URL has no such method: it belongs to another app or release."""
+
+
+class ResponseTooLarge(TooLarge):
+    """A call may have succeeded, but its response is over the limit."""
+
+
+NEEDS_OPERATOR = (TokenRefused, NoRoute, UnreadableResult, ResponseTooLarge)
+"""The errors of a call that only an operator can fix. They park durable work, which failing would undo."""
 
 
 class Request(NamedTuple):

@@ -7,8 +7,8 @@ have no single reply that the callee could store, so within an execution they ma
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import aclosing, contextmanager
 
 import msgspec
 from msgspec.structs import replace
@@ -18,12 +18,22 @@ from coterie._core.effects.execution import Execution
 from coterie._core.effects.outages import is_outage, mark_call_timeout
 from coterie._core.effects.records import OperationId, digest_of
 from coterie._core.effects.replay import diverged
-from coterie._core.effects.steps import Intent, NoEffects, RecordedStep, current_scope, recorded, recording
+from coterie._core.effects.stalls import mark_waiting_on
+from coterie._core.effects.steps import (
+    Intent,
+    NoEffects,
+    RecordedStep,
+    current_scope,
+    parked_if_durable,
+    recorded,
+    recording,
+)
+from coterie._core.errors import outcome_of
 from coterie._core.ports.context import Call, Caller, Metadata, current
 from coterie._core.ports.wire import Failure
 from coterie.errors import CoterieError, DeadlineExceeded, Diverged, Outcome, Parked
 
-from ..apps.transport import NotSent, TokenRefused
+from ..apps.transport import NEEDS_OPERATOR, NotSent
 from ..settings import ServiceSettings
 from ..spec import MethodSpec
 from .binding import ServiceBinding
@@ -84,11 +94,27 @@ async def call_in_scope(
     if not isinstance(scope, Execution):
         return await send(here)
     try:
-        if scope.repeatable:
-            return await _call_repeatably(scope, method, here, send)
-        return await _call_recorded(scope, binding, method, arguments, here, send=send, by_quorum=by_quorum)
+        with _explaining_errors(binding, method):
+            if scope.repeatable:
+                return await _call_repeatably(scope, method, here, send)
+            return await _call_recorded(
+                scope, binding, method, arguments, here, send=send, by_quorum=by_quorum
+            )
     except DeadlineExceeded as error:
         mark_call_timeout(error)
+        raise
+
+
+@contextmanager
+def _explaining_errors(binding: ServiceBinding, method: MethodSpec) -> Generator[None, None, None]:
+    """Park durable work that only an operator can help, and name the callee as the cause of an outage."""
+    try:
+        yield
+    except NEEDS_OPERATOR as error:
+        raise parked_if_durable(error) from None
+    except CoterieError as error:
+        callee = f"the app {binding.provider!r}" if binding.provider else f"the service {method.service}"
+        mark_waiting_on(error, callee)
         raise
 
 
@@ -125,7 +151,12 @@ async def _call_recorded(
     operation = RecordedStep(scope, ask) if only_reads else intent(scope, ask, is_effect=is_effect)
     async with operation as step:
         if step.record is not None:
-            result = _replayed(binding, method, _decode(step.answer))
+            try:
+                result = _replayed(binding, method, _decode(step.answer))
+            except Exception as error:
+                if _is_final_reply(binding, error):
+                    _note_refusal(method, step, error)
+                raise
             if isinstance(result, UseFallback) and isinstance(step, Intent):
                 step.withdraw()
             return result
@@ -137,21 +168,16 @@ async def _call_recorded(
             here = _with_caller(binding, here, Caller())
         try:
             result = await send(here)
-        except TokenRefused as refusal:  # Failing would undo the work, only because a token has expired.
-            raise _stopped(scope, Parked(str(refusal))) from None
+        except NEEDS_OPERATOR as error:  # Stop the attempt here, so that the error is not recorded.
+            raise parked_if_durable(error) from None
         except Exception as error:
-            await _record_error(binding, step, error)
+            await _record_error(binding, method, step, error)
             raise
         if isinstance(result, UseFallback):
             await _record_fallback(binding, method, step, result)
         else:
             await step.replied(_encode(_Reply(method.result.encode(result))))
         return result
-
-
-def _stopped(scope: Execution, error: CoterieError) -> CoterieError:
-    scope.stop(error)
-    return error
 
 
 def _needs_time(scope: Execution, binding: ServiceBinding, method: MethodSpec, key: str | None) -> bool:
@@ -208,20 +234,21 @@ async def stream_in_scope(
         here = _with_caller(binding, here, Caller())
     ask = OperationId(f"an item of {method.target}", digest_of(arguments))
     replayed = deque[bytes]()
-    async with aclosing(stream(here)) as items:
-        while execution is not None and recording() is execution:
-            async with RecordedStep(execution, ask) as step:
-                if step.record is None:
-                    item = await _next_item(binding, method, step, items, replayed)
-                else:
-                    item = _replayed(binding, method, _decode(step.answer))
-                    replayed.append(digest_of(item))
-            if item is _END:
-                return
-            yield item
-        await _skip(items, replayed, method)
-        async for item in items:
-            yield item
+    with _explaining_errors(binding, method):
+        async with aclosing(stream(here)) as items:
+            while execution is not None and recording() is execution:
+                async with RecordedStep(execution, ask) as step:
+                    if step.record is None:
+                        item = await _next_item(binding, method, step, items, replayed)
+                    else:
+                        item = _replayed(binding, method, _decode(step.answer))
+                        replayed.append(digest_of(item))
+                if item is _END:
+                    return
+                yield item
+            await _skip(items, replayed, method)
+            async for item in items:
+                yield item
 
 
 async def _skip(items: AsyncGenerator[object, None], replayed: deque[bytes], method: MethodSpec) -> None:
@@ -244,8 +271,10 @@ async def _next_item(
     try:
         await _skip(items, replayed, method)
         item = await anext(items, _END)
+    except NEEDS_OPERATOR as error:
+        raise parked_if_durable(error) from None
     except Exception as error:
-        await _record_error(binding, step, error)
+        await _record_error(binding, method, step, error)
         raise
     await step.record_read(_encode(_Reply(None if item is _END else method.result.encode(item))))
     return item
@@ -273,7 +302,9 @@ async def _record_fallback(
     await step.record_read(_encode(_Reply(fallback.last_good, is_fallback=True)))
 
 
-async def _record_error(binding: ServiceBinding, step: RecordedStep, error: Exception) -> None:
+async def _record_error(
+    binding: ServiceBinding, method: MethodSpec, step: RecordedStep, error: Exception
+) -> None:
     """Journal a call's error as its reply. Outages are not journaled, so that the call is sent again."""
     is_declared = binding.errors.find(error) is not None
     if not is_declared and isinstance(error, Diverged | Parked):
@@ -281,14 +312,20 @@ async def _record_error(binding: ServiceBinding, step: RecordedStep, error: Exce
     elif is_declared or not is_outage(error):
         sent = binding.errors.to_failure(error)
         reply = _encode(_Reply(sent.detail, (sent.code, sent.message, sent.hint, sent.outcome)))
-        # After an error that is not final, a retry may call the method again, which resumes from its journal.
-        is_final = is_declared and not (
-            isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
-        )
-        if is_final:
+        if _is_final_reply(binding, error):
+            _note_refusal(method, step, error)
             await step.replied(reply)
-        else:
+        else:  # A retry may call the method again, which resumes from its journal.
             await step.record_read(reply)
+
+
+def _is_final_reply(binding: ServiceBinding, error: Exception) -> bool:
+    return binding.errors.find(error) is not None and outcome_of(error) is not Outcome.NOT_APPLIED
+
+
+def _note_refusal(method: MethodSpec, step: RecordedStep, error: Exception) -> None:
+    if isinstance(step, Intent) and not method.is_harmless:  # Otherwise the callee stores no reply.
+        step.note_refusal(error)
 
 
 def _replayed(binding: ServiceBinding, method: MethodSpec, reply: _Reply) -> object:

@@ -14,7 +14,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import Caller, Metadata
 from coterie._ops.http.app import Gateway
 from coterie._ops.http.exchange import JSON, Exchange
-from coterie._ops.http.problems import BadArguments, HttpError
+from coterie._ops.http.problems import NO_ROUTE, BadArguments, HttpError
 from coterie._ops.http.request import read_body
 from coterie._ops.http.tracing import start_span
 from coterie.errors import NotFound, Outcome, Unavailable
@@ -192,7 +192,7 @@ class ServiceRoutes:
         if exchange.method == "POST":
             await refer_to_other_versions(self._runtime, exchange.path)
         if not self._access.admits(exchange, "view", "pages"):  # The hint would name methods.
-            raise NotFound("no route matches this path")
+            raise NotFound(f"{NO_ROUTE} this path")
         raise self._no_such_path(exchange.path)
 
     def _no_such_path(self, path: str) -> NotFound:
@@ -208,4 +208,4 @@ class ServiceRoutes:
         else:
             near = most_similar(path, self._gateway.paths)
             hint = f"did you mean {near}?" if near else "POST to /Service/method; GET / lists all services"
-        return NotFound(f"no route matches {path!r}", hint=hint)
+        return NotFound(f"{NO_ROUTE} {path!r}", hint=hint)

@@ -22,6 +22,7 @@ from coterie._core.codec.records import record_decoder
 from coterie._core.concurrency.stepping import within
 from coterie._core.concurrency.synchronous.blocking import Synchronous
 from coterie._core.effects.records import OperationId, digest_of
+from coterie._core.effects.stalls import blockage, waiting_on
 from coterie._core.effects.steps import RecordedStep, recording
 from coterie._core.kernel.operations import Operations
 from coterie._core.kernel.rate import Rate, grant_units
@@ -183,7 +184,9 @@ class RateBinding:
                 outcome=Outcome.NOT_APPLIED,
             )
 
-        await within(self._wait(key, units), current().deadline, late)
+        waits_for = f"the rate limit {self._limit.name!r}"
+        with waiting_on(waits_for), blockage().set(waits_for, f"no permit is free at {self._limit.rate}"):
+            await within(self._wait(key, units), current().deadline, late)
 
     async def _wait(self, key: str, units: int) -> None:
         batch = self._batch_of(key)

@@ -37,6 +37,7 @@ from coterie.errors import (
     Outcome,
     Overloaded,
     RemoteError,
+    Unavailable,
 )
 
 from ..outcomes import (
@@ -50,7 +51,7 @@ from ..outcomes import (
 from ..resilience import Limiter, Listener, Priority
 from ..resilience.events import PolicyEvent, PolicyEventKind
 from ..resilience.network_errors import is_network_error
-from ..spec import Admission, MethodSpec, ServiceSpec
+from ..spec import Admission, MethodSpec, ServiceSpec, UnreadableResult
 from ..telemetry.statistics import FAULTS, MethodStatistics, call_families
 from ..telemetry.tracing import server_span, traced_answer, traced_items
 from .replies import Replies
@@ -501,7 +502,11 @@ class CallDispatcher:
             return replies.payload_hook.encode(reply)
 
         reply = await replies.run(hosted.spec, key, arguments, work, caller)
-        return hosted.spec.decode_result(replies.payload_hook.decode_result(reply))
+        try:
+            return hosted.spec.decode_result(replies.payload_hook.decode_result(reply))
+        except UnreadableResult as error:  # The call has succeeded, in another release.
+            message = f"this node cannot read the stored reply: {error.message}"
+            raise Unavailable(message, outcome=Outcome.UNKNOWN) from error
 
     def _unknown(self, target: str, *, streaming: bool) -> Failure:
         target = target.partition("(")[0]

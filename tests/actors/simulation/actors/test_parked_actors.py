@@ -198,9 +198,9 @@ async def test_the_doctor_reports_a_reminder_that_waits_after_an_effect() -> Non
         c.error = Unavailable("not yet")
         await c.ann.later()
         await asyncio.sleep(10)
-        assert "actor_waiting" not in await c.findings()
+        assert "long_wait" not in await c.findings()
         await asyncio.sleep(70)
-        assert "actor_waiting" in await c.findings()
+        assert "long_wait" in await c.findings()
         with pytest.raises(Conflict, match="not parked"):
             await c.resume(UNFINISHED)
         await until(lambda: c.app.declared(StrongMap)["Card"].get("ann"), 10)

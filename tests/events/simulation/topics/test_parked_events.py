@@ -250,12 +250,12 @@ async def test_the_doctor_reports_a_handler_that_waits_after_an_effect() -> None
         c.broken[1] = Unavailable("not yet")
         await c.numbers.publish(1)
         await asyncio.sleep(10)
-        assert "handler_waiting" not in await checks()
+        assert "long_wait" not in await checks()
         await asyncio.sleep(70)
-        assert "handler_waiting" in await checks()
+        assert "long_wait" in await checks()
         c.broken.clear()
         await asyncio.sleep(10)
-        assert "handler_waiting" not in await checks()
+        assert "long_wait" not in await checks()
 
 
 @virtual

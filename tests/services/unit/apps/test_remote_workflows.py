@@ -17,6 +17,7 @@ from coterie.errors import (
     InvalidArgument,
     InvalidConfiguration,
     NotFound,
+    Parked,
     PermissionDenied,
     RemoteError,
     TimedOut,
@@ -231,7 +232,7 @@ async def test_a_parent_says_that_its_child_is_parked_and_continues_after_a_retr
     async with cluster_of() as cluster:
         handle = await checkout.options(id="1").start("parked")
         await asyncio.sleep(30)
-        assert "which is parked" in (await show_run(cluster.nodes[0].runtime, "checkout/1")).story
+        assert "'shipping' is parked" in (await show_run(cluster.nodes[0].runtime, "checkout/1")).story
         happened.append("fixed")
         with cluster.on(shipping):
             [child] = await provided.find()
@@ -261,9 +262,10 @@ async def test_a_handle_is_only_for_the_app_that_started_the_run() -> None:
 @virtual
 async def test_a_workflow_that_is_not_exported_cannot_be_started() -> None:
     async with cluster_of():
-        for start in (internal.start, uses_internal):
-            with pytest.raises(NotFound, match="@export_workflow"):
-                await start()
+        with pytest.raises(NotFound, match="@export_workflow"):
+            await internal.start()
+        with pytest.raises(Parked, match="@export_workflow"):
+            await uses_internal()
 
 
 def test_only_a_declared_workflow_can_be_exported() -> None:

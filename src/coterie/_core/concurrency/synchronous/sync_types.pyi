@@ -316,7 +316,7 @@ class BlockingHandle(_Form, Generic[_R]):
         """Wait for the run to end, and return its result."""
     def status(self) -> RunStatus:
         """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""
-    def cancel(self) -> None:
+    def cancel(self, *, interrupt: bool = False) -> None:
         """Cancel the run and undo its steps. Does nothing if it has ended or is already being undone."""
     def terminate(self) -> None:
         """End the run without undoing anything: the last resort if it can neither finish nor be cancelled."""
