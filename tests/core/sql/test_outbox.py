@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -17,8 +18,9 @@ from virtual import until
 
 from coterie import receive, step
 from coterie._core.cluster.node_requests import TIMEOUT_S
-from coterie._core.sql import relay
+from coterie._core.sql import block, relay
 from coterie._core.sql.block import TablesBlock
+from coterie._core.system import SystemClock
 from coterie._ops.doctor.diagnosis import Finding
 from coterie._ops.doctor.doctor import doctor
 from coterie.engines.api import Commit
@@ -111,6 +113,24 @@ async def test_the_doctor_reports_a_stalled_outbox_and_a_bad_row(urls: Urls) -> 
         assert (stuck.check, "NotFound" in stuck.summary) == ("outbox_stuck", True)
         shop.sql(stuck.command)
         assert await findings() == []
+
+
+async def test_a_metric_has_the_age_of_the_oldest_row(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
+    def age_s() -> float:
+        (family,) = cluster.nodes[0].runtime.block(TablesBlock).collect()
+        return sum(sample.value for sample in family.samples)
+
+    monkeypatch.setattr(block, "_SAMPLE_S", 0.01)
+    shop = Orders(urls)
+    with monkeypatch.context() as patch:
+        patch.setattr(SystemClock, "time", lambda _: time.time() - 3600)
+        async with shop.session() as call:
+            await call("signal", shop.order.handle("missing"), shop.paid, "a")
+            await call("commit")
+    async with shop.running() as cluster:
+        await until(lambda: 3600 <= age_s() < 7200, every_s=0.01)
+        shop.sql("UPDATE coterie_outbox SET token = 'f00d'")  # As release 0.4 writes it.
+        await until(lambda: age_s() == 0, every_s=0.01)
 
 
 async def test_a_bad_row_holds_up_only_its_own_run(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:

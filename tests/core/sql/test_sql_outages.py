@@ -77,6 +77,23 @@ async def test_a_lost_connection_does_not_count_as_an_attempt(urls: Urls) -> Non
 
 
 @pytest.mark.parametrize("urls", POSTGRES, indirect=True)
+async def test_a_refused_login_lets_a_step_wait_and_the_run_says_so(urls: Urls) -> None:
+    shop = Shop(urls, poolclass=sa.NullPool)
+    task = shop.app.task(retry=ONCE)(shop.transaction(sell))
+    async with shop.running():
+        with shop.outside.connect().execution_options(isolation_level="AUTOCOMMIT") as operator:
+            operator.execute(sa.text("ALTER ROLE CURRENT_USER NOLOGIN"))
+            run = await task.start("tea")
+            while not (status := await run.status()).blocked_by:
+                await asyncio.sleep(0.05)
+            operator.execute(sa.text("ALTER ROLE CURRENT_USER LOGIN"))
+        await run.result()
+    assert status.blocked_by == "the application's database"
+    assert "not permitted to log in" in status.error
+    assert shop.sales == ["tea"]
+
+
+@pytest.mark.parametrize("urls", POSTGRES, indirect=True)
 async def test_a_connection_that_a_failover_has_made_read_only_is_discarded(urls: Urls) -> None:
     shop, used = Shop(urls), list[int]()
 

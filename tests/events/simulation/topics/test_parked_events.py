@@ -21,7 +21,7 @@ from coterie._core.system import SystemClock
 from coterie._ops.doctor.doctor import doctor
 from coterie.actors import Actor, actor
 from coterie.errors import Unavailable
-from coterie.events.ops.admin import dead_letters, drop_dead_letters, replay_dead_letters
+from coterie.events.ops.admin import dead_letters, drop_dead_letters, replay_dead_letters, topics
 from coterie.services import client, service
 
 
@@ -246,6 +246,10 @@ async def test_the_doctor_reports_a_handler_that_waits_after_an_effect() -> None
     async def checks() -> set[str]:
         return {each.check for each in (await doctor(c.nodes[0].runtime)).findings}
 
+    async def waits() -> list[Any]:
+        (topic,) = await topics(c.nodes[0].runtime, c.numbers.name)
+        return [each.wait for group in topic.groups for each in group.partitions if each.wait]
+
     async with Tally() as c:
         c.broken[1] = Unavailable("not yet")
         await c.numbers.publish(1)
@@ -253,9 +257,17 @@ async def test_the_doctor_reports_a_handler_that_waits_after_an_effect() -> None
         assert "long_wait" not in await checks()
         await asyncio.sleep(70)
         assert "long_wait" in await checks()
+        (wait,) = await waits()
+        assert (wait.waits_for, wait.error) == ("the end of an outage", "Unavailable: not yet")
+        await c.add()
+        await c.stop(0)
+        await asyncio.sleep(20)
+        assert await waits() == [wait]
+        assert "long_wait" in await checks()
         c.broken.clear()
         await asyncio.sleep(10)
         assert "long_wait" not in await checks()
+        assert await waits() == []
 
 
 @virtual

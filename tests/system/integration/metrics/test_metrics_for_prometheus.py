@@ -12,6 +12,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+import sqlalchemy as sa
 import yaml
 from measured_shop import Shop, app, running, until, value, work
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
@@ -52,6 +53,10 @@ async def scrape(folder: Path) -> list[tuple[str, str]]:
     client = services.client(front, Shop)
     EventualMap(front, "likes", PNCounter)
     Database(front, "books", "postgres://127.0.0.1:1/books")
+    engine = sa.create_engine(f"sqlite:///{folder}/own.db")
+    metadata = sa.MetaData()
+    front.sqlalchemy(engine, metadata)
+    metadata.create_all(engine)
     async with running(folder, app) as node, httpx.AsyncClient(timeout=None) as http:
         await work()
         await http.post(f"{node.http_address}/Shop/buy", json={"amount": 1})
@@ -60,6 +65,7 @@ async def scrape(folder: Path) -> list[tuple[str, str]]:
         await until(lambda: value(node, "loop_lag_seconds"))
         assert value(node, "workflows_parked") == 1
         async with running(folder, front, name="b") as caller:
+            await until(lambda: value(caller, "outbox_age_seconds", "shop/main") is not None)
             calls = [asyncio.create_task(client.hang()) for _ in range(3)]
             await until(lambda: value(node, "policy_events_total", "Shop.hang", "shed"))
             for call in calls:
