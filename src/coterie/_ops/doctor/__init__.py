@@ -1,7 +1,7 @@
 """`coterie doctor`, which finds what is wrong with a cluster and says what to do about it.
 
 Read `doctor.py` first: it gathers the facts. `diagnosis.py` turns them into findings, and `checks.py` has the
-advice for each kind of finding.
+advice for each kind of finding. `api_keys.py` has the rules for keys that expire.
 
 See decision 74 (failure streaks).
 """

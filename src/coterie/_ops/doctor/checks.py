@@ -205,6 +205,11 @@ CHECKS = DoctorChecks({
         "Once it expires, the other nodes refuse this one. Put a new certificate into the node's "
         "certificate directory, and check whatever should renew it.",
     ),
+    "api_key_expires": DoctorCheck(
+        "warning", "security", "coterie security api-keys create TARGET {0}",
+        "An expired key is refused, and the runs of an app that sends it are parked. The command creates a "
+        "key with the same name and roles. Give that to the caller, and then revoke the old key.",
+    ),
     "parked_workflows": DoctorCheck(
         "warning", "workflows", "coterie runs retry TARGET {0}",
         "A parked run neither continues nor undoes its steps until you retry it.",

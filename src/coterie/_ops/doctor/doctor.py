@@ -30,10 +30,12 @@ from coterie._core.sql.binding import TablesBinding
 from coterie._core.sql.tables import BaseTables
 from coterie._core.telemetry.failures import RECENT_S, Failing
 
+from ..admin.key_records import key_table
 from ..admin.logs import errors
 from ..admin.registry import query
 from ..admin.workers import unserved_queues
 from ..reports.health import HEALTH
+from .api_keys import expiring_keys
 from .backlogs import backlogs
 from .checks import Finding
 from .diagnosis import LAG_S, MAX_COUNTED, Facts, diagnose
@@ -100,6 +102,7 @@ async def gather(runtime: Runtime) -> Facts:
         read("workflows", _workflows(runtime, facts)),
         read("waiting runs", _stalled_runs(runtime, facts)),
         read("failed runs", _failed_runs(runtime, facts)),
+        read("API keys", _api_keys(runtime, facts)),
         *(read(f"the outbox of {each._source}", _outbox(runtime, facts, each)) for each in databases),
     )
     return facts
@@ -172,6 +175,11 @@ async def _health(runtime: Runtime, facts: Facts, member: Member) -> None:
     if (health := answers.answered.get(member)) is not None:
         facts.health[member] = health
         facts.clocks[member.name] = health.sent - runtime.ports.clock.time(), health.received - asked
+
+
+async def _api_keys(runtime: Runtime, facts: Facts) -> None:
+    keys = await key_table(runtime, "API key").all()
+    facts.found.extend(expiring_keys(keys.values(), runtime.app.authorizer.roles, facts.now))
 
 
 async def _coordination(runtime: Runtime, facts: Facts) -> None:

@@ -6,7 +6,6 @@ import hashlib
 import hmac
 import re
 from contextlib import suppress
-from typing import Literal
 
 import msgspec
 
@@ -15,24 +14,11 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import Principal
 from coterie._core.ports.store import ABSENT
 from coterie._core.ranges import DAY_S
-from coterie._core.storage.table import Table
+from coterie._core.storage.table import Row
+
+from ..admin.key_records import LAST_USED_INTERVAL_S, PREFIXES, ApiKey, KeyKind, key_table
 
 __all__ = ["ApiKey", "ApiKeys"]
-
-_PREFIXES = {"API key": "ck", "session": "cs", "login link": "cl"}
-_LAST_USED_INTERVAL_S = 3600.0
-
-
-class ApiKey(msgspec.Struct, frozen=True):
-    """The stored record of a key. Times are in seconds since 1970; `last_used` may lag by an hour."""
-
-    id: str
-    digest: bytes
-    principal: Principal
-    created: float
-    expires: float
-    last_used: float = 0.0
-    renewed: float = 0.0
 
 
 class ApiKeys:
@@ -41,22 +27,18 @@ class ApiKeys:
     Nothing is cached, so a revocation takes effect immediately.
     """
 
-    def __init__(
-        self, runtime: Runtime, kind: Literal["API key", "session", "login link"] = "API key"
-    ) -> None:
+    def __init__(self, runtime: Runtime, kind: KeyKind = "API key") -> None:
         self._ports = runtime.ports
         self._store = runtime.ports.store
         self._kind = kind
-        self._keys = Table(
-            self._store, f"{runtime.app.name}/credential/{_PREFIXES[kind]}/", ApiKey, "an API key"
-        )
-        self._format = re.compile(_PREFIXES[kind] + "_([0-9a-f]{16})_[0-9a-f]{64}")
+        self._keys = key_table(runtime, kind)
+        self._format = re.compile(PREFIXES[kind] + "_([0-9a-f]{16})_[0-9a-f]{64}")
 
     async def create(self, principal: Principal, ttl_s: float) -> str:
         """Create a key and return it. Only its hash is stored, so the key cannot be retrieved later."""
         id_ = self._ports.entropy.secret(8).hex()
         now = self._ports.clock.time()
-        text = f"{_PREFIXES[self._kind]}_{id_}_{self._ports.entropy.secret(32).hex()}"
+        text = f"{PREFIXES[self._kind]}_{id_}_{self._ports.entropy.secret(32).hex()}"
         key = ApiKey(id_, _digest(text), principal, now, now + ttl_s)
         lease = 0 if self._kind == "API key" else await self._store.grant(ttl_s + 60)
         await self._store.commit(self._keys.put(id_, key, expect=ABSENT, lease=lease))
@@ -74,18 +56,22 @@ class ApiKeys:
         if not hmac.compare_digest(key.digest, _digest(text)):
             raise unknown
         if now >= key.expires:
+            if self._kind == "API key" and now - key.last_refused > LAST_USED_INTERVAL_S:
+                await self._try_to_update(row, msgspec.structs.replace(key, last_refused=now))
             raise PermissionDenied(f"the {self._kind} has expired")
         if consume:
             try:
                 await self._store.commit(self._keys.delete(row.key, expect=row.version))
             except Conflict:
                 raise unknown from None
-        elif self._kind == "API key" and now - key.last_used > _LAST_USED_INTERVAL_S:
-            used = msgspec.structs.replace(key, last_used=now)
-            # The version check keeps this write from restoring a revoked key.
-            with suppress(Conflict, Unavailable):
-                await self._store.commit(self._keys.put(row.key, used, expect=row.version))
+        elif self._kind == "API key" and now - key.last_used > LAST_USED_INTERVAL_S:
+            await self._try_to_update(row, msgspec.structs.replace(key, last_used=now))
         return key
+
+    async def _try_to_update(self, row: Row[ApiKey], key: ApiKey) -> None:
+        # The version check keeps this write from restoring a revoked key.
+        with suppress(Conflict, Unavailable):
+            await self._store.commit(self._keys.put(row.key, key, expect=row.version))
 
     async def renew(self, place: str) -> float | None:
         """Extend the key stored at `place` to its full lifetime if a renewal is due.
