@@ -14,7 +14,7 @@ from coterie import NodeConfig
 from coterie._core.cluster.clock import ClusterClock
 from coterie._core.cluster.members import MemberState
 from coterie._core.cluster.membership.block import MembershipBlock
-from coterie._core.cluster.node_requests import TIMEOUT_S
+from coterie._core.cluster.node_requests import TIMEOUT_S, is_on_foreign_loopback
 from coterie._core.concurrency.background import Background
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Runtime
@@ -287,7 +287,7 @@ class ReplicationBlock(Extension):
 
         async def ask(node: Contact) -> list[Contact]:
             with suppress(CoterieError):
-                report = await self.messenger.ask(node, "report", with_census, ReplicaReport, TIMEOUT_S.get())
+                report = await self._report_of(node, with_census=with_census)
                 found[node.name] = report
                 return report.peers
             return []
@@ -299,6 +299,16 @@ class ReplicationBlock(Extension):
             named |= {each.name: each for each in peers}
         await asyncio.gather(*(ask(each) for name, each in named.items() if name not in nodes))
         return dict(sorted(found.items()))
+
+    async def _report_of(self, node: Contact, *, with_census: bool) -> ReplicaReport:
+        """Request one node's report. A member without peers gets the request through the engine."""
+        timeout_s = TIMEOUT_S.get()
+        for member in self._membership.members:
+            if member.name == node.name and is_on_foreign_loopback(self.runtime, member):
+                return await self.messenger.ask_member(
+                    member, "report", with_census, ReplicaReport, timeout_s
+                )
+        return await self.messenger.ask(node, "report", with_census, ReplicaReport, timeout_s)
 
     async def findings(self, facts: Facts) -> Iterable[Finding]:
         reports = {node: report for node, report in (await self.reports()).items() if report}

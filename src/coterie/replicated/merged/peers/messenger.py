@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from coterie._core.cluster.members import Announcement
+from coterie._core.cluster.members import Announcement, Member
 from coterie._core.cluster.node_requests import NodeRequest
 from coterie._core.kernel.channels import Channels
 from coterie._core.kernel.runtime import Runtime
@@ -114,6 +114,13 @@ class Messenger:
                 f"{node.name} did not respond within {timeout_s:g} s", outcome=error.outcome
             ) from error
         self.counters.bytes_sent += len(request)
+        return self._decode(reply, tp)
+
+    async def ask_member(self, member: Member, method: str, body: object, tp: type[T], timeout_s: float) -> T:
+        """Like `ask`, but through the engine if this process cannot connect to `member`."""
+        request = NodeRequest[tuple[int, object], msgspec.Raw](f"replica.{method}")
+        addressed = self._recipient(member.name), body
+        reply = await request.ask_member(self._runtime, member, addressed, timeout_s=timeout_s)
         return self._decode(reply, tp)
 
     def _recipient(self, name: str) -> int:
