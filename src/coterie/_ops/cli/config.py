@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 
+import msgspec
+
 from coterie._core.kernel.settings.config import CONFIG_FILE, options_of
 from coterie._core.node.default_engine import default_engine_source
+from coterie._core.telemetry.logs import mask_secrets, redact
 
 from ..admin.config import masked
 from .generator import CliProgram, command
@@ -39,7 +42,9 @@ def list_settings(program: CliProgram) -> None:
     for part in config.extensions:  # Add the settings that can be given only in coterie.toml.
         names = [each.name for each in dataclasses.fields(part) if each.name not in options_of(type(part))]
         given = [name for name in names if getattr(part, name) != getattr(type(part)(), name)]
-        rows += [(f"{part.table}.{name}", getattr(part, name), CONFIG_FILE, "") for name in given]
+        rows += [
+            (f"{part.table}.{name}", _masked_table(getattr(part, name)), CONFIG_FILE, "") for name in given
+        ]
     if program.json:
         print_json({name: {"value": value, "source": source} for name, value, source, _ in rows})
     else:
@@ -48,3 +53,13 @@ def list_settings(program: CliProgram) -> None:
             columns, [(name, "" if value is None else str(value), *rest) for name, value, *rest in rows]
         )
     note_unknown_variables(app)
+
+
+def _masked_table(value: object) -> object:
+    """Return a table of coterie.toml, or a value in it, as plain data without secrets."""
+    if isinstance(value, msgspec.Struct):
+        given = {name: each for name, each in msgspec.structs.asdict(value).items() if each != ""}
+        value = mask_secrets(given)
+    if isinstance(value, dict):
+        return {name: _masked_table(each) for name, each in value.items()}
+    return redact(value) if isinstance(value, str) else value

@@ -16,7 +16,7 @@ from coterie._core.kernel.settings.config import app_variable
 from coterie.errors import CoterieError, InvalidConfiguration
 
 from ..settings import ProviderSettings
-from .providers import TokenSource
+from .providers import TokenSource, forget_origin
 from .transport import ConnectionBroke, NotSent, Request, Response
 
 __all__ = ["HttpClient"]
@@ -57,6 +57,24 @@ class HttpClient:
 
     @asynccontextmanager
     async def post(self, request: Request) -> AsyncIterator[Response]:
+        response = await self._send(request)
+        try:
+            async with response, aclosing(self._chunks(response)) as chunks:
+                retry_after = response.headers.get("retry-after", "")
+                yield Response(response.status, response.content_type, retry_after, chunks)
+        except (OSError, aiohttp.ClientError) as error:
+            forget_origin(error)
+            raise self._translated(error) from None
+
+    async def _send(self, request: Request) -> aiohttp.ClientResponse:
+        """Return the head of the response. An error keeps none of the frames that have seen the token."""
+        try:
+            return await self._send_with_token(request)
+        except BaseException as error:  # Also a cancellation, which becomes the cause of a timeout.
+            forget_origin(error)
+            raise
+
+    async def _send_with_token(self, request: Request) -> aiohttp.ClientResponse:
         time = asyncio.get_running_loop().time
         deadline = time() + request.timeout_s
         headers = await self._headers(request)
@@ -70,17 +88,17 @@ class HttpClient:
                 allow_redirects=False,
                 timeout=_timeout(deadline - time()),
             )
-            response = await (self._unless_silent(sending) if request.is_endless else sending)
-            async with response, aclosing(self._chunks(response)) as chunks:
-                retry_after = response.headers.get("retry-after", "")
-                yield Response(response.status, response.content_type, retry_after, chunks)
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            raise self._not_connected(error) from None
-        except TimeoutError:
-            raise TimeoutError from None
+            return await (self._unless_silent(sending) if request.is_endless else sending)
         except (OSError, aiohttp.ClientError) as error:
-            message = f"the connection to the app {self._app!r} broke ({type(error).__name__})"
-            raise ConnectionBroke(message) from None
+            raise self._translated(error) from None
+
+    def _translated(self, error: OSError | aiohttp.ClientError) -> Exception:
+        """Return the error that a `Transport` raises for an error of aiohttp or of the network."""
+        if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):
+            return self._not_connected(error)
+        if isinstance(error, TimeoutError):
+            return TimeoutError()
+        return ConnectionBroke(f"the connection to the app {self._app!r} broke ({type(error).__name__})")
 
     async def _chunks(self, response: aiohttp.ClientResponse) -> AsyncGenerator[bytes, None]:
         read = response.content.readany

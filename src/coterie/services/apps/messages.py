@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from functools import lru_cache
 from urllib.parse import quote
 
@@ -35,6 +36,10 @@ __all__ = ["ReceivedProblem", "failure_of", "read_problem", "request_of", "resul
 
 _CODES = {"internal": RemoteError.code, KeyExpired.code: Diverged.code, NotRunning.code: Unavailable.code}
 """The problem codes that mean something else to the caller than to the provider."""
+_MAX_TEXT = 2000
+"""How many characters of a problem's detail, and of its hint, the caller keeps."""
+_MAX_CODE = 200
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 
 
 class ReceivedProblem(msgspec.Struct, frozen=True):
@@ -109,12 +114,27 @@ def result_of(method: MethodSpec, body: bytes) -> bytes:
 
 
 def read_problem(body: bytes | str) -> ReceivedProblem | None:
-    """Return a gateway's problem details, or None if the body is anything else, such as a proxy's page."""
+    """Return a gateway's problem details, or None if the body is anything else, such as a proxy's page.
+
+    Each text is cut to one line of limited length, because the caller logs and stores it.
+    """
     try:
         problem = msgspec.json.decode(body, type=ReceivedProblem)
     except UNREADABLE:
         return None
-    return problem if problem.type.startswith("urn:coterie:error:") else None
+    if not problem.type.startswith("urn:coterie:error:"):
+        return None
+    return msgspec.structs.replace(
+        problem,
+        code=_one_line(problem.code, _MAX_CODE),
+        detail=_one_line(problem.detail, _MAX_TEXT),
+        hint=problem.hint and _one_line(problem.hint, _MAX_TEXT),
+    )
+
+
+def _one_line(text: str, limit: int) -> str:
+    line = _CONTROL_CHARACTERS.sub(" ", text[:limit])
+    return line if len(text) <= limit else f"{line} [{len(text) - limit} characters omitted]"
 
 
 def failure_of(problem: ReceivedProblem, errors: ErrorRegistry, retry_after: str = "") -> Failure:

@@ -21,7 +21,7 @@ from coterie.errors import InvalidConfiguration
 
 from ..settings import ProviderSettings
 
-__all__ = ["Provider", "Token", "TokenSource", "variables_of"]
+__all__ = ["Provider", "Token", "TokenSource", "forget_origin", "variables_of"]
 
 Token: TypeAlias = str | Callable[[], str | Awaitable[str]]
 """A bearer token, or a function that returns the current one."""
@@ -111,6 +111,16 @@ class TokenSource:
         lines = read_secret(f"the token for the app {self._app!r}", file=self._file)
         self._token = _checked_token(self._app, lines[0])
         self._read_at = self._monotonic()
+
+
+def forget_origin(error: BaseException) -> None:
+    """Drop an error's traceback and the errors that led to it, because their frames may hold a token.
+
+    Error trackers collect the local variables of those frames. `raise ... from None` only hides them.
+    """
+    error.__traceback__ = None
+    error.__cause__ = None
+    error.__context__ = None
 
 
 def variables_of(app: str) -> list[str]:

@@ -9,7 +9,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie.errors import InvalidConfiguration
 
 from ..settings import ServiceSettings
-from .providers import Provider, TokenSource
+from .providers import Provider, TokenSource, forget_origin
 from .transport import Transport
 
 __all__ = ["Transports"]
@@ -35,7 +35,11 @@ class Transports:
         if provider.app in self.simulated:
             return self.simulated[provider.app]
         if provider not in self._opened:
-            self._opened[provider] = self._open(provider)
+            try:
+                self._opened[provider] = self._open(provider)
+            except InvalidConfiguration as error:
+                forget_origin(error)
+                raise
         return self._opened[provider]
 
     def _open(self, provider: Provider) -> Transport:
