@@ -118,6 +118,7 @@ class ServiceRoutes:
         else:
             key = idempotency_key(headers)
             if key:
+                self._check_anonymous_key(exchange, method)
                 self._check_key_age(method, key_age_s(headers))
                 metadata = msgspec.structs.replace(metadata, idempotency_key=key)
         if exchange.principal is not None and method.streaming:
@@ -137,6 +138,22 @@ class ServiceRoutes:
             await self._caching.respond(exchange, method, given, method.result.encode_json(result))
         else:
             await exchange.respond(200, JSON, method.result.encode_json(result))
+
+    def _check_anonymous_key(self, exchange: Exchange, method: MethodSpec) -> None:
+        """Raise a 401 if an anonymous caller's key would store the reply of an ordinary method.
+
+        Another app parks its work on a 401. The routes of workflows store no replies.
+        """
+        if not exchange.is_anonymous or method.service in self._workflows.specs:
+            return
+        if method.honours_keys and not (method.idempotent or method.is_reentrant):
+            self._access.denied("call", method.target, "an idempotency key needs credentials")
+            raise HttpError(
+                401,
+                f"{method.target} accepts an Idempotency-Key only from a caller with credentials",
+                hint="send `Authorization: Bearer TOKEN`, leave out the key, or mark the method @idempotent",
+                headers=[(b"www-authenticate", b"Bearer")],
+            )
 
     def _check_key_age(self, method: MethodSpec, age_s: float) -> None:
         if age_s > self._replies_s and method.honours_keys:

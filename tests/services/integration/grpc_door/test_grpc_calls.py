@@ -18,7 +18,7 @@ from grpc_site import BEARER, TOKEN, Client, refusal, serving
 
 from coterie import App, receive, remaining_s
 from coterie._core.node import Node, NodeConfig
-from coterie.access import ANYONE, restrict
+from coterie.access import ANYONE, allow, restrict
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie.services import ServiceSettings, idempotent, service
 
@@ -71,6 +71,7 @@ class Shop:
             "lost": Unavailable("no answer", outcome=Outcome.UNKNOWN),
         }[how]
 
+    @allow(ANYONE)
     async def left(self) -> float | None:
         return remaining_s()
 
@@ -119,6 +120,13 @@ def listing(client: Client, *metadata: tuple[str, str]) -> Any:
     return reflection_pb2_grpc.ServerReflectionStub(client.channel).ServerReflectionInfo(
         asked, metadata=metadata
     )
+
+
+async def test_an_ordinary_method_refuses_the_key_of_an_anonymous_caller(tmp_path: Path) -> None:
+    async with serving(app, tmp_path, api_keys=True) as client:
+        assert await client.value("Shop/Left", {})
+        refused = client.begin("Shop/Left", {}, metadata=[("idempotency-key", "7")])
+        assert (await refusal(refused))[:2] == ("UNAUTHENTICATED", "not_applied")
 
 
 async def test_a_payment_that_is_repeated_with_its_key_takes_effect_once(client: Client) -> None:
