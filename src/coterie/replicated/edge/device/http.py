@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from ..settings import EdgeSettings
 from .connection import CentreConnection
+from .proxy import proxy_for
 from .tls import tls_context
 
 __all__ = ["Gateways", "Response"]
@@ -22,6 +23,7 @@ from coterie.errors import Outcome, TooLarge, Unavailable
 from ..shared.protocol import MAX_REPLY_BYTES
 
 _CONNECT_S = 15.0
+_NOT_CONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.ClientHttpProxyError)
 _LARGE_BYTES = 1024 * 1024
 """A request body of this size or more is passed to aiohttp as a file, so that it is sent in parts."""
 
@@ -40,7 +42,8 @@ class Gateways:
     def __init__(self, settings: EdgeSettings) -> None:
         self._settings = settings
         self._tls: tuple[CentreConnection, ssl.SSLContext] | None = None
-        self._session = aiohttp.ClientSession(headers=settings.headers, cookie_jar=aiohttp.DummyCookieJar())
+        # The token is not a default header of the session, because aiohttp would send those to a proxy.
+        self._session = aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar())
 
     async def post(
         self, link: CentreConnection, path: str, body: bytes, headers: Mapping[str, str], timeout_s: float
@@ -50,11 +53,14 @@ class Gateways:
         `timeout_s` limits only the time to connect.
         """
         url = f"http{link.url.removeprefix('ws').rstrip('/')}{path}"
+        proxy = proxy_for(link.url)
         try:
             async with self._session.post(
                 url,
                 data=body if len(body) < _LARGE_BYTES else io.BytesIO(body),
-                headers=headers,
+                headers={**self._settings.headers, **headers, **proxy.request_headers},
+                proxy=proxy.url,
+                proxy_headers=proxy.tunnel_headers,
                 allow_redirects=False,
                 ssl=self._context(link) if url.startswith("https:") else True,
                 timeout=aiohttp.ClientTimeout(sock_connect=min(_CONNECT_S, 0.9 * timeout_s)),
@@ -62,7 +68,7 @@ class Gateways:
                 return Response(
                     response.status, await _read(response), response.headers.get("retry-after", "")
                 )
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+        except _NOT_CONNECTED as error:
             raise Unavailable(
                 f"cannot connect to {link.url}: {error}", outcome=Outcome.NOT_APPLIED
             ) from error

@@ -15,6 +15,7 @@ from coterie.errors import CoterieError, PermissionDenied, Unavailable
 
 from ..settings import EdgeSettings
 from ..shared.protocol import MAX_REPLY_BYTES
+from .proxy import proxy_for
 from .tls import tls_context
 
 __all__ = ["dial"]
@@ -42,20 +43,24 @@ async def dial(settings: EdgeSettings, url: str) -> AsyncGenerator[Link, None]:
             raise await _refusal(response)
         return response
 
+    proxy = proxy_for(url)
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(aiohttp.ClientSession(middlewares=[handshake]))
         try:
             async with asyncio.timeout(_CONNECT_S):
                 socket = await session.ws_connect(
                     f"{url.rstrip('/')}/edge",
-                    headers=settings.headers,
+                    headers={**settings.headers, **proxy.request_headers},
+                    proxy=proxy.url,
+                    proxy_headers=proxy.tunnel_headers,
                     max_msg_size=MAX_REPLY_BYTES + 1,
                     ssl=tls_context(settings) if url.startswith("wss:") else True,
                     timeout=aiohttp.ClientWSTimeout(ws_close=_CLOSE_S),
                 )
         except (OSError, aiohttp.ClientError) as error:
             hint = "name its CA with --edge-ca" if isinstance(error, ssl.CertificateError) else None
-            raise Unavailable(f"cannot connect to {url}: {str(error) or 'no answer'}", hint=hint) from error
+            route = url if proxy.url is None else f"{url} through the proxy {proxy.url}"
+            raise Unavailable(f"cannot connect to {route}: {str(error) or 'no answer'}", hint=hint) from error
         yield _WebSocket(socket)
 
 
