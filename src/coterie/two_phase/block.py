@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Iterable, Mapping
 from typing import ClassVar
 
 from coterie import Durability
+from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.effects.journal import PendingCommits
 from coterie._core.engines import find_engine, load_reference
 from coterie._core.kernel.declarations import Declarations
@@ -19,7 +21,7 @@ from coterie._core.telemetry.metrics import Family, gauge
 from coterie._ops.admin.text import listed, span
 from coterie._ops.doctor.checks import DoctorCheck, DoctorChecks, Finding
 from coterie._ops.doctor.diagnosis import Facts
-from coterie.errors import InvalidConfiguration, Unsupported
+from coterie.errors import CoterieError, InvalidConfiguration, Unsupported
 
 from .coordinator import Coordinator, variable_of
 
@@ -27,12 +29,19 @@ __all__ = ["TwoPhaseBlock", "Urls"]
 
 _IN_DOUBT_S = 60.0
 """The doctor reports a transaction that is still unfinished after this many seconds."""
+_DATABASES_S = 3.0
+"""The time that the doctor allows for reading the other databases. Its overall timeout is a bit longer."""
 
 _CHECKS = DoctorChecks(
     in_doubt=DoctorCheck(
         "critical", "state", "coterie data in-doubt TARGET",
         "The other databases keep its rows locked until it ends. Make sure that a node runs and can reach "
         "them.",
+    ),
+    orphaned_transaction=DoctorCheck(
+        "critical", "state", "coterie data in-doubt TARGET",
+        "It keeps its rows locked and holds back vacuum, and no node will end it. The engine may have been "
+        "restored from a backup. Unless another cluster owns the transaction, end it with ROLLBACK PREPARED.",
     ),
 )  # fmt: skip
 
@@ -119,4 +128,19 @@ class TwoPhaseBlock(Extension):
                 summary = f"A transaction of {each.name} has been in doubt for {span(facts.now - each.began)}"
                 why = each.error or f"it involves {listed(each.branches)}"
                 found.append(_CHECKS.finding("in_doubt", f"{summary}: {why}", id_))
+        for database, name in await self._orphans(facts):
+            summary = (
+                f"The engine has no record of the prepared transaction {name} in the database {database}"
+            )
+            found.append(_CHECKS.finding("orphaned_transaction", summary, name))
         return found
+
+    async def _orphans(self, facts: Facts) -> list[tuple[str, str]]:
+        """Return the orphaned transactions. A database that is down must not hide those in doubt."""
+        try:
+            async with asyncio.timeout(_DATABASES_S + TIMEOUT_S.get()):
+                return await self.coordinator.orphans()
+        except (CoterieError, TimeoutError) as error:
+            reason = getattr(error, "message", "a database did not respond in time")
+            facts.unread["the prepared transactions"] = reason
+            return []

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
 
+import msgspec
+
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.kernel.runtime import Runtime
 from coterie._ops.admin.text import counted, span
@@ -17,12 +19,17 @@ from coterie.errors import CoterieError
 from ..external.brokers import Brokers
 from ..storage.dead_letters import DeadLetters
 from ..topic import BaseTopic, Subscription, Topics
+from ..views.windows import LateEvent
 from .facts import facts_of
 
 __all__ = ["CHECKS", "examine"]
 
 _ENGINE_S = 4.0
 """The time allowed for the engine's reads about one topic. The doctor's overall timeout is a bit longer."""
+_LATE_EVENTS = (
+    "An event that was too late for its view cannot be replayed, because it would be late again. Drop its "
+    "dead letter, and raise late_s if the view should wait longer."
+)
 
 CHECKS = DoctorChecks({
     "broker": DoctorCheck(
@@ -81,16 +88,25 @@ async def examine(runtime: Runtime, facts: Facts, brokers: Brokers) -> list[Find
 
 async def _dead_letters(runtime: Runtime, topic: BaseTopic[Any]) -> list[Finding]:
     count = 0
+    late_count = 0
     last = None
     async with aclosing(DeadLetters(runtime, topic).open()) as letters:
         while count < MAX_COUNTED and (letter := await anext(letters, None)) is not None:
             count = count + 1
             last = letter
+            if dict(letter.stored.record.headers)["error"].startswith(f"{LateEvent.__name__}:"):
+                late_count += 1
     if last is None:
         return []
     summary = f"The topic {topic.name} has {at_least(count, 'dead letter')}"
     failure = f"The group {last.group} failed with {dict(last.stored.record.headers)['error']}"
-    return [CHECKS.finding("dead_letters", f"{summary}. {failure}", topic.name, last.group)]
+    found = CHECKS.finding("dead_letters", f"{summary}. {failure}", topic.name, last.group)
+    if late_count == count:
+        found = msgspec.structs.replace(found, consequence=_LATE_EVENTS)
+    elif late_count:
+        consequence = f"{_LATE_EVENTS} The other events stay unhandled until you replay them."
+        found = msgspec.structs.replace(found, consequence=consequence)
+    return [found]
 
 
 async def _groups(runtime: Runtime, facts: Facts, topic: BaseTopic[Any]) -> AsyncIterator[Finding]:

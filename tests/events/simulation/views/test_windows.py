@@ -11,6 +11,7 @@ import pytest
 from virtual import entries, on_cluster
 
 from coterie import App, Transaction
+from coterie._ops.doctor.doctor import doctor
 from coterie.events import Sliding, Topic, Tumbling, View
 from coterie.testing import Cluster
 from coterie.testing.simulation import World, universe
@@ -57,6 +58,21 @@ async def dead_letters() -> list[str]:
             async for letter in clicks.dead_letters.read(start="earliest"):
                 errors.append(letter.headers["error"].partition(":")[0])  # noqa: PERF401 - it ends by timeout
     return errors
+
+
+@on_cluster(app, needs_virtual_time=True)
+async def test_the_doctor_does_not_advise_replaying_a_late_event(cluster: Cluster) -> None:
+    async def advice() -> str:
+        report = await doctor(cluster.nodes[0].runtime)
+        return next(each.consequence for each in report.findings if each.check == "dead_letters")
+
+    await click("ada", 0, then_wait_s=15)
+    await click("ada", 2)
+    assert "cannot be replayed" in await advice()
+    assert "until you replay" not in await advice()
+    await click("bad", 100, then_wait_s=120)
+    assert "cannot be replayed" in await advice()
+    assert "The other events stay unhandled until you replay them" in await advice()
 
 
 @on_cluster(app, needs_virtual_time=True)

@@ -17,6 +17,7 @@ from money import ALL, Accounts, accounts, app, at, bank, purse, save, saving, v
 from coterie import App, Transaction
 from coterie._core.effects import within_scope
 from coterie._core.engines.postgres.participant import PostgresParticipant
+from coterie._ops.doctor.doctor import doctor
 from coterie.errors import (
     HeuristicOutcome,
     InvalidArgument,
@@ -261,3 +262,12 @@ async def test_a_server_that_cannot_prepare_or_is_unreachable_is_reported(
                 await pay()
             assert "secret" not in str(away.value)
             assert away.value.outcome == "not_applied"
+
+
+async def test_the_doctor_says_that_it_cannot_look_for_orphans() -> None:
+    other = App("other")
+    Database(other, "till", "postgresql://postgres@127.0.0.1:1/till?timeout_s=0.2")
+    async with Cluster(other, nodes=1) as cluster:
+        report = await doctor(cluster.nodes[0].runtime)
+    [found] = [each for each in report.findings if each.check == "unchecked"]
+    assert "the prepared transactions" in found.summary

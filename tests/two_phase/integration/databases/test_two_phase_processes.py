@@ -94,5 +94,8 @@ async def test_a_command_lists_in_doubt_transactions(
         ):
             await outside.connections[0].execute(statement)
         assert "ROLLBACK PREPARED 'coterie/money/1/bank'" in await in_doubt(PROGRAM)
+        findings = (await doctor(cluster.nodes[0].runtime)).findings
+        orphans = [each.subjects for each in findings if each.check == "orphaned_transaction"]
+        assert orphans == [("coterie/money/1/bank",)]
         assert (await in_doubt("forget", PROGRAM, "1", "--json"))["error"]["code"] == "not_found"
         await outside.connections[0].execute("ROLLBACK PREPARED 'coterie/money/1/bank'")
