@@ -87,7 +87,11 @@ async def test_a_replica_is_named_once_it_is_far_behind(holder: str) -> None:
 
         commits = "DO $$ BEGIN FOR n IN 1..100100 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"
         await asyncio.to_thread(primary.execute, commits)
-        assert f"for the {holder} '" in await summaries()
+
+        async def is_named() -> bool:  # The other standby is just as far behind, until its next report.
+            return f"for the {holder} '" in await summaries()
+
+        await until(is_named)
         standby.execute("ROLLBACK")
 
         async def is_cured() -> bool:

@@ -79,7 +79,8 @@ def continued(earlier: Stall | None, waits_for: str, error: str, now: float) -> 
 
 def stall_after(earlier: Stall | None, error: BaseException, now: float) -> Stall:
     """Like `continued`, for work that `error` has stopped."""
-    return continued(earlier, waits_for_after(error), f"{type(error).__name__}: {error}", now)
+    text = str(error) if isinstance(error, CoterieError) else f"{type(error).__name__}: {error}"
+    return continued(earlier, waits_for_after(error), text, now)
 
 
 def waits_for_after(error: BaseException) -> str:

@@ -37,7 +37,7 @@ from ..runs.state import Chunk, RunRecord, checked_id, encode, path_of
 from ..runs.watching import in_time, wait_until_settled
 from ..storage.contention import Attempts
 from .chunks import Chunks, Outcomes
-from .handle import in_several_commits
+from .handle import in_several_commits, read_result
 from .hooks import with_context
 from .workflow import DeclaredWorkflow
 
@@ -186,7 +186,7 @@ class Batch(Synchronous, Generic[R]):
     async def _outcomes_of(self, runs: Runs, run: RunRecord) -> Outcomes[Any]:
         if run.has_ended and run.outcome.cause is not None and run.request.chunk is not None:
             return Outcomes([], dict.fromkeys(range(run.request.chunk.inputs), run.outcome.cause))
-        outcomes: Outcomes[Any] = self._task.result_of(await with_result_loaded(runs, run))
+        outcomes: Outcomes[Any] = read_result(self._task, await with_result_loaded(runs, run))
         return outcomes
 
     async def _wait_for_more(self, links: int) -> BatchRecord:

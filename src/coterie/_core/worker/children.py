@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from ..effects import OUTAGES, FinalStep, StepRecord, read_record
 from ..effects.raised import attach_original
-from ..errors import Conflict, InvalidArgument, NotFound
+from ..errors import Conflict, NotFound
 from ..ports.store import ABSENT, Check
 from ..replay.commands import Arguments
 from ..runs.causes import Cause
@@ -31,6 +31,7 @@ from ..runs.starting import Start, start_run
 from ..runs.state import Parent, RunRecord, Status
 from ..runs.watching import wait_until_settled
 from ..runs.writer import RunWriter
+from ..tasks.handle import read_result
 from ..tasks.hooks import with_inherited_context
 from ..tasks.running_step import RunningStep, StepKind, mark_without_effect
 from ..tasks.workflow import Starter
@@ -63,14 +64,9 @@ class ChildStep(StepKind):
         path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
         child = await _wait_for_child(step, path)
         child = await parent.retry_outages(partial(with_result_loaded, parent.runs, child))
-        if child.status is Status.DONE:
-            try:
-                return workflow.result_of(child)
-            except InvalidArgument as error:  # The child has succeeded, so failing would undo too much.
-                raise MustPark(f"the result of the child run {path} is {error.message}") from None
         cause = child.outcome.cause
         if not child.has_ended or cause is None:
-            return workflow.result_of(child)  # This raises `Parked`.
+            return read_result(workflow, child)
         failure = parent.runs.error_of(cause)
         if step.call.pivot and await parent.retry_outages(partial(was_undone, parent.runs, child)):
             mark_without_effect(failure)

@@ -157,7 +157,7 @@ class RemoteHandle(Synchronous, Generic[R]):
                 except CoterieError as error:
                     if not is_outage(error):
                         raise
-                    blocked.set(app, f"{type(error).__name__}: {error}")
+                    blocked.set(app, str(error))
                     if not has_warned:
                         has_warned = True
                         _log.warning("still waiting for %s: %s", name, error)

@@ -258,7 +258,7 @@ async def test_the_doctor_reports_a_handler_that_waits_after_an_effect() -> None
         await asyncio.sleep(70)
         assert "long_wait" in await checks()
         (wait,) = await waits()
-        assert (wait.waits_for, wait.error) == ("the end of an outage", "Unavailable: not yet")
+        assert (wait.waits_for, wait.error) == ("the end of an outage", "not yet")
         await c.add()
         await c.stop(0)
         await asyncio.sleep(20)
