@@ -76,6 +76,31 @@ async def test_a_lost_connection_does_not_count_as_an_attempt(urls: Urls) -> Non
     assert shop.sales == ["end", "end", "relayed", "tea"]
 
 
+@pytest.mark.parametrize("urls", POSTGRES[:1], indirect=True)
+async def test_a_relay_that_freezes_in_a_backlog_holds_no_row(
+    urls: Urls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relay, "_BATCH", 2)
+    shop, locked = Shop(urls), list[int]()
+
+    @shop.app.task
+    async def nothing() -> None: ...
+
+    @sa.event.listens_for(shop.engine, "after_cursor_execute")
+    def count_locked_rows(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+        if statement.startswith("DELETE FROM coterie_outbox"):
+            free = "SELECT id FROM coterie_outbox FOR UPDATE SKIP LOCKED"
+            locked.extend(shop.sql(f"SELECT id FROM coterie_outbox WHERE id NOT IN ({free})"))
+
+    async with shop.session() as call:
+        for _ in range(6):
+            await call("start", nothing)
+        await call("commit")
+    async with shop.running() as cluster:
+        await cluster.run_until_idle()
+    assert locked == []
+
+
 @pytest.mark.parametrize("urls", POSTGRES, indirect=True)
 async def test_a_refused_login_lets_a_step_wait_and_the_run_says_so(urls: Urls) -> None:
     shop = Shop(urls, poolclass=sa.NullPool)

@@ -113,12 +113,12 @@ class TablesBinding:
             select = f"({select}) UNION ALL {if_read_only}"
 
         def read(sql: OwnSql) -> list[tuple[Any, ...]]:
+            for statement in before:  # In a transaction, a frozen node would keep the rows locked.
+                sql.execute(statement, source=self.source)
             with ExitStack() as stack:
                 if by_index and dialect is Dialect.POSTGRESQL:
                     stack.enter_context(sql.atomic())
                     sql.execute(_USE_INDEXES)
-                for statement in before:
-                    sql.execute(statement, source=self.source)
                 rows = [tuple(row) for row in sql.execute(select, source=self.source).rows]
             server = next((row[1] for row in rows if row[0] is None), None)
             if server is not None:
