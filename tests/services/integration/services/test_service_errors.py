@@ -343,7 +343,7 @@ async def test_a_malformed_body_harms_no_later_call(
 
 async def test_an_undeclared_client_raises_not_running(place: Place) -> None:
     await place.serve(Liar())
-    client = services.client(App("other"), Faulty)
+    client = services.client(App("place"), Faulty)  # Another version of the app that runs.
     with pytest.raises(NotRunning, match="'Faulty'> is not declared by the running app"):
         await client.fail("bug")
     with pytest.raises(NotRunning, match="'Faulty'> is not declared"):
