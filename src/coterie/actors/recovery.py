@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from coterie import Principal
 from coterie._core.effects.supervisor import Again, Done, Failed
 from coterie._core.ports.store import Check, Commit, Entry, Put
-from coterie.errors import Outcome, Parked
+from coterie.errors import Outcome, Parked, Unavailable
 
 from .effects import Effects
 from .intents import TurnIntent, commit_intent
@@ -18,6 +18,9 @@ from .stored import StoredActor
 from .turns import Turn
 
 __all__ = ["Unfinished", "count_failure", "find_unfinished"]
+
+_BRIEF_OUTAGE_S = 1.0
+"""Callers wait out an outage of an unfinished message this long. A timeout would cost them an attempt."""
 
 
 class Unfinished:
@@ -93,12 +96,18 @@ async def _store_failure(turn: Turn, verdict: Again | Failed) -> None:
 async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting_id: str) -> Unfinished | None:
     """Return the actor's unfinished message from its intent `entry`, or None if there is no entry.
 
-    Raises `Parked` if the message is parked. `waiting_id` is the id of the message that gets this error.
+    Raises `Parked` if the message is parked, and `Unavailable` if it waits for a lasting outage. `waiting_id`
+    is the id of the message that gets this error.
     """
     if entry is None:
         actor.partition.unfinished.discard(actor.key)
         return None
     found = read_reminder(entry.value)
+    outcome = Outcome.UNKNOWN if waiting_id == found.id else Outcome.NOT_APPLIED
+    now = actor.resources.clock.time()
+    if found.stall is not None and found.stall.since + _BRIEF_OUTAGE_S < now < found.retry_at:
+        waiting = f"{actor.name} cannot finish a message, because it waits for {found.stall.waits_for}"
+        raise Unavailable(waiting, outcome=outcome)
     if found.parked:
         words = (actor.resources.spec.name, actor.key, UNFINISHED)
         raise Parked(
@@ -106,7 +115,7 @@ async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting_id: s
             f"and cannot be finished ({found.error.partition(':')[0]})",  # The rest is for operators.
             hint=f"correct the cause, and run `coterie actors resume-reminder TARGET {shlex.join(words)}`; "
             "`cancel-reminder` ends the message instead",
-            outcome=Outcome.UNKNOWN if waiting_id == found.id else Outcome.NOT_APPLIED,
+            outcome=outcome,
         )
     message = read_message(actor.resources.payload_hook.decode(found.body))
     method, arguments = await actor.resources.read_call(actor.key, message.target, message.body)

@@ -45,6 +45,7 @@ class Fees:
 async def provided(is_buggy: bool) -> None:
     if is_buggy and not cured:
         raise KeyError("a bug in a body parks the run")
+    await step(outage)
 
 
 @remote_workflow(bank, app="clearing")
@@ -136,12 +137,27 @@ async def child() -> None:
 
 
 @bank.workflow
+async def waiting_child() -> None:
+    await step(outage)
+
+
+@bank.workflow
+async def tidy() -> None:
+    try:
+        await sleep(86400)
+    finally:
+        await step(slow)
+
+
+@bank.workflow
 async def saga(kind: str) -> None:
     await step(debit, undo=refund)
     if kind in STEPS:
         await step(STEPS[kind])
     elif kind in {"remote", "parked_remote"}:
         await step(settle, kind == "parked_remote")
+    elif kind == "waiting_child":
+        await step(waiting_child)
     elif kind == "parked_child":
         await step(child)
     elif kind == "parked_body":
@@ -261,6 +277,15 @@ async def test_a_wait_is_reported_while_it_lasts(work: Any, cause: Cause) -> Non
         assert await oldest_wait_s(cluster) == 0
 
 
+@virtual
+async def test_the_wait_of_a_remote_child_is_reported_to_its_parent() -> None:
+    async with Cluster(bank, clearing, nodes=1) as cluster:
+        await saga.start("remote")
+        await asyncio.sleep(150)
+        (finding,) = await long_waits(cluster)
+        assert "waits for something in that app" in finding.summary
+
+
 @pytest.mark.parametrize("kind", ["timer", "signal", "slow", "backoff"])
 @virtual
 async def test_what_the_program_has_asked_for_is_no_problem(kind: str) -> None:
@@ -348,6 +373,7 @@ WAYS_OUT = {
     **dict.fromkeys((cause.kind for cause in CAUSES), True),
     **dict.fromkeys(("timer", "signal", "slow", "parked_body", "parked_child", "parked_remote"), True),
     "backoff": True,
+    "waiting_child": True,
     "remote": False,  # The start may have arrived, and the remote run may succeed.
     "after_pivot": False,
     "waiting_undo": False,
@@ -379,3 +405,14 @@ async def test_every_open_run_offers_a_way_out(kind: str, is_cancelled: bool) ->
                 await asyncio.wait_for(asyncio.gather(run.result(), return_exceptions=True), 250)
         assert happened.count("refund") == WAYS_OUT[kind]
         assert await stored_waits(cluster) == []
+
+
+@virtual
+async def test_a_cleanup_that_makes_progress_is_not_called_stuck() -> None:
+    async with Cluster(bank, clearing, nodes=1) as cluster:
+        run = await tidy.start()
+        await asyncio.sleep(5)
+        await run.cancel()
+        await asyncio.sleep(5)
+        shown = await show_run(cluster.nodes[0].runtime, run.path)
+        assert shown.choices[0].effect == "if slow cannot finish, give it up, and end the run"

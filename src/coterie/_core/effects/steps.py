@@ -29,6 +29,7 @@ from ..errors import (
     Outcome,
     Parked,
     TimedOut,
+    Unavailable,
     error_of_code,
     outcome_of,
 )
@@ -41,6 +42,7 @@ from .journal import Journal, StepRecord
 from .outages import is_outage
 from .pages import Send
 from .records import FINAL_READS, REPLY_TO, OperationId, Record, RecordKind, digest_of
+from .stalls import MayStall
 
 __all__ = [
     "OUTLIVED",
@@ -128,15 +130,17 @@ def check_attempt() -> None:
 def parked_if_durable(error: CoterieError) -> CoterieError:
     """Return the error to raise when only an operator can help, as with a refused credential.
 
-    Failing would undo durable work, so its attempt is stopped with `Parked`, even if the code catches that.
-    Other code gets `error`.
+    Failing would undo durable work, so its attempt is stopped, even if the code catches the error. A run is
+    parked. A handler or a method waits as in an outage, which keeps its order. Other code gets `error`.
     """
     scope = current_scope()
     if not isinstance(scope, Execution):
         return error
-    parked = Parked(str(error))
-    scope.stop(parked)
-    return parked
+    stop: CoterieError = Unavailable(str(error))
+    if isinstance(current().work, MayStall):
+        stop = Parked(str(error))
+    scope.stop(stop)
+    return stop
 
 
 def begin_step(name: str, *arguments: object) -> Step:

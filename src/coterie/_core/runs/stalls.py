@@ -25,10 +25,12 @@ from ..errors import Conflict, CoterieError
 from ..ports.store import Check, Commit, Entry, Put
 from ..storage.reading import read_all
 from .client import Runs
+from .journal import CHILD, UNDO
+from .remote_waits import REMOTE_SUFFIX
 from .state import RunRecord, encode
 from .writer import RunWriter
 
-__all__ = ["RunStalls", "StepStall", "oldest_stall_time", "read_stalls", "stalled_runs"]
+__all__ = ["RunStalls", "StepStall", "has_stalled_step", "oldest_stall_time", "read_stalls", "stalled_runs"]
 
 T = TypeVar("T")
 
@@ -181,7 +183,8 @@ class RunStalls:
             return
         step = self._steps.setdefault(position, _Step())
         now = self._writer.runs.clock.time()
-        stall = continued(step.blocked.get(blockage, step.carried), *blockage.cause, now)
+        earlier = step.blocked.get(blockage, None if step.is_hidden else step.carried)
+        stall = continued(earlier, *blockage.cause, now)
         step.blocked[blockage] = replace(stall, since=min(stall.since, blockage.began))
         self._store_soon(position, step)
 
@@ -293,6 +296,29 @@ async def read_stalls(runs: Runs, run: RunRecord) -> list[StepStall]:
     entries = await read_all(runs.store, prefix)
     stalls = [StepStall(entry.key.removeprefix(prefix), _stall_in(entry)) for entry in entries]
     return sorted(stalls, key=lambda each: each.stall.since)
+
+
+async def has_stalled_step(runs: Runs, run: RunRecord) -> bool:
+    """Return whether a step of the run, or of a local descendant, is stalled and can be given up.
+
+    An undo cannot be given up, and nor can the wait for a run of another app.
+    """
+    prefix = runs.keys.journal(run.path, run.progress.generation)
+    entries = {entry.key.removeprefix(prefix): entry for entry in await read_all(runs.store, prefix)}
+    for name, entry in entries.items():
+        if name.startswith(_FOLDER) and not name.endswith(UNDO):
+            if name.removeprefix(_FOLDER) + REMOTE_SUFFIX not in entries:
+                return True
+        elif name.endswith(CHILD) and await _has_stalled_child(runs, read_record(entry.value)):
+            return True
+    return False
+
+
+async def _has_stalled_child(runs: Runs, entry: StepRecord) -> bool:
+    if not entry.name or entry.detail:  # The child has not started, or has ended.
+        return False
+    child = await runs.get(entry.name)
+    return child is not None and not child.run.is_settled and await has_stalled_step(runs, child.run)
 
 
 async def stalled_runs(runs: Runs, *, before: float) -> list[StalledWork]:

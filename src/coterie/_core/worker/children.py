@@ -89,7 +89,9 @@ class ChildStep(StepKind):
         if not path:
             return False
         with suppress(Conflict, NotFound):  # The child is past its pivot and will finish, or has expired.
-            await parent.retry_outages(partial(cancel, parent.runs, path))
+            await parent.retry_outages(
+                partial(cancel, parent.runs, path, interrupt=parent.run.is_interrupting)
+            )
         child = await _wait_for_child(step, path)
         if child.status is Status.PARKED:
             raise MustPark(f"the child run {path} is parked. Fix the cause, and retry this run")

@@ -46,6 +46,8 @@ _log = logging.getLogger("coterie.workflows")
 
 _SHORTEST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 300.0
+_LONGEST_STALLED_PAUSE_S = 60.0
+"""A stall is reported until a poll finds that it is over."""
 _MIN_RETENTION_S = 3600.0
 """The shortest time for which an app can keep its finished runs: the least value of `keep_runs_s`."""
 
@@ -92,8 +94,7 @@ class RemoteChild:
             await self._stalls.end(self._step.position)
         report = await self._wait_for_end(report)
         if report.status == Status.CANCELLED and await self._time_left_s() <= 0:
-            late = TimedOut(f"{self._name} took longer than {self._step.timeout_s:g} s")
-            raise mark_without_effect(late) if report.was_undone else late
+            raise TimedOut(f"{self._name} took longer than {self._step.timeout_s:g} s")
         return report
 
     async def settle(self) -> bool:
@@ -204,6 +205,8 @@ class RemoteChild:
     async def _pause(self) -> None:
         since = self._wait.cancelled_at or self._wait.began
         pause_s = poll_pause_s(await self._clock.now() - since)
+        if self._step.position in self._stalls:
+            pause_s = min(pause_s, _LONGEST_STALLED_PAUSE_S)
         left_s = await self._time_left_s()
         if left_s > 0:
             pause_s = min(pause_s, left_s)

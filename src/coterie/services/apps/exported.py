@@ -16,6 +16,7 @@ from coterie._core.ports.context import principal_in
 from coterie._core.ranges import DAY_S
 from coterie._core.runs.client import Runs
 from coterie._core.runs.history import was_undone, with_result_loaded
+from coterie._core.runs.stalls import read_stalls
 from coterie._core.runs.state import RunRecord, Status
 from coterie._ops.http.problems import internal_problem, problem_of
 from coterie.errors import CorruptData, InvalidArgument, Outcome, Unavailable
@@ -30,6 +31,7 @@ _log = logging.getLogger("coterie.workflows")
 
 RUNS_SUFFIX = "_runs"
 """Follows the name of a workflow in the name of its service."""
+_LONG_WAIT_S = 60.0
 _NEVER_S = 3650 * DAY_S
 
 
@@ -45,12 +47,16 @@ class RunReport(msgspec.Struct, frozen=True):
     """Whether the run has ended without undoing everything."""
     was_undone: bool = False
     """Whether the run has ended without an effect, and no retry can give it one."""
+    is_stalled: bool = False
+    """Whether the run has waited for over a minute without using attempts."""
 
     @property
     def obstacle(self) -> str:
         """Why the run's outcome will not come without an operator, in words that follow the run's name."""
         if self.status == Status.PARKED:
             return "is parked, and only that app's team can retry or cancel it"
+        if self.is_stalled:
+            return "waits for something in that app, which its `coterie doctor` names"
         if self.status == Status.DONE and self.result is None:
             return "has succeeded, but that app cannot read its result"
         return ""
@@ -81,7 +87,9 @@ class ExportedRuns(Generic[A]):
         if stored is None or not runs.may_access(workflow.name, id, principal_in(stored.run.request.context)):
             return None
         if not stored.run.has_ended:
-            return RunReport(stored.run.status.value)
+            stalls = await read_stalls(runs, stored.run)
+            is_stalled = bool(stalls) and runs.clock.time() - stalls[0].stall.since > _LONG_WAIT_S
+            return RunReport(stored.run.status.value, is_stalled=is_stalled)
         if stored.run.status is Status.DONE:
             return RunReport(Status.DONE.value, await self._result(runs, stored.run), has_effects=True)
         return await self._report_failure(runs, stored.run)

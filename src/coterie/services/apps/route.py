@@ -21,6 +21,7 @@ from coterie.errors import (
     InvalidArgument,
     NotFound,
     Outcome,
+    Parked,
     PermissionDenied,
     RemoteError,
     TooLarge,
@@ -255,6 +256,8 @@ def explained(problem: ReceivedProblem, app: str, subject: str, errors: ErrorReg
         remedy = "copy the signature from that app"
     elif problem.code == PermissionDenied.code:
         remedy = "that app must give this app a role that its rule allows"
+    elif problem.code in {Parked.code, Unavailable.code} and not problem.hint:
+        remedy = "that app's log and doctor have the details"
     elif problem.code == NotFound.code:
         remedy = "if that app lacks the method, check the URL, and the names of the class and the method"
     elif problem.code not in _OWN_CODES and error_of_code(problem.code) is CoterieError:

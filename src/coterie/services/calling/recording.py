@@ -18,7 +18,7 @@ from coterie._core.effects.execution import Execution
 from coterie._core.effects.outages import is_outage, mark_call_timeout
 from coterie._core.effects.records import OperationId, digest_of
 from coterie._core.effects.replay import diverged
-from coterie._core.effects.stalls import mark_waiting_on
+from coterie._core.effects.stalls import waiting_on
 from coterie._core.effects.steps import (
     Intent,
     NoEffects,
@@ -31,7 +31,7 @@ from coterie._core.effects.steps import (
 from coterie._core.errors import outcome_of
 from coterie._core.ports.context import Call, Caller, Metadata, current
 from coterie._core.ports.wire import Failure
-from coterie.errors import CoterieError, DeadlineExceeded, Diverged, Outcome, Parked
+from coterie.errors import DeadlineExceeded, Diverged, Outcome, Parked
 
 from ..apps.transport import NEEDS_OPERATOR, NotSent
 from ..settings import ServiceSettings
@@ -108,14 +108,11 @@ async def call_in_scope(
 @contextmanager
 def _explaining_errors(binding: ServiceBinding, method: MethodSpec) -> Generator[None, None, None]:
     """Park durable work that only an operator can help, and name the callee as the cause of an outage."""
-    try:
-        yield
-    except NEEDS_OPERATOR as error:
-        raise parked_if_durable(error) from None
-    except CoterieError as error:
-        callee = f"the app {binding.provider!r}" if binding.provider else f"the service {method.service}"
-        mark_waiting_on(error, callee)
-        raise
+    with waiting_on(f"the app {binding.provider!r}" if binding.provider else f"the service {method.service}"):
+        try:
+            yield
+        except NEEDS_OPERATOR as error:
+            raise parked_if_durable(error) from None
 
 
 async def _call_repeatably(

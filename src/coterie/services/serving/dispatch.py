@@ -14,7 +14,7 @@ from coterie._core.codec.annotations import signature_of
 from coterie._core.codec.values import UNREADABLE, Buffer
 from coterie._core.concurrency.stepping import within
 from coterie._core.concurrency.synchronous.plain import as_async
-from coterie._core.effects.error_registry import ErrorRegistry
+from coterie._core.effects.error_registry import ErrorRegistry, mark_confidential
 from coterie._core.effects.execution import Execution
 from coterie._core.effects.outages import OUTAGES, is_cancelled, is_panic
 from coterie._core.effects.outcomes import correct_outcome
@@ -40,6 +40,7 @@ from coterie.errors import (
     Unavailable,
 )
 
+from ..apps.transport import NEEDS_OPERATOR
 from ..outcomes import (
     Redirect,
     StreamCutoff,
@@ -225,6 +226,10 @@ class CallDispatcher:
             raise
         except Exception as error:
             failed = True
+            if isinstance(error, NEEDS_OPERATOR):  # It is about the method's own call, not about this one.
+                misconfigured = mark_confidential(Unavailable(str(error)), is_secret=True)
+                self._failed(hosted, misconfigured, here)
+                raise misconfigured from error
             correct_outcome(error, self._errors, here)
             log_undeclared(error, self._errors, hosted.spec.target, here)
             if hosted.spec.is_harmless and is_network_error(error) and self._errors.find(error) is None:

@@ -15,8 +15,10 @@ from coterie import App, CoterieError, Handle, Retry, step
 from coterie._ops.admin.runs import show_run
 from coterie._ops.doctor.doctor import doctor
 from coterie.access import Role, grant
+from coterie.actors import Actor, actor
 from coterie.errors import Conflict, NotFound, PermissionDenied
-from coterie.services import client, export_workflow, remote_workflow, service
+from coterie.events import Topic
+from coterie.services import client, export_workflow, idempotent, remote_workflow, service
 from coterie.testing import Cluster
 
 happened: list[str] = []
@@ -313,9 +315,18 @@ local_register = bank.workflow(name="local_register")(register)
 
 
 @bank.workflow
-async def enrol(where: str, has_undo: bool, after_s: float = 0) -> None:
+async def enrol(where: str, has_undo: bool, after_s: float = 0, timeout_s: float | None = None) -> None:
     await step(debit, undo=refund)
-    await step(local_register if where == "local" else remote_register, has_undo, after_s, pivot=True)
+    child = local_register if where == "local" else remote_register
+    await step(child, has_undo, after_s, pivot=True, timeout_s=timeout_s)
+
+
+@pytest.mark.parametrize("where", ["local", "remote"])
+@virtual
+async def test_a_pivot_whose_child_has_timed_out_may_have_had_an_effect(where: str) -> None:
+    async with Cluster(bank, registry, nodes=1):
+        assert await status_soon(await enrol.start(where, False, after_s=500, timeout_s=30)) == "parked"
+    assert happened == []
 
 
 @pytest.mark.parametrize("where", ["local", "remote"])
@@ -353,6 +364,85 @@ async def test_a_pivot_whose_child_can_be_retried_parks_its_parent(where: str) -
         await run.retry()
         await run.result()
     assert happened == ["fixed"]
+
+
+# Other callers than runs.
+
+broker = App("broker")
+brokers_fees = client(broker, Fees, app="clearing")
+orders = Topic(broker, "orders", int)
+notes = broker.map("notes", int)
+
+
+@orders.subscribe(group="billing")
+async def bill(order: int) -> None:
+    await brokers_fees.charge()
+    happened.append(f"billed {order}")
+
+
+@actor(broker)
+class Account(Actor[int]):
+    async def charge(self) -> None:
+        await notes.put("begun", 1)
+        await brokers_fees.charge()
+
+
+@service(broker)
+class Quotes:
+    async def with_key(self) -> None:
+        await brokers_fees.charge()
+
+    @idempotent(by_nature=True)
+    async def by_nature(self) -> None:
+        await brokers_fees.charge()
+
+    async def by_actor(self) -> None:
+        await accounts.for_key("ada").charge()
+
+
+accounts = client(broker, Account)
+quotes = client(bank, Quotes, app="broker")
+
+
+@bank.workflow
+async def through_broker(method: str) -> None:
+    await step(debit, undo=refund)
+    await step(getattr(quotes, method))
+
+
+SLIPS = pytest.mark.parametrize("slip", [{"member": "app:other"}, {"is_empty": True}], ids=str)
+
+
+@SLIPS
+@pytest.mark.parametrize("method", ["with_key", "by_nature", "by_actor"])
+@virtual
+async def test_a_slip_in_the_middle_of_three_apps_lets_the_run_wait(
+    method: str, slip: dict[str, Any]
+) -> None:
+    provider = clearing_house(**slip)
+    async with Cluster(bank, broker, provider, nodes=1) as cluster:
+        run = await through_broker.start(method)
+        await asyncio.sleep(300)
+        assert (await run.status()).blocked_by == "the app 'broker'"
+        await deploy(cluster.of(provider), clearing_house(member="app:broker"))
+        await run.result()
+    assert happened == ["pay"]
+
+
+@SLIPS
+@virtual
+async def test_a_slip_lets_a_handler_wait_and_keeps_the_order(slip: dict[str, Any]) -> None:
+    provider = clearing_house(**slip)
+    async with Cluster(broker, provider, nodes=1) as cluster:
+        for order in (1, 2):
+            await orders.publish(order, key="ada")
+        await asyncio.sleep(300)
+        findings = (await doctor(cluster.nodes[0].runtime)).findings
+        (waiting,) = (each.summary for each in findings if each.check == "long_wait")
+        assert "for the app 'clearing': the subscription billing/orders" in waiting
+        await deploy(cluster.of(provider), clearing_house(member="app:broker"))
+        await cluster.run_until_idle()
+    assert happened == ["pay", "billed 1", "pay", "billed 2"]
 
 
 # Stored refusals.
