@@ -12,11 +12,13 @@ from msgspec.structs import replace
 from coterie._core.concurrency.synchronous.plain import in_thread
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs import transitions
+from coterie._core.runs.causes import FailedAttempt
 from coterie._core.runs.client import Runs
 from coterie._core.runs.exceptions import RunSuspended
 from coterie._core.runs.state import FOREVER_S, RunRecord
 from coterie._core.runs.writer import RunWriter
 from coterie._core.tasks.steps import step_here
+from coterie._core.telemetry.logs import redact
 from coterie.errors import Cancelled, FinalError, RemoteError
 
 from .control import Revocations
@@ -69,7 +71,9 @@ class Consumer:
         writer = step_here("a Celery task").run.writer
         outcome = await self._outcome_of(message, writer)
         if outcome.retry is not None:
-            await _back_off(writer, outcome.retry, f"{outcome.error_type}: {outcome.error}")
+            await _back_off(
+                writer, outcome.retry, f"{outcome.error_type}: {outcome.error}", outcome.traceback
+            )
             raise RunSuspended
         if outcome.state == states.REVOKED:
             raise Cancelled(outcome.error)
@@ -107,14 +111,20 @@ class Consumer:
         await in_thread(report, self._celery, self._delivery_of(run, message))
 
 
-async def _back_off(writer: RunWriter, retry: CeleryMessage, error: str) -> None:
+async def _back_off(writer: RunWriter, retry: CeleryMessage, error: str, traceback: str) -> None:
     """Let a run wait for its next attempt, which executes the message `retry`."""
     arguments = await writer.store_payload(retry.as_arguments(), "the arguments of the retry")
     until = writer.runs.clock.time()
     if retry.eta is not None:
         until = min(max(until, retry.eta.timestamp()), until + FOREVER_S)
     routing = replace(writer.run.routing, queue=retry.queue, priority=retry.priority)
-    transition = partial(
-        transitions.back_off_with_arguments, until=until, error=error, arguments=arguments, routing=routing
-    )
-    await writer.next_generation(transition, arguments)
+    number = writer.run.progress.generation + 1
+    attempt = FailedAttempt(number, writer.runs.clock.time(), redact(error), redact(traceback))
+
+    def wait(run: RunRecord) -> RunRecord:
+        run = transitions.with_failed_attempt(run, attempt)
+        return transitions.back_off_with_arguments(
+            run, until=until, error=error, arguments=arguments, routing=routing
+        )
+
+    await writer.next_generation(wait, arguments)

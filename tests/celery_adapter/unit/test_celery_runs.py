@@ -17,7 +17,8 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.state import Status
 from coterie._ops.admin.logs import errors
 from coterie._ops.admin.run_changes import retry_runs
-from coterie._ops.admin.runs import list_runs, run_errors, run_overview, run_values
+from coterie._ops.admin.run_details import run_values
+from coterie._ops.admin.runs import list_runs, run_errors, run_overview
 from coterie._ops.doctor.doctor import doctor
 from coterie.celery.worker import WorkerBroker
 from coterie.errors import RemoteError

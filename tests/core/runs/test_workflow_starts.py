@@ -9,7 +9,7 @@ import pytest
 from virtual import FaultyCluster, entries, on_cluster, until, virtual
 
 from coterie import App, Transaction, receive, step
-from coterie._ops.admin.runs import show_run
+from coterie._ops.admin.run_details import show_run
 from coterie.errors import Conflict, InvalidArgument, KeyReused, NotFound, TooLarge, Unavailable
 
 app = App("post")

@@ -9,7 +9,7 @@ import pytest
 from virtual import on_cluster, until, virtual
 
 from coterie import App, step
-from coterie._ops.admin.runs import show_run
+from coterie._ops.admin.run_details import show_run
 from coterie.errors import InvalidArgument, InvalidConfiguration
 from coterie.testing import Cluster
 

@@ -13,7 +13,8 @@ from payload_codecs import Encrypting
 from virtual import FaultyCluster, deploy, entries, on_cluster, until, virtual
 
 from coterie import App, Principal, Retry, acting_as, sleep, step
-from coterie._ops.admin.runs import run_overview, show_run
+from coterie._ops.admin.run_details import show_run
+from coterie._ops.admin.runs import run_overview
 from coterie.errors import InvalidArgument, NotFound, PermissionDenied, RemoteError, Unavailable
 from coterie.testing import Cluster
 

@@ -12,7 +12,7 @@ import pytest
 from virtual import on_cluster, until, virtual
 
 from coterie import App, Handle, Retry, Transaction, deadline, gather, receive, sleep, step, step_key
-from coterie._ops.admin.runs import RunDetail, show_run
+from coterie._ops.admin.run_details import RunDetail, show_run
 from coterie.errors import (
     Cancelled,
     Conflict,

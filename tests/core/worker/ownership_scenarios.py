@@ -25,7 +25,7 @@ from stores import WrappedStore
 from coterie import App, Handle, Retry, gather, receive, sleep, step
 from coterie._core.kernel.runtime import Ports
 from coterie._core.ports.store import Commit, Page
-from coterie._ops.admin.runs import RunDetail, show_run
+from coterie._ops.admin.run_details import RunDetail, show_run
 from coterie.errors import Cancelled, Conflict, Parked
 from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import HostWatcher, run_node

@@ -10,7 +10,7 @@ import pytest
 from virtual import FaultyCluster, deploy, entries, on_cluster, until, virtual
 
 from coterie import App, receive, sleep, step
-from coterie._ops.admin.runs import show_run
+from coterie._ops.admin.run_details import show_run
 from coterie.errors import Cancelled, DeadlineExceeded, InvalidArgument, InvalidConfiguration, Parked
 from coterie.testing import Cluster
 

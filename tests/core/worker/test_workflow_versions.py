@@ -10,7 +10,7 @@ import pytest
 from virtual import deploy, virtual
 
 from coterie import App, Workflow, patched, receive, step
-from coterie._ops.admin.runs import show_run
+from coterie._ops.admin.run_details import show_run
 from coterie.errors import InvalidConfiguration, Parked
 from coterie.testing import Cluster
 

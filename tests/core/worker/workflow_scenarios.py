@@ -20,7 +20,7 @@ from typing import Any
 from operating import check_nothing_is_left, operating
 
 from coterie import App, CoterieError, Transaction, gather, receive, sleep, step, step_key
-from coterie._ops.admin.runs import show_run
+from coterie._ops.admin.run_details import show_run
 from coterie.errors import Cancelled, Conflict
 from coterie.testing.simulation import Violation, World
 from coterie.testing.simulation.nodes import connected, run_node

@@ -13,7 +13,8 @@ import pytest
 
 from coterie import App, Retry, step
 from coterie._core.node import Node, NodeConfig
-from coterie._ops.admin.runs import list_runs, show_run
+from coterie._ops.admin.run_details import show_run
+from coterie._ops.admin.runs import list_runs
 
 
 @pytest.mark.slow

@@ -18,7 +18,8 @@ from coterie._core.runs.filters import Filter
 from coterie._core.runs.journal import OnRetry
 from coterie._core.runs.state import RunRecord
 from coterie._ops.admin.run_changes import fork_runs, retry_runs
-from coterie._ops.admin.runs import RunDetail, runs_of, show_run
+from coterie._ops.admin.run_details import RunDetail, show_run
+from coterie._ops.admin.runs import runs_of
 from coterie._ops.admin.schedules import schedules, unpark_tick
 from coterie.errors import InvalidArgument
 from coterie.testing import Cluster

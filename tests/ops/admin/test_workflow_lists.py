@@ -12,7 +12,8 @@ from virtual import on_cluster
 from coterie import App, Retry, gather, sleep, step
 from coterie._ops.admin.about import about
 from coterie._ops.admin.queues import list_queues
-from coterie._ops.admin.runs import RunSummary, list_runs, run_overview, show_run
+from coterie._ops.admin.run_details import show_run
+from coterie._ops.admin.runs import RunSummary, list_runs, run_overview
 from coterie.testing import Cluster
 
 app = App("office")

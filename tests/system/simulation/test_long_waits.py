@@ -13,7 +13,8 @@ from virtual import entries, virtual
 from coterie import App, Handle, Retry, receive, sleep, step
 from coterie._core.ports.store import Commit
 from coterie._ops.admin.run_changes import cancel_runs, terminate_runs
-from coterie._ops.admin.runs import list_runs, show_run
+from coterie._ops.admin.run_details import show_run
+from coterie._ops.admin.runs import list_runs
 from coterie._ops.doctor.checks import Finding
 from coterie._ops.doctor.doctor import doctor
 from coterie.errors import RateLimited, Unavailable

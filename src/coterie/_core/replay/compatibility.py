@@ -15,6 +15,7 @@ from ..runs.exceptions import MustPark
 from ..runs.journal import TASK_STEP, UNDO, step_numbers
 from ..runs.state import RunRecord, Status
 from .body import Continue
+from .commands import Recorded
 from .definition import WorkflowDefinition
 from .replayer import Replayer
 
@@ -38,10 +39,12 @@ def dry_replayer(
     run: RunRecord,
     arguments: bytes,
     records: Mapping[str, StepRecord],
+    *,
+    calls: dict[str, Recorded] | None = None,
 ) -> Replayer:
     """Return a replayer for a run that this process does not own, and will not continue."""
     make_body = partial(
-        workflow.body, run, arguments, node="replay", answers={}, errors=errors, is_replay=True
+        workflow.body, run, arguments, node="replay", answers={}, errors=errors, is_replay=True, calls=calls
     )
     return Replayer(make_body, errors, run, records)
 
@@ -51,10 +54,13 @@ def replay(
     errors: ErrorRegistry,
     run: RunRecord,
     records: Mapping[str, StepRecord],
+    *,
+    calls: dict[str, Recorded] | None = None,
 ) -> Replayed:
     """Replay the body of a run as far as its records go.
 
-    `run` and `records` have the form that `read_history` returns.
+    `run` and `records` have the form that `read_history` returns. The body's steps and waits for signals are
+    added to `calls`, if that is given.
     """
     if run.workflow not in workflows:
         return Replayed(f"the program does not declare {run.title} any more")
@@ -63,7 +69,7 @@ def replay(
         workflow.check(run.request.arguments, run.request.patches)
         if not workflow.has_body:
             return Replayed(open=[] if TASK_STEP in records else [(TASK_STEP, workflow.base)])
-        replayer = dry_replayer(workflow, errors, run, run.request.arguments, records)
+        replayer = dry_replayer(workflow, errors, run, run.request.arguments, records, calls=calls)
     except InvalidArgument as error:
         return Replayed(f"{run.title} cannot continue it: {error}")
     for _ in replayer.replay():

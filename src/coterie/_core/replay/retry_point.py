@@ -21,9 +21,17 @@ class RetryPoint(NamedTuple):
     failed: Collection[str] = ()
     risk: str = ""
 
+    def is_safe(self, records: Mapping[str, StepRecord]) -> bool:
+        """Return whether a retry could continue here: there is no risk, and nothing was undone since."""
+        if self.risk or not self.failed:
+            return False
+        failed_at = min(read_detail(records[position].detail).number for position in self.failed)
+        undos = (record for position, record in records.items() if position.endswith(UNDO))
+        return all(read_detail(record.detail).number < failed_at for record in undos)
+
 
 def find_retry_point(body: Body, records: Mapping[str, StepRecord]) -> RetryPoint:
-    """Return where a retry would continue a body that has failed or was cancelled, and has been undone."""
+    """Return where a retry would continue a body that has failed or was cancelled."""
     details = {position: read_detail(record.detail) for position, record in records.items()}
     finished = {position: detail for position, detail in details.items() if not detail.until}
     failed = _failed_calls(body, finished)

@@ -1,4 +1,4 @@
-"""The stored form of the error with which a step or a run has ended."""
+"""The stored forms of errors: the one that has ended a step or a run, and those that were retried."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ import msgspec
 from ..errors import Outcome, RemoteError
 from ..ports.wire import Failure
 
-__all__ = ["Cause", "clipped"]
+__all__ = ["Cause", "FailedAttempt", "clipped", "with_attempt", "without_tracebacks"]
 
 _MAX_DETAIL_BYTES = 32 * 1024
 _MAX_TEXT = 4000
 _MAX_TRACEBACK = 8000
+_LATEST_ATTEMPTS = 4
+_MAX_ATTEMPT_TEXT = 200
+_MAX_ATTEMPT_TRACEBACK = 2000
 
 
 class Cause(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -83,3 +86,26 @@ def clipped(text: str) -> str:
     if len(text) <= _MAX_TEXT:
         return text
     return f"{text[:_MAX_TEXT]}..."
+
+
+class FailedAttempt(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """An attempt that has failed and was retried."""
+
+    number: int
+    at: float
+    """When it failed, in seconds since 1970."""
+    error: str
+    traceback: str = ""
+
+
+def with_attempt(earlier: tuple[FailedAttempt, ...], new: FailedAttempt) -> tuple[FailedAttempt, ...]:
+    """Add an attempt to a bounded history: the first and the latest four. Only `new` keeps a traceback."""
+    error = new.error[:_MAX_ATTEMPT_TEXT]
+    new = FailedAttempt(new.number, new.at, error, new.traceback[-_MAX_ATTEMPT_TRACEBACK:])
+    first, *later = (*without_tracebacks(earlier), new)
+    return (first, *later[-_LATEST_ATTEMPTS:])
+
+
+def without_tracebacks(attempts: tuple[FailedAttempt, ...]) -> tuple[FailedAttempt, ...]:
+    """Return a history as it is kept once no further attempt follows."""
+    return tuple(FailedAttempt(each.number, each.at, each.error) for each in attempts)

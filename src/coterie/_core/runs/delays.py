@@ -13,10 +13,11 @@ from ..effects import StepRecord, read_record
 from ..ports.store import Put
 from ..storage.commits import erase
 from ..storage.reading import read_all
+from .causes import FailedAttempt
 from .client import Runs
 from .state import RunRecord, Status, encode
 
-__all__ = ["Delay", "backoff_keys", "end_backoffs", "put_delay", "read_delay"]
+__all__ = ["Delay", "backoff_keys", "end_backoffs", "put_delay", "read_delay", "read_failed_attempts"]
 
 
 class Delay(NamedTuple):
@@ -30,6 +31,8 @@ class Delay(NamedTuple):
 
 
 _read = record_decoder(Delay, "the delay of a step")
+_read_attempts = record_decoder(tuple[FailedAttempt, ...], "the failed attempts of a step")
+_MAX_READ = 200
 
 
 def _prefix(runs: Runs, run: RunRecord) -> str:
@@ -37,9 +40,22 @@ def _prefix(runs: Runs, run: RunRecord) -> str:
     return f"{runs.keys.journal(run.path, run.progress.generation)}delays/{run.ownership.claims}/"
 
 
-def put_delay(runs: Runs, run: RunRecord, position: str, delay: Delay) -> Put:
-    """Return the write that stores the delay of the step at `position`."""
-    return Put(_prefix(runs, run) + position, encode(StepRecord("delay", detail=encode(delay))))
+def put_delay(
+    runs: Runs, run: RunRecord, position: str, delay: Delay, attempts: tuple[FailedAttempt, ...]
+) -> Put:
+    """Return the write that stores the delay of the step at `position`, and its failed attempts."""
+    # Release 0.4 could not read a `Delay` with a further field, but ignores the record's result.
+    return Put(_prefix(runs, run) + position, encode(StepRecord("delay", encode(attempts), encode(delay))))
+
+
+async def read_failed_attempts(runs: Runs, run: RunRecord) -> dict[str, tuple[FailedAttempt, ...]]:
+    """Return the failed attempts of up to 200 steps that are waiting out a backoff, by position."""
+    if run.status is not Status.RUNNING:
+        return {}
+    prefix = _prefix(runs, run)
+    page = await runs.store.scan(prefix, limit=_MAX_READ)
+    stored = {entry.key.removeprefix(prefix): read_record(entry.value).result for entry in page.entries}
+    return {position: _read_attempts(attempts) for position, attempts in stored.items() if attempts}
 
 
 async def read_delay(runs: Runs, run: RunRecord) -> Delay | None:

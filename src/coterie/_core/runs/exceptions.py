@@ -1,6 +1,6 @@
 """The internal exceptions with which a node stops working on a run that has not ended."""
 
-__all__ = ["MustPark", "RunSuspended"]
+__all__ = ["AwaitsFix", "MustPark", "RunSuspended"]
 
 
 class MustPark(BaseException):
@@ -8,6 +8,14 @@ class MustPark(BaseException):
 
     This class is not an `Exception`, so `except Exception` in a body cannot swallow it.
     """
+
+
+class AwaitsFix(MustPark):
+    """Parks a run whose body has failed, instead of undoing it. See `RunOutcome.failed_calls`."""
+
+    def __init__(self, message: str, failed_calls: tuple[str, ...]) -> None:
+        super().__init__(message)
+        self.failed_calls: tuple[str, ...] = failed_calls
 
 
 class RunSuspended(Exception):

@@ -93,6 +93,8 @@ async def read_history(runs: Runs, path: str) -> RunHistory:
         run = await runs.read(path)
         if run.progress.generation != before.progress.generation or run.has_ended != before.has_ended:
             continue  # The pages were being deleted.
+        if before.status is Status.PARKED and run.progress.journal != before.progress.journal:
+            continue  # A retry was moving the pages into the record.
         arguments = await payloads.read(run.request.arguments)
         result = await payloads.read(run.outcome.result)
         if run.has_ended and not run.progress.journal:

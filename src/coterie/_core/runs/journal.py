@@ -12,11 +12,12 @@ import msgspec
 
 from ..codec import record_decoder
 from ..effects import StepRecord
-from .causes import Cause
+from .causes import Cause, FailedAttempt
 
 __all__ = [
     "CANCEL",
     "CHILD",
+    "SIGNAL",
     "START_SUFFIX",
     "TASK_STEP",
     "TIMER",
@@ -41,6 +42,8 @@ TASK_STEP = "step"
 """The position of the only step of a task."""
 TIMER = "timer."
 """The prefix of the positions of timers."""
+SIGNAL = "signal."
+"""The prefix of the positions of waits for signals."""
 
 
 class OnRetry(enum.IntEnum):
@@ -82,6 +85,10 @@ class StepDetail(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     on_retry: OnRetry | None = None
     remote_run: str = ""
     """Names the run of another app that the step has waited for, if any."""
+    child: str = ""
+    """Refers to the run that the step has started, if any. See `tasks/child_links.py`."""
+    failed_attempts: tuple[FailedAttempt, ...] = ()
+    """The attempts that the last node has retried."""
 
     @property
     def is_start(self) -> bool:

@@ -56,6 +56,10 @@ class StepKind(ABC):
         """Name the run of another app that the step with this idempotency key waits for, if there is one."""
         return ""
 
+    def _child_link(self, step_name: str) -> str:
+        """Return the value for `StepDetail.child`."""
+        return ""
+
     def _parks(self, failed: Failed, *, has_effects: bool) -> bool:
         """Return whether giving up on the step parks the run. Otherwise the step just fails."""
         return isinstance(failed.error, Diverged | Parked)

@@ -108,7 +108,7 @@ class BodyDriver:
         self.order.last = replayer.last
         try:
             if cancel is not None:
-                self._deliver(replayer, CANCEL, await cancel)
+                self.deliver(replayer, CANCEL, await cancel)
             while body.ended is None:
                 if body.programming_error is not None:
                     self._halts.append(body.programming_error)
@@ -148,7 +148,7 @@ class BodyDriver:
             self._run_in_task(call.position, asyncio.sleep(0, record))
             await self._deliver_next(replayer)
         else:
-            self._deliver(replayer, call.position, record)
+            self.deliver(replayer, call.position, record)
 
     async def _take_changes(self, body: Body) -> list[Recorded]:
         """Stop the waits that the body has withdrawn. Return the calls that are new or to be interrupted.
@@ -249,12 +249,13 @@ class BodyDriver:
             if task is not None and _has_succeeded(task):
                 del self.tasks[position]
                 self._interrupted.pop(position, None)
-                self._deliver(replayer, position, task.result())
+                self.deliver(replayer, position, task.result())
                 return
             await self.order.changed()
         raise await self._halt()
 
-    def _deliver(self, replayer: Replayer, position: str, record: StepRecord) -> None:
+    def deliver(self, replayer: Replayer, position: str, record: StepRecord) -> None:
+        """Give the body the record that is next in sequence."""
         self.order.drop(position)
         self._timers.positions.discard(position)
         replayer.deliver(position, record, read_detail(record.detail))

@@ -31,6 +31,7 @@ from ..runs.starting import Start, start_run
 from ..runs.state import Parent, RunRecord, Status
 from ..runs.watching import wait_until_settled
 from ..runs.writer import RunWriter
+from ..tasks.child_links import link_to_child
 from ..tasks.handle import read_result
 from ..tasks.hooks import with_inherited_context
 from ..tasks.running_step import RunningStep, StepKind, mark_without_effect
@@ -73,6 +74,9 @@ class ChildStep(StepKind):
         if cause.preserved:
             raise attach_original(failure, parent.runs.payload_hook.decode(cause.preserved))
         raise failure
+
+    def _child_link(self, step_name: str) -> str:
+        return link_to_child(step_name, self._starter._workflow.base, self._starter._chosen.id)
 
     async def _settle(self, step: RunningStep, cause: Cause) -> bool:
         """Cancel the child and wait for it to end. It has left no effect if it undid all its steps."""

@@ -7,21 +7,22 @@ for after a run has failed, see `tasks/recovery.py`.
 from __future__ import annotations
 
 import logging
-from functools import partial
 
 from ..cluster.claims import Lost
 from ..effects import Again, Execution, RetryPolicy, is_outage
 from ..errors import CoterieError, Diverged, RemoteError
 from ..replay.commands import StepCall
 from ..runs import transitions
+from ..runs.causes import FailedAttempt
 from ..runs.delays import Delay
 from ..runs.exceptions import MustPark, RunSuspended
+from ..runs.state import RunRecord
 from ..tasks.running_step import StepKind
 from ..telemetry.logs import unexpected
 from .owned_run import OwnedRun
 from .reporting import format_error
 
-__all__ = ["back_off", "is_final", "retry_policy"]
+__all__ = ["back_off", "failed_attempt", "is_final", "retry_policy"]
 
 _log = logging.getLogger("coterie.workflows")
 
@@ -54,8 +55,22 @@ def is_final(owned: OwnedRun, kind: StepKind, error: BaseException) -> bool:
     return isinstance(error, CoterieError) and not is_outage(error)
 
 
-async def back_off(owned: OwnedRun, call: StepCall, execution: Execution, verdict: Again) -> None:
-    """Wait before the next attempt.
+def failed_attempt(owned: OwnedRun, verdict: Again) -> FailedAttempt | None:
+    """Describe the attempt that `verdict` is about. An outage uses no attempt, and is shown as a wait."""
+    error = verdict.error
+    if error is None or verdict.tries.outages:
+        return None
+    number = verdict.tries.failures
+    if not owned.definition.has_body:
+        number += owned.writer.run.progress.generation
+    traceback = owned.runs.errors.to_failure_with_traceback(error).traceback
+    return FailedAttempt(number, owned.runs.clock.time(), format_error(error), traceback)
+
+
+async def back_off(
+    owned: OwnedRun, call: StepCall, execution: Execution, verdict: Again, history: tuple[FailedAttempt, ...]
+) -> None:
+    """Wait before the next attempt. `history` has the attempts that have failed on this node.
 
     The step of a workflow waits in memory. A task waits in the engine, so this raises `RunSuspended` for it.
     """
@@ -67,9 +82,9 @@ async def back_off(owned: OwnedRun, call: StepCall, execution: Execution, verdic
         text = "%s of %s failed and will be retried: %s"
         _log.log(level, text, call.name, owned.writer.path, format_error(error), exc_info=unexpected(error))
     if owned.definition.has_body:
-        await owned.back_off(call.position, _delay_of(call, verdict), verdict.pause_s)
+        await owned.back_off(call.position, _delay_of(call, verdict), verdict.pause_s, history)
     elif error is not None:  # Without an error, the task's timer has fired, whatever this node's clock says.
-        await _store_backoff(owned, execution, verdict, format_error(error))
+        await _store_backoff(owned, execution, verdict, format_error(error), history)
         raise RunSuspended
     await owned.writer.check_owned()  # Otherwise the retry could run after another node has undone the step.
 
@@ -83,14 +98,20 @@ def _delay_of(call: StepCall, verdict: Again) -> Delay | None:
     return Delay(reason, verdict.tries.failures + 1)
 
 
-async def _store_backoff(owned: OwnedRun, execution: Execution, verdict: Again, error: str) -> None:
+async def _store_backoff(
+    owned: OwnedRun, execution: Execution, verdict: Again, error: str, history: tuple[FailedAttempt, ...]
+) -> None:
     await owned.runs.runtime.supervisor.postpone(execution, verdict)
     until = await owned.runs.clock.after(verdict.pause_s)
     next_attempt = owned.writer.run.progress.generation + verdict.tries.failures + 1
     queue = owned.runs.queues.get(owned.writer.run.routing.queue)
     keeps_slot = queue is not None and queue._is_ordered
-    await owned.writer.apply(
-        partial(
-            transitions.back_off, until=until, next_attempt=next_attempt, error=error, keeps_slot=keeps_slot
+
+    def wait(run: RunRecord) -> RunRecord:
+        for attempt in history:
+            run = transitions.with_failed_attempt(run, attempt)
+        return transitions.back_off(
+            run, until=until, next_attempt=next_attempt, error=error, keeps_slot=keeps_slot
         )
-    )
+
+    await owned.writer.apply(wait)

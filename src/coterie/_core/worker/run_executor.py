@@ -7,10 +7,11 @@ import logging
 from functools import partial
 
 from ..cluster.claims import Lost
+from ..effects.error_registry import cut_traceback
 from ..errors import Parked
 from ..ports.context import CURRENT, Call, own_context
 from ..runs import transitions
-from ..runs.exceptions import MustPark, RunSuspended
+from ..runs.exceptions import AwaitsFix, MustPark, RunSuspended
 from ..runs.state import Status, StoredRun
 from ..runs.step_archives import restore_steps
 from ..runs.tracing import run_span
@@ -28,6 +29,7 @@ __all__ = ["RunExecutor"]
 
 _log = logging.getLogger("coterie.workflows")
 
+_MAX_TRACEBACK = 4000
 _MAX_TAKEOVERS = 20
 """A run is parked after this many takeovers in a row, unless its journal has grown since the last such check.
 
@@ -130,12 +132,28 @@ class RunExecutor:
         mismatch = ""
         if isinstance(self._executor, WorkflowExecutor):
             mismatch = self._executor.mismatch
+        origin = error.__cause__ if isinstance(error, MustPark) else error
+        failed_calls = error.failed_calls if isinstance(error, AwaitsFix) else ()
+        park = partial(
+            transitions.park,
+            error=reason,
+            mismatch=mismatch,
+            traceback=self._traceback_of(origin),
+            failed_calls=failed_calls,
+        )
         await self.owned.stalls.end_all()
-        await writer.apply(partial(transitions.park, error=reason, mismatch=mismatch))
+        await writer.apply(park)
         text = f"the run {writer.path} is parked: {reason}"
-        if isinstance(error, MustPark):
-            error = error.__cause__ or Parked(text)
-        await report_failure(self._runtime, writer.run, 1, text, error)
+        if failed_calls:  # The error itself has been reported.
+            _log.warning("%s", text)
+        else:
+            await report_failure(self._runtime, writer.run, 1, text, origin or Parked(text))
+
+    def _traceback_of(self, error: BaseException | None) -> str:
+        if error is None:
+            return ""
+        cut_traceback(error)
+        return self.owned.runs.errors.to_failure_with_traceback(error).traceback[-_MAX_TRACEBACK:]
 
     async def refresh(self) -> None:
         """Stop working on the run if another party has changed its record.

@@ -2,17 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
+from typing import NamedTuple
 
 import msgspec
 
-from coterie._core.effects import StepRecord
-from coterie._core.replay.compatibility import Replayed
-from coterie._core.runs.journal import CANCEL, UNDO, OnRetry, read_detail, step_numbers
+from coterie._core.effects import StepRecord, read_record
+from coterie._core.replay.compatibility import Replayed, replay
+from coterie._core.runs.causes import FailedAttempt
+from coterie._core.runs.client import Runs
+from coterie._core.runs.delays import Delay, read_delay, read_failed_attempts
+from coterie._core.runs.history import read_history
+from coterie._core.runs.journal import CANCEL, CHILD, TASK_STEP, UNDO, OnRetry, read_detail, step_numbers
+from coterie._core.runs.remote_waits import describe_wait
 from coterie._core.runs.state import RunRecord, Status
+from coterie._core.tasks.block import definitions_of
+from coterie._core.tasks.child_links import linked_child
 from coterie._core.telemetry.logs import redact
 
-__all__ = ["TimelineStep", "steps_of"]
+__all__ = ["Inspection", "TimelineStep", "inspect_run", "read_attempts"]
+
+_MAX_READS = 200
+"""The most steps for which a child, or a run of another app, is read."""
+_CONCURRENCY = 50
+_MAX_TRACEBACKS = 20
+"""How many of the latest failed steps show their traceback."""
 
 
 class TimelineStep(msgspec.Struct, kw_only=True):
@@ -26,17 +41,96 @@ class TimelineStep(msgspec.Struct, kw_only=True):
     began: float | None = None
     took_s: float | None = None
     attempts: int = 1
+    failed_attempts: tuple[FailedAttempt, ...] = ()
+    """The first and the latest four attempts that were retried. The last has a traceback, until success."""
     error: str | None = None
+    traceback: str | None = None
+    position: str = ""
+    """Identifies the step in `step_values`."""
+    child: str | None = None
+    """The run that the step has started."""
+    child_status: Status | None = None
+    """None if that run has expired, or if the run has more than 200 children and this is an early one."""
     remote_run: str | None = None
     """The run of another app that the step waits or has waited for, with its state."""
 
 
-def steps_of(
+class Inspection(NamedTuple):
+    """A run with its history, as in `RunHistory`, and what a replay says about it."""
+
+    run: RunRecord
+    records: Mapping[str, StepRecord]
+    replayed: Replayed
+    steps: list[TimelineStep]
+    delay: Delay | None
+
+
+async def inspect_run(runs: Runs, path: str) -> Inspection:
+    """Read a run, and replay its body to find the next steps. This executes no step."""
+    app = runs.runtime.app
+    run, records = await read_history(runs, path)
+    replayed = replay(definitions_of(app), app._errors, run, records)
+    steps = _steps_of(run, records, replayed, runs.clock.time(), await _remote_runs(runs, run, records))
+    return Inspection(run, records, replayed, steps, await read_delay(runs, run))
+
+
+async def _remote_runs(runs: Runs, run: RunRecord, records: Mapping[str, StepRecord]) -> dict[str, str]:
+    """Return the runs of other apps that the open steps of a run are waiting for, by position."""
+    if run.has_ended:
+        return {}
+    begun = [position for position, record in records.items() if read_detail(record.detail).is_start]
+    found = {position: await describe_wait(runs, run, position) for position in begun[:_MAX_READS]}
+    return {position: text for position, text in found.items() if text is not None}
+
+
+async def read_attempts(runs: Runs, inspected: Inspection) -> None:
+    """Add the children, the failed attempts and the tracebacks to the steps of a run."""
+    run = inspected.run
+    backing_off = await read_failed_attempts(runs, run)
+    for step in inspected.steps:
+        step.failed_attempts = backing_off.get(step.position, step.failed_attempts)
+        if step.position == TASK_STEP:
+            step.failed_attempts = run.progress.failed_attempts
+            step.attempts = run.progress.attempts
+        elif step.position in backing_off and step.failed_attempts:
+            step.attempts = step.failed_attempts[-1].number + 1
+        if (record := inspected.records.get(step.position)) is not None:
+            step.child = linked_child(runs.keys, run, step.position, record)
+    for step in [step for step in inspected.steps if step.state == "failed"][-_MAX_TRACEBACKS:]:
+        cause = read_detail(inspected.records[step.position].detail).cause
+        step.traceback = redact(cause.traceback) if cause and cause.traceback else None
+    linked = [step for step in inspected.steps if step.child or _may_have_open_child(inspected, step)]
+    linked = linked[-_MAX_READS:]
+    for first in range(0, len(linked), _CONCURRENCY):
+        await asyncio.gather(*(_read_child(runs, run, step) for step in linked[first : first + _CONCURRENCY]))
+
+
+def _may_have_open_child(inspected: Inspection, step: TimelineStep) -> bool:
+    record = inspected.records.get(step.position)
+    return record is not None and read_detail(record.detail).is_start and not inspected.run.has_ended
+
+
+async def _read_child(runs: Runs, parent: RunRecord, step: TimelineStep) -> None:
+    if step.child is None:
+        prefix = runs.keys.journal(parent.path, parent.progress.generation)
+        entry = await runs.store.get(prefix + step.position + CHILD)
+        step.child = None if entry is None else read_record(entry.value).name or None
+    stored = await runs.get(step.child) if step.child else None
+    if stored is None:
+        return
+    child = stored.run
+    step.child_status = child.status
+    if child.request.parent is not None:  # The step itself makes only one attempt, which waits for the child.
+        step.attempts = child.progress.attempts
+        step.failed_attempts = child.progress.failed_attempts
+
+
+def _steps_of(
     run: RunRecord,
     records: Mapping[str, StepRecord],
     replayed: Replayed,
     now: float,
-    remote_runs: Mapping[str, str] = {},
+    remote_runs: Mapping[str, str],
 ) -> list[TimelineStep]:
     """Return a run's steps and undos in the order in which they finished, followed by the pending ones.
 
@@ -70,6 +164,7 @@ def steps_of(
         step = TimelineStep(
             number=str(numbers[position]), step=name, state="in progress" if is_running else "next"
         )
+        step.position = position
         start = details.get(position) if position not in ended else None
         if (start and not start.is_start) or (
             name.startswith("signal ") and (is_running or run.wait.signals)
@@ -91,6 +186,8 @@ def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
     step = TimelineStep(number="", step=record.name, state="done", attempts=detail.attempts)
     step.began = detail.at - detail.took_s
     step.took_s = detail.took_s
+    step.position = position
+    step.failed_attempts = detail.failed_attempts
     step.remote_run = detail.remote_run or None
     if detail.interrupted:
         step.state = "cancelled"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from contextlib import suppress
 from typing import Annotated, Any
 
 import msgspec
@@ -11,9 +12,10 @@ import msgspec
 from coterie._core.codec import UNENCODABLE, Codec
 from coterie._core.kernel.runtime import Runtime
 
+from .masking import Secrets, masked
 from .registry import Cli
 
-__all__ = ["CliLimit", "Json", "Limit", "json_of", "shown"]
+__all__ = ["CliLimit", "Json", "Limit", "json_of", "masked_json", "plain_stored", "shown"]
 
 
 Limit = Annotated[int, msgspec.Meta(ge=1, le=500)]
@@ -25,11 +27,22 @@ _MAX_SHOWN = 16 * 1024
 
 
 def json_of(codec: Codec[Any], value: object) -> str:
-    """Return a value as JSON, or its `repr` as a JSON string if JSON cannot express it."""
-    try:
-        return codec.encode_json(value).decode()
-    except UNENCODABLE:
-        return json.dumps(repr(value))
+    """Return a value as JSON for display, without its secrets."""
+    secrets = Secrets()
+    plain = secrets.collect(value)
+    with suppress(*UNENCODABLE):  # This is the form that `maps put` reads. JSON cannot express every value.
+        plain = json.loads(codec.encode_json(value))
+    return masked_json(plain, secrets)
+
+
+def masked_json(plain: object, secrets: Secrets) -> str:
+    """Return plain data as JSON for display."""
+    return msgspec.json.encode(masked(plain, secrets)).decode()
+
+
+def plain_stored(encoded: bytes) -> object:
+    """Decode a stored value without its type."""
+    return Secrets().collect(msgspec.msgpack.decode(encoded))
 
 
 def shown(runtime: Runtime, text: str) -> str | None:

@@ -7,10 +7,10 @@ import shutil
 from collections.abc import Iterator, Mapping
 from functools import partial
 from types import SimpleNamespace
-from typing import Unpack
+from typing import Any, Unpack
 
 import click
-import msgspec
+from msgspec.structs import asdict
 
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.run_table import ErrorGroup
@@ -20,25 +20,30 @@ from coterie._core.tasks.bulk import ChangedRuns
 from coterie._core.tasks.workflow import declared_workflows
 
 from ..admin import run_changes as changes
+from ..admin.run_advice import recommended_action
+from ..admin.run_details import (
+    RunDetail,
+    RunValues,
+    StepValues,
+    run_output,
+    run_values,
+    show_run,
+    step_values,
+)
 from ..admin.runs import (
     After,
     FilterOptions,
     RunCounts,
-    RunDetail,
     RunList,
     RunOverview,
     RunSummary,
-    RunValues,
     WithArguments,
     count_runs,
     filter_in,
     list_runs,
     run_errors,
-    run_output,
     run_overview,
-    run_values,
     runs_of,
-    show_run,
     suggest_filter,
 )
 from ..admin.text import counted
@@ -141,9 +146,8 @@ def _what_to_do(program: CliProgram, runs: list[RunSummary], *, has_nodes: bool)
     parked = [each.run for each in runs if each.status is Status.PARKED]
     if parked:
         are = "is" if len(parked) == 1 else "are"
-        yield f"{len(parked)} of them {are} parked, and waiting for you. See why, fix the cause, and retry:"
+        yield f"{len(parked)} of them {are} parked, and waiting for you. To see why, and what you can do:"
         yield f"  {program.suggest(show_run, run=parked[0])}"
-        yield f"  {program.suggest(changes.retry_runs, paths=parked[:1])}"
     if not has_nodes and any(not each.ended for each in runs):
         yield "No node is running, so no run makes progress:"
         yield f"  {program.app._presence.worker_command() or suggested('coterie run TARGET')}"
@@ -176,7 +180,7 @@ def count(program: CliProgram, **options: Unpack[FilterOptions]) -> None:
 
     found, groups = program.run(read, empty=lambda found: not found[1])
     if program.json:
-        print_json(msgspec.structs.asdict(found) | {"errors": groups})
+        print_json(asdict(found) | {"errors": groups})
         return
     if isinstance(found, RunOverview):
         print_rows(_overview_rows(found), "The app declares no tasks or workflows.")
@@ -216,9 +220,14 @@ def _print_errors(program: CliProgram, groups: list[ErrorGroup], options: Filter
         "status": largest.status,
         "error": largest.selector,
     }
-    echo("To list the largest group, and to retry it once the cause is fixed:")
+    echo("To list the largest group:")
     echo(f"  {program.suggest(list_runs, **wanted)}")
-    echo(f"  {program.suggest(changes.retry_runs, **wanted)}")
+    of_group: Any = wanted | {"status": (largest.status,)}
+    action = program.run(lambda runtime: recommended_action(runtime, **of_group))
+    if action is not None:
+        flags = {action.option: True} if action.option else {}
+        echo(f"For each of its runs, {action.effect}:")
+        echo(f"  {program.suggest(_ACTIONS[action.action], **wanted, **flags)}")
 
 
 def _error_row(group: ErrorGroup) -> OutputRow:
@@ -233,24 +242,27 @@ def _error_row(group: ErrorGroup) -> OutputRow:
 
 @command("runs show")
 def show(program: CliProgram, run: str) -> None:
-    """Show a run: what it waits for, what to do, its values, and its steps as a timeline. Times are UTC.
+    """Show a run: what it waits for, what to do, and each step's arguments, result and attempts, in UTC.
 
-    To find the next step, the command replays the workflow body in TARGET from the journal. It does not
-    execute any step.
+    To find the arguments and the next step, the command replays the workflow body in TARGET from the journal.
+    It does not execute any step. Secrets are masked. Long values are cut, except with --json.
 
     Examples:
         coterie runs show shop:app checkout/order-7
         coterie runs show shop:app checkout/order-7 --json
     """
 
-    async def read(runtime: Runtime) -> tuple[RunDetail, RunValues, dict[str, str]]:
-        return await show_run(runtime, run), await run_values(runtime, run), await run_output(runtime, run)
+    async def read(runtime: Runtime) -> tuple[RunDetail, RunValues, dict[str, str], dict[str, StepValues]]:
+        detail = await show_run(runtime, run)
+        outputs = await run_output(runtime, run)
+        return detail, await run_values(runtime, run), outputs, await step_values(runtime, run)
 
-    found, texts, outputs = program.run(read)
-    values = {name: json.loads(text) for name, text in msgspec.structs.asdict(texts).items()}
-    values["outputs"] = outputs
+    found, texts, outputs, of_steps = program.run(read)
+    values = _decoded(texts) | {"outputs": outputs}
     if program.json:
-        print_json(msgspec.structs.asdict(found) | values)
+        nothing = StepValues(arguments=None, result=None)
+        steps = [asdict(step) | _decoded(of_steps.get(step.position, nothing)) for step in found.steps]
+        print_json(asdict(found) | values | {"steps": steps})
         return
     for line in _summary_lines(program, found):
         echo(line)
@@ -264,12 +276,16 @@ def show(program: CliProgram, run: str) -> None:
         echo(click.style(f"{name:14}", dim=True) + shown[:_MAX_SHOWN] + cut)
     if found.steps:
         echo("")
-        for line in lines(found.steps, shutil.get_terminal_size().columns):
+        for line in lines(found.steps, of_steps, shutil.get_terminal_size().columns):
             echo(line)
     if found.traceback:
         echo("")
         for line in found.traceback.splitlines():
             echo(visible(line))
+
+
+def _decoded(texts: RunValues | StepValues) -> dict[str, object]:
+    return {name: None if text is None else json.loads(text) for name, text in asdict(texts).items()}
 
 
 def _summary_lines(program: CliProgram, run: RunDetail) -> Iterator[str]:
@@ -293,6 +309,7 @@ def _details(run: RunSummary, kind: str) -> dict[str, str]:
     facts = {
         kind: f"{run.task} version {run.version}",
         "started": moment(run.started),
+        "parent": run.parent,
         "node": run.node,
         "queue": run.queue,
         "generation": str(run.turn + 1) if run.turn else "",

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import click
 
+from ..admin.run_details import StepValues
 from ..admin.timeline import TimelineStep
-from .output import moment, prints_unicode, span, visible
+from .output import json_line, moment, prints_unicode, span, visible
 
 __all__ = ["lines"]
 
@@ -17,6 +19,9 @@ _MAX_LINES = 100
 _MIN_BAR, _MAX_BAR = 12, 40
 _OTHER_COLUMNS = 33
 """The columns that a line needs in addition to the name, the time and the bar."""
+_LABEL_WIDTH = 12
+_MIN_WIDTH = 100
+"""Values are cut at the width of the terminal, but not before this column."""
 _MIN_S = 0.0005
 """Shorter durations are not shown. A transaction has no duration, because its record commits with it."""
 _STYLES = {
@@ -32,7 +37,7 @@ _STYLES = {
 """For each step state: the bar character, its fallback for consoles without Unicode, and the colour."""
 
 
-def lines(steps: Sequence[TimelineStep], width: int) -> Iterator[str]:
+def lines(steps: Sequence[TimelineStep], values: Mapping[str, StepValues], width: int) -> Iterator[str]:
     """Yield the timeline as lines for a terminal with `width` columns. Names are never cut off."""
     if len(steps) > _MAX_LINES:
         yield f"(the last {_MAX_LINES} of {len(steps)} steps; --json prints all)"
@@ -57,10 +62,28 @@ def lines(steps: Sequence[TimelineStep], width: int) -> Iterator[str]:
         drawn = f"{_bar(step, first, (last - first) / bar):{bar if labels else 0}}"
         columns = f"{name:{longest}}  {began:{time_width}}  {took:>7}"
         yield f"{columns}  {click.style(drawn, fg=colour)}  {', '.join(labels)}".rstrip()
+        for label, text in _facts(step, values.get(step.position)):
+            line = f"{'':{number_width}}    {label:{_LABEL_WIDTH}}{visible(text)}"
+            is_cut = label in {"arguments", "result", "value"} and len(line) > max(width, _MIN_WIDTH)
+            yield click.style(line[: max(width, _MIN_WIDTH) - 1] + "…" if is_cut else line, dim=True)
         if step.remote_run:
             yield click.style(f"{'':{number_width}}  {visible(step.remote_run)}", dim=True)
         if step.error:
             yield click.style(f"{'':{number_width}}  {visible(step.error)}", fg=colour)
+
+
+def _facts(step: TimelineStep, values: StepValues | None) -> Iterator[tuple[str, str]]:
+    """Yield the labels and texts of the lines under a step."""
+    if values is not None and values.arguments not in {None, "{}"}:
+        given = json.loads(values.arguments or "")
+        yield "arguments", ", ".join(f"{name}={json_line(value)}" for name, value in given.items())
+    if step.child:
+        yield "child", f"{step.child} ({step.child_status})" if step.child_status else step.child
+    for attempt in step.failed_attempts:
+        yield f"attempt {attempt.number}", f"failed at {moment(attempt.at)}: {attempt.error}"
+    if values is not None and values.result not in {None, "null"}:
+        label = "value" if step.state == "waited" else "result"
+        yield label, json_line(json.loads(values.result or ""))
 
 
 def _bar(step: TimelineStep, first: float, scale_s: float) -> str:

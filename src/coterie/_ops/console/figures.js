@@ -12,6 +12,8 @@ import { clamped, faint, footer, link, loaded, panel, row, table } from "./widge
 /** @import { Params } from "./route.js" */
 
 const MAX_GROUPS = 8;
+/** How many of the largest groups get a button. Each costs a search and a replay. */
+const ADVISED_GROUPS = 10;
 /** The node returns no more groups than this. */
 const ALL_GROUPS = 200;
 /** @type {RunFilter} */
@@ -164,10 +166,14 @@ function groupTable(groups, filter, addressOf) {
     ["Status", ({ status }) => runBadge(status), "wide"],
     ["Runs", (row) => number(row.count), "numeric"],
     ["Last", ({ latest }) => moment(latest), "numeric wide"],
-    [
-      "Actions",
-      (row) => bulkButton(`Retry ${number(row.count)}`, "Retry", row.selection),
-      "controls numeric",
-    ],
+    ["Actions", (row) => rows.indexOf(row) < ADVISED_GROUPS && groupAction(row), "controls numeric"],
   ]);
+}
+
+/** The action that is recommended for a group's newest run. @param {{ count: number, selection: RunFilter }} group */
+function groupAction({ count, selection }) {
+  const { data } = live("recommended_action", selection, { everyS: 30 });
+  if (!data || data.option || !["retry", "fork", "cancel"].includes(data.action)) return null;
+  const verb = /** @type {"Retry" | "Fork" | "Cancel"} */ (capitalize(data.action));
+  return bulkButton(`${verb} ${number(count)}`, verb, selection);
 }

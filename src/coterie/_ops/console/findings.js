@@ -1,6 +1,5 @@
 // What `coterie doctor` finds, with a way from each finding to its remedy.
 
-import { actionButton } from "./actions.js";
 import { h } from "./dom.js";
 import { count } from "./format.js";
 import { live } from "./live.js";
@@ -55,9 +54,10 @@ export function findingList(findings) {
 /** A summary may end in a long error message, so its first clause is set apart. @param {string} summary */
 const clauses = (summary) => /^(.*?)(?:[.:] |\.?$)(.*)/s.exec(summary)?.slice(1) ?? [];
 
-/** Return the filter for a finding whose subject is a task or a queue. @param {Finding} finding */
+/** Return the filter for a finding about runs. @param {Finding} finding */
 function runsOf({ check, subjects }) {
   if (check === "runs_failing") return { status: "failed", task: subjects[0] };
+  if (check === "parked_workflows") return { status: "parked" };
   if (check === "queue_paused" || check === "all_paused") return { status: "queued", queue: subjects[0] };
   return null;
 }
@@ -68,9 +68,8 @@ function item(finding) {
   const { view, label, parameter } = linkOf(finding);
   const urgent = needsYou(finding);
   const [title, cause] = clauses(summary);
-  const parked = check === "parked_workflows";
   const runs = runsOf(finding);
-  const target = runs ?? { status: parked ? "parked" : "", ...(parameter && { [parameter]: subjects[0] }) };
+  const target = runs ?? { status: "", ...(parameter && { [parameter]: subjects[0] }) };
   return h(
     "li.finding",
     { key: `${check} ${subjects[0]}`, class: urgent && "urgent" },
@@ -85,13 +84,6 @@ function item(finding) {
       finding.command && suggested(finding.command),
     ),
     row(
-      parked &&
-        actionButton(
-          subjects.length > 1 ? `Retry ${subjects.length}` : "Retry",
-          "retry_runs",
-          { paths: subjects },
-          { primary: true },
-        ),
       view && h("a.button", { href: address(view, target) }, runs ? "See the runs" : label),
     ),
   );

@@ -182,7 +182,7 @@ function errorOrNote({ status, note, last_error, due }) {
 function nextAction({ run, status }) {
   if (listing.all || listing.paths.size) return null; // It could be taken for the button of the selection.
   const args = { paths: [run] };
-  if (status === "parked" || status === "failed") return actionButton("Retry", "retry_runs", args);
+  if (status === "parked" || status === "failed") return null; // Only its page knows what will work.
   if (status === "cancelled") return actionButton("Fork", "fork_runs", args);
   return status !== "done" && actionButton("Cancel", "cancel_runs", args);
 }

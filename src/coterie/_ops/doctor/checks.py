@@ -133,8 +133,8 @@ CHECKS = DoctorChecks({
         "fenced writes are then refused.",
     ),
     "runs_failing": DoctorCheck(
-        "warning", "workflows", "coterie runs list TARGET --status=failed --task={name}",
-        "These runs stay failed until you correct the cause and retry them.",
+        "warning", "workflows", "coterie runs count TARGET --status=failed --task={name}",
+        "These runs stay failed. The command groups them by error, and says what you can do.",
         causes=(*ENGINE_DOWN, "engine_was_away", "engine_slow"),
         failures=("workflow", "runs of"), logger="coterie.workflows",
     ),
@@ -211,8 +211,8 @@ CHECKS = DoctorChecks({
         "key with the same name and roles. Give that to the caller, and then revoke the old key.",
     ),
     "parked_workflows": DoctorCheck(
-        "warning", "workflows", "coterie runs retry TARGET {0}",
-        "A parked run neither continues nor undoes its steps until you retry it.",
+        "warning", "workflows", "coterie runs show TARGET {0}",
+        "A parked run neither continues nor undoes its steps until you act. The command says how.",
     ),
     "long_wait": DoctorCheck(
         "warning", "workflows", "coterie runs show TARGET RUN",

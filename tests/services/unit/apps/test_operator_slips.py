@@ -12,7 +12,7 @@ import pytest
 from virtual import deploy, virtual
 
 from coterie import App, CoterieError, Handle, Retry, step
-from coterie._ops.admin.runs import show_run
+from coterie._ops.admin.run_details import show_run
 from coterie._ops.doctor.doctor import doctor
 from coterie.access import Role, grant
 from coterie.actors import Actor, actor

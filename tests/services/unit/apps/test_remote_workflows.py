@@ -10,7 +10,7 @@ import pytest
 from virtual import until, virtual
 
 from coterie import App, CoterieError, Retry, sleep, step
-from coterie._ops.admin.runs import show_run
+from coterie._ops.admin.run_details import show_run
 from coterie.access import Role, grant
 from coterie.errors import (
     Cancelled,

@@ -1,0 +1,166 @@
+"""Which actions a run allows. Everything that recommends an action asks `actions_for`."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Unpack
+
+import msgspec
+
+from coterie._core.codec import UndecodablePayload
+from coterie._core.errors import Conflict, NotFound
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.replay.compatibility import Replayed
+from coterie._core.runs.client import Runs, StillEnding
+from coterie._core.runs.search import checked_filter, find_runs
+from coterie._core.runs.stalls import has_stalled_step, read_stalls
+from coterie._core.runs.state import RunRecord, Status
+from coterie._core.tasks.block import definitions_of
+from coterie._core.tasks.recovery import StoredReply, check_retry
+from coterie._core.tasks.task import TaskDefinition
+from coterie._core.telemetry.logs import redact
+
+from .registry import query
+from .runs import FilterOptions, filter_in, runs_of
+from .timeline import Inspection, inspect_run
+
+__all__ = ["Advice", "RunAction", "actions_for", "open_calls", "recommended_action"]
+
+
+class RunAction(msgspec.Struct, frozen=True):
+    """An action that an operator can take on a run: `retry`, `fork`, `cancel`, `terminate` or `signal`."""
+
+    action: str
+    effect: str
+    signal: str = ""
+    option: str = ""
+    """The flag that the action needs, if any: `restart`, `accept_changes` or `interrupt`."""
+
+
+class Advice(NamedTuple):
+    """The actions that a run allows, the recommended one first, and why a plain retry would be refused."""
+
+    actions: list[RunAction]
+    retry_refusal: str | None
+
+
+async def actions_for(runs: Runs, inspected: Inspection) -> Advice:
+    """Return the actions that an operator can take on a run."""
+    run = inspected.run
+    refusal = await _retry_refusal(runs, run)
+    if refusal is None:
+        actions = await _ways_forward(runs, inspected)
+    else:
+        actions = await _alternatives_to_retry(runs, run, refusal)
+    if not run.has_ended:
+        actions += await _ways_out(runs, inspected)
+    return Advice(actions, None if refusal is None else redact(f"{refusal.message}; {refusal.hint}"))
+
+
+@query("runs count")
+async def recommended_action(runtime: Runtime, **options: Unpack[FilterOptions]) -> RunAction | None:
+    """Return the action that is recommended for the newest matching run, such as that of an error group."""
+    runs = runs_of(runtime)
+    for run in await find_runs(runs, checked_filter(runs, filter_in(options)), limit=1):
+        try:
+            advice = await actions_for(runs, await inspect_run(runs, run.path))
+        except (NotFound, UndecodablePayload):  # It has expired meanwhile, or this reader lacks the key.
+            return None
+        return next(iter(advice.actions), None)
+    return None
+
+
+async def _retry_refusal(runs: Runs, run: RunRecord, *, accept_changes: bool = False) -> Conflict | None:
+    """Return why `retry` would refuse a run, or None if it would not."""
+    if run.status not in {Status.FAILED, Status.CANCELLED, Status.PARKED}:
+        return None
+    try:
+        await check_retry(runs, run.path, accept_changes=accept_changes)
+    except StillEnding:  # This passes in a moment, so it is no reason to fork.
+        return None
+    except Conflict as error:
+        return error
+    return None
+
+
+async def _alternatives_to_retry(runs: Runs, run: RunRecord, refusal: Conflict) -> list[RunAction]:
+    if isinstance(refusal, StoredReply):
+        effect = "call the service again, and repeat the other effects of the failed step"
+        return [RunAction("retry", effect, option="restart")]
+    if await _retry_refusal(runs, run, accept_changes=True) is None:
+        effect = "if the change of the code is harmless, accept it and continue"
+        return [RunAction("retry", effect, option="accept_changes")]
+    if run.has_ended and run.request.chunk is None:  # A chunk of a batch cannot be forked either.
+        return [RunAction("fork", "start a new run from the beginning, which repeats all effects")]
+    return []
+
+
+async def _ways_forward(runs: Runs, inspected: Inspection) -> list[RunAction]:
+    """Return the actions that move a run on."""
+    run = inspected.run
+    delay = inspected.delay
+    actions = []
+    if run.status in {Status.PARKED, Status.FAILED}:
+        point = _retry_point(inspected) if run.status is Status.PARKED else ""
+        actions.append(_retry_action(runs, run, f"fix the cause, then retry it{point}"))
+    elif run.status is Status.RETRYING or (delay is not None and delay.is_backoff):
+        actions.append(_retry_action(runs, run, "make the next attempt now"))
+    elif run.status is Status.WAITING and await read_stalls(runs, run):
+        actions.append(RunAction("retry", "ask the other app again now"))
+    is_listening = run.wait.signals or run.status in {Status.RUNNING, Status.QUEUED}
+    if is_listening and run.outcome.cause is None and not run.outcome.error:
+        names = [name for _, name in inspected.replayed.open]
+        signals = [name.removeprefix("signal ") for name in names if name.startswith("signal ")]
+        actions += [RunAction("signal", f"send it the signal {name!r}, in JSON", name) for name in signals]
+    return actions
+
+
+def open_calls(replayed: Replayed) -> str:
+    """List the calls that a run is waiting for."""
+    return ", ".join(name for _, name in replayed.open)
+
+
+def _retry_point(inspected: Inspection) -> str:
+    run, records, replayed, *_ = inspected
+    if failed := [records[position].name for position in run.outcome.failed_calls if position in records]:
+        return f" at {', '.join(dict.fromkeys(failed))}"
+    if run.outcome.cause and replayed.undo and not replayed.open:
+        return f" at undo {replayed.undo[0]}"
+    if replayed.open:
+        return f" at {open_calls(replayed)}"
+    return ""
+
+
+async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
+    """Return the actions that end an open run. If the first may not get through, `terminate` follows."""
+    run = inspected.run
+    terminate = RunAction("terminate", "give up, and undo nothing more")
+    has_node = any(run.workflow in node.workflows for node in runs.nodes)
+    is_terminating = run.status is Status.WAITING and run.outcome.error
+    if run.progress.pivot or is_terminating or (runs.nodes and not has_node):
+        return [terminate]
+    undo = ", ".join(inspected.replayed.undo)
+    then = f"undo {undo}" if undo else "end the run"
+    # Any cancellation interrupts a task.
+    has_body = not isinstance(definitions_of(runs.runtime.app).get(run.workflow), TaskDefinition)
+    if has_body and await has_stalled_step(runs, run):
+        return [
+            RunAction("cancel", f"give up the step that waits, and {then}", option="interrupt"),
+            terminate,
+        ]
+    if not run.is_being_undone:
+        return [RunAction("cancel", then if undo else "end it; there is nothing to undo")]
+    open_steps = [each.step for each in inspected.steps if each.state in {"in progress", "next"}]
+    open_steps = [name for name in open_steps if not name.startswith("undo ")]
+    if has_body and open_steps:
+        effect = f"if {', '.join(open_steps)} cannot finish, give it up, and {then}"
+        return [RunAction("cancel", effect, option="interrupt"), terminate]
+    return [terminate]
+
+
+def _retry_action(runs: Runs, run: RunRecord, effect: str) -> RunAction:
+    """Return the action `retry`, with a warning if the run may be a task without a journal."""
+    definition = definitions_of(runs.runtime.app).get(run.workflow)
+    # A web process need not have imported every task.
+    if definition is None or (isinstance(definition, TaskDefinition) and definition.repeatable):
+        effect += "; a repeatable or plain Celery task repeats its effects"
+    return RunAction("retry", effect)

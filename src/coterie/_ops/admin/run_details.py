@@ -1,0 +1,253 @@
+"""Admin queries on one run: its story, its steps and its values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from coterie._core.effects import StepRecord
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.replay.commands import Recorded, StepCall
+from coterie._core.replay.compatibility import replay
+from coterie._core.runs.answers import read_answers
+from coterie._core.runs.columns import visible_arguments
+from coterie._core.runs.history import read_history
+from coterie._core.runs.journal import TASK_STEP, UNDO, OnRetry, read_detail
+from coterie._core.runs.output_log import last_items
+from coterie._core.runs.state import RunRecord, Status
+from coterie._core.tasks.block import definitions_of
+from coterie._core.tasks.outputs import Output
+from coterie._core.tasks.queries import Query
+from coterie._core.tasks.signals import Signal
+from coterie._core.tasks.steps import named_arguments
+from coterie._core.telemetry.logs import redact
+
+from .masking import Secrets, masked
+from .registry import query
+from .run_advice import RunAction, actions_for, open_calls
+from .runs import RunSummary, notes_of, runs_of, summarize
+from .text import moment, span
+from .timeline import Inspection, TimelineStep, inspect_run, read_attempts
+from .values import masked_json, plain_stored, shown
+
+__all__ = ["RunDetail", "RunValues", "StepValues", "run_output", "run_values", "show_run", "step_values"]
+
+_MAX_OUTPUT = 8000
+"""How many characters of an output are shown."""
+_MAX_ITEMS = 2 * _MAX_OUTPUT
+"""How many of the latest items are read to show what a run has written to its outputs."""
+_MAX_STEP_VALUES = 2 * 1024 * 1024
+"""How many characters the values of all steps may have in the answer of a node."""
+_TOO_LARGE = '"(too large to show)"'
+
+
+class RunDetail(RunSummary, frozen=True, kw_only=True):
+    """A run with its steps."""
+
+    story: str
+    """The run's state, as a sentence whose subject is the run's name, such as "waits for a node." """
+    choices: list[RunAction]
+    retry_refusal: str | None
+    """Why `retry` would refuse the run, and what to do instead."""
+    problem: str | None
+    """Why this version of the application cannot continue the run."""
+    traceback: str | None
+    """The end of the traceback of the error that has stopped the run, or else of the last failed attempt."""
+    would_undo: list[str]
+    steps: list[TimelineStep]
+
+
+class RunValues(msgspec.Struct, frozen=True):
+    """The values of a run as JSON. A value that is too large to show is None: see `values.shown`."""
+
+    arguments: str | None
+    result: str | None
+    queries: str | None
+
+
+class StepValues(msgspec.Struct, frozen=True):
+    """The values of a step as JSON, or None if it has none. The result of a signal is its value."""
+
+    arguments: str | None
+    """By parameter name. They are not stored, so they are known only as far as the code still matches."""
+    result: str | None
+
+
+@query("runs show")
+async def show_run(runtime: Runtime, run: str) -> RunDetail:
+    """Return a run with its steps. This replays the body to find the next steps, but executes no step."""
+    runs = runs_of(runtime)
+    inspected = await inspect_run(runs, run)
+    record = inspected.run
+    await read_attempts(runs, inspected)
+    summary = await summarize(runs, record, (await notes_of(runs, [record]))[record.path])
+    advice = await actions_for(runs, inspected)
+    return RunDetail(
+        **msgspec.structs.asdict(summary),
+        story=_story(inspected, summary, runs.clock.time()),
+        choices=advice.actions,
+        retry_refusal=advice.retry_refusal,
+        problem=redact(inspected.replayed.problem) or None,
+        traceback=_traceback(inspected),
+        would_undo=list(inspected.replayed.undo),
+        steps=inspected.steps,
+    )
+
+
+def _traceback(inspected: Inspection) -> str | None:
+    outcome = inspected.run.outcome
+    candidates = [outcome.traceback, outcome.cause.traceback if outcome.cause else ""]
+    for step in reversed(inspected.steps):
+        candidates.append(step.traceback or "")
+        candidates += [attempt.traceback for attempt in step.failed_attempts]
+    return next((redact(each) for each in candidates if each), None)
+
+
+def _story(inspected: Inspection, summary: RunSummary, now: float) -> str:
+    """Return a sentence about a run's state."""
+    run, _, replayed, steps, delay = inspected
+    note = summary.note or ""
+    if summary.wait is not None:
+        return note
+    if run.status is Status.PARKED:
+        return f"is parked, and waits for you: {note}"
+    if run.status is Status.DONE:
+        return f"succeeded after {span(run.outcome.ended - run.request.created)}."
+    if run.status is Status.RETRYING:
+        return f"is retrying, with attempt {run.progress.attempts} at {moment(run.wait.wake_at)}: {note}"
+    if run.has_ended and not run.outcome.error:
+        ended = "has failed" if run.status is Status.FAILED else "was cancelled"
+        undone = ", and its steps were undone" if any(each.state == "undone" for each in steps) else ""
+        return f"{ended}{undone}: {note}"
+    if delay is not None:
+        state = note or f"is running on {run.ownership.node}"
+        return f"{state}. It waits at attempt {delay.attempt}, because {redact(delay.reason)}"
+    if note:
+        return note
+    remote_run = next((step.remote_run for step in steps if step.state == "waits" and step.remote_run), None)
+    if remote_run is not None:
+        return f"waits for {remote_run}."
+    if run.status is Status.SCHEDULED:
+        return f"is scheduled for {moment(run.wait.wake_at)}, in {span(run.wait.wake_at - now)}."
+    if run.status is Status.RUNNING:
+        return f"is running on {run.ownership.node}: {open_calls(replayed)}"
+    if run.status is Status.QUEUED:
+        return "waits for a node."
+    return f"sleeps until {moment(run.wait.wake_at)}, for another {span(run.wait.wake_at - now)}."
+
+
+@query("runs show", data=True)
+async def run_values(runtime: Runtime, run: str) -> RunValues:
+    """Return the arguments of a run, its result, and its answers to queries."""
+    runs = runs_of(runtime)
+    record, _ = await read_history(runs, run)
+    secrets = _secrets_of(runtime, record)
+    answers = await read_answers(runs, run)
+    for name, declared in runtime.app.declared(Query).items():
+        if name in answers:
+            secrets.collect_stored(declared._codec, answers[name])
+    values = (
+        secrets.collect(visible_arguments(record.request.arguments)),
+        plain_stored(record.outcome.result) if record.status is Status.DONE else None,
+        {name: plain_stored(value) for name, value in answers.items()},
+    )
+    return RunValues(*(shown(runtime, masked_json(each, secrets)) for each in values))
+
+
+def _secrets_of(runtime: Runtime, run: RunRecord) -> Secrets:
+    """Return the secrets in a run's arguments and in its result."""
+    secrets = Secrets()
+    declared = definitions_of(runtime.app).get(run.workflow)
+    if declared is not None:
+        definition = declared.of(run)
+        secrets.collect_stored(definition.arguments, run.request.arguments)
+        if run.status is Status.DONE:
+            secrets.collect_stored(definition.result, run.outcome.result)
+    return secrets
+
+
+@query("runs show", data=True)
+async def step_values(runtime: Runtime, run: str) -> dict[str, StepValues]:
+    """Return the arguments and the result of each step of a workflow, by `TimelineStep.position`."""
+    record, records = await read_history(runs_of(runtime), run)
+    calls: dict[str, Recorded] = {}
+    replay(definitions_of(runtime.app), runtime.app._errors, record, records, calls=calls)
+    steps = {position: call for position, call in calls.items() if isinstance(call, StepCall)}
+    secrets = _secrets_of(runtime, record)
+    arguments = _step_arguments(steps, records, secrets)
+    results = _step_results(runtime, steps, records, secrets)
+    room = _MAX_STEP_VALUES
+
+    def text_of(values: Mapping[str, object], position: str) -> str | None:
+        nonlocal room
+        if position not in values:
+            return None
+        text = shown(runtime, masked_json(values[position], secrets))
+        if text is None or (runtime.node and len(text) > room):
+            return _TOO_LARGE
+        room -= len(text)
+        return text
+
+    latest_first = reversed(list(results | arguments))
+    return {each: StepValues(text_of(arguments, each), text_of(results, each)) for each in latest_first}
+
+
+def _step_arguments(
+    steps: Mapping[str, StepCall], records: Mapping[str, StepRecord], secrets: Secrets
+) -> dict[str, object]:
+    arguments = {}
+    for position, call in steps.items():
+        arguments[position] = secrets.collect(named_arguments(call.function, call.arguments))
+        if call.undo is not None and position + UNDO in records:
+            arguments[position + UNDO] = secrets.collect(named_arguments(call.undo, call.undo_arguments))
+    return arguments
+
+
+def _step_results(
+    runtime: Runtime, steps: Mapping[str, StepCall], records: Mapping[str, StepRecord], secrets: Secrets
+) -> dict[str, object]:
+    # If the code has changed, a step of the same name may still tell the type of a result.
+    codecs: dict[str, object] = {call.name: call.result for call in steps.values()}
+    codecs |= {f"signal {name}": signal._codec for name, signal in runtime.app.declared(Signal).items()}
+    results = {}
+    for position, record in records.items():
+        detail = read_detail(record.detail)
+        # A call that has failed holds an archive in place of its result, and a task's result is the run's.
+        if not record.result or detail.cause or detail.on_retry is OnRetry.EXECUTE or position == TASK_STEP:
+            continue
+        codec = steps[position].result if position in steps else codecs.get(record.name)
+        secrets.collect_stored(codec, record.result)
+        results[position] = plain_stored(record.result)
+    return results
+
+
+@query("runs show", data=True)
+async def run_output(runtime: Runtime, run: str) -> dict[str, str]:
+    """Return the tail of each output of a run, without retracted items. Non-strings are shown as JSON."""
+    outputs: dict[str, list[tuple[str, bytes]]] = {}
+    for item in await last_items(runs_of(runtime), run, _MAX_ITEMS):
+        kept = outputs.setdefault(item.output, [])
+        if item.value is None:
+            kept[:] = [each for each in kept if each[0] != item.step]
+        else:
+            kept.append((item.step, item.value))
+    codecs = {name: output._codec for name, output in runtime.app.declared(Output).items()}
+    return {
+        name: _output_text([each for _, each in kept], codecs.get(name)) for name, kept in outputs.items()
+    }
+
+
+def _output_text(encoded: list[bytes], codec: object) -> str:
+    secrets = Secrets()
+    parts = []
+    for item in encoded[-_MAX_OUTPUT:]:
+        secrets.collect_stored(codec, item)
+        value = plain_stored(item)
+        parts.append(
+            str(masked(value, secrets)) if isinstance(value, str) else masked_json(value, secrets) + "\n"
+        )
+    text = "".join(parts)
+    if max(len(text), len(encoded)) > _MAX_OUTPUT:
+        return "…" + text[-_MAX_OUTPUT:]
+    return text
