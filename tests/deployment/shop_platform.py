@@ -24,6 +24,7 @@ from lab.servers.process_tree import destroy
 from requirements import program
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "microservices"
+TEST_APPS = Path(__file__).parent
 PORTS = {"checkout": 8001, "inventory": 8002, "shipping": 8003}
 CALLS = (("checkout", "inventory"), ("checkout", "shipping"), ("shipping", "checkout"))
 
@@ -99,9 +100,19 @@ class ShopPlatform(ExitStack):
             replica.connect(self._hub)
         self._start_haproxy()
         self._spawn("payments", self._hub, "payments", EXAMPLE, {}, "app.py", "0.0.0.0:9000")
-        await asyncio.gather(*(self._run(app, "app.py") for app in PORTS))
+        await asyncio.gather(self._start_returns(), *(self._run(app, "app.py") for app in PORTS))
         await asyncio.gather(*(self._create_key(*call) for call in CALLS))
         await asyncio.gather(*(self.launch(replica, EXAMPLE) for replica in self.replicas))
+
+    async def _start_returns(self) -> None:
+        """Start the app in `returns/` and its run. Nothing listens at the URL that it gets."""
+        settings = {"COTERIE_APP_INVENTORY_URL": "http://127.0.0.1:8020"}
+        command = ("-m", "coterie", "run", "app.py", "--http=off")
+        self._spawn("returns", self._hub, "returns", TEST_APPS, settings, *command)
+        await self._run("returns", "app.py", release=TEST_APPS)
+
+    async def coterie_of_returns(self, *arguments: str) -> str:
+        return await self._run("returns", "-m", "coterie", *arguments, "app.py", release=TEST_APPS)
 
     def _start_haproxy(self) -> None:
         text = _HAPROXY
@@ -155,10 +166,10 @@ class ShopPlatform(ExitStack):
     def log(self, name: str) -> str:
         return (self.folder / f"{name}.log").read_text()
 
-    async def _run(self, app: str, *arguments: str) -> str:
+    async def _run(self, app: str, *arguments: str, release: Path = EXAMPLE) -> str:
         """Run a command of an app's team, and return its output."""
         name = f"command-{next(self._numbers)}"
-        process = self._spawn(name, self._hub, app, EXAMPLE, {}, *arguments)
+        process = self._spawn(name, self._hub, app, release, {}, *arguments)
         await until(lambda: process.poll() is not None)
         assert process.returncode == 0, self.log(name)
         return self.log(name)

@@ -2,6 +2,8 @@
 
 Each app has its own PostgreSQL database, and two replicas that cannot reach each other. All calls pass
 HAProxy, which replaces every tenth response with a 503. The oracle reads the databases.
+
+A fourth app has a wrong URL from the start, and its doctor must name the provider and the remedy.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import psycopg
 import pytest
 from containers import until
 from lab.servers.pooler import Pooler
+from long_waits import wait_for_finding
 from requirements import require_network_namespaces
 from shop_platform import EXAMPLE, PORTS, ShopPlatform
 from sqlalchemy import NullPool, create_engine
@@ -103,12 +106,19 @@ def check_the_logs(platform: ShopPlatform) -> None:
     assert any(request[1:] == ("/Stock/reserve", "503") for request in requests)
 
 
+async def check_that_the_doctor_names_the_wrong_url(platform: ShopPlatform) -> None:
+    finding = await wait_for_finding(platform.coterie_of_returns, "the app 'inventory'")
+    assert "the run take_back/tea" in finding["summary"]
+    assert "http://127.0.0.1:8020" in finding["summary"]
+    assert "check that the app is running, and that its URL is right" in finding["summary"]
+
+
 async def test_the_books_balance(tmp_path: Path) -> None:
     require_network_namespaces()
     audit: Any = runpy.run_path(str(EXAMPLE / "audit.py"), run_name="__main__")
     async with lab.start("postgres") as server, Pooler(server.addresses[0], size=20) as pooler:
         with psycopg.connect(server.url, autocommit=True) as connection:
-            for app in (*PORTS, "payments"):
+            for app in (*PORTS, "payments", "returns"):
                 connection.execute(f"CREATE DATABASE {app}".encode())
         with ShopPlatform(tmp_path, pooler) as platform:
             checkout, inventory, shipping, payments = [
@@ -126,3 +136,4 @@ async def test_the_books_balance(tmp_path: Path) -> None:
             assert books.discrepancies(charges) == []
             assert dict(audit["rows"](checkout, "SELECT id, status FROM orders")) == customers.expected
             check_the_logs(platform)
+            await check_that_the_doctor_names_the_wrong_url(platform)
