@@ -1,7 +1,8 @@
 """The Django project of examples/kafka bills each event once, on a company's Kafka with minimal rights.
 
 While the shop keeps sending, nodes behind PgBouncer take over the group of a plain client. They go through a
-rolling release, a kill and a restart of the broker, and hand the group back.
+rolling release, a kill and a restart of the broker, and hand the group back. In the end the broker goes away
+for good, and the doctor must say so.
 
 The guide promises the plain client only at-least-once delivery if it runs together with the nodes, or gets
 the group back with a lag. So they never run together, and the shop pauses while the nodes stop.
@@ -18,6 +19,7 @@ import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,12 +30,21 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from containers import until
 from engines.integration.kafka.secured import PASSWORD, SecuredKafka, secured_kafka
 from lab.servers.pooler import Pooler
+from long_waits import wait_for_finding
 
 pytestmark = pytest.mark.servers("kafka", "postgres", "pgbouncer")
 
 MANAGE = Path(__file__).parents[2] / "examples" / "kafka" / "django_billing" / "manage.py"
 GROUP = "acme.billing.v1"
 PARTITIONS = 4
+
+LAST_INVOICE = """
+from billing.tasks import Invoiced, db, invoices
+from django.db import transaction
+
+with transaction.atomic():
+    db.add(invoices.event(Invoiced(0, "last", 900)))
+"""
 
 
 @asynccontextmanager
@@ -264,6 +275,16 @@ async def run_nodes_through_faults(
     return nodes
 
 
+async def lose_the_broker_for_good(project: Project, kafka: SecuredKafka) -> None:
+    await project.start_node()
+    await kafka.cluster.kill(0)
+    await project.manage("shell", "--command", LAST_INVOICE)
+    coterie = partial(project.manage, "coterie")
+    critical = ("--ignore=broker", "--ignore=publishes_failing")
+    finding = await wait_for_finding(coterie, "the broker of the topic invoices", *critical)
+    assert "The last error: Unavailable: Kafka at " in finding["summary"]
+
+
 async def test_nodes_take_over_a_group_survive_faults_and_hand_it_back(tmp_path: Path) -> None:
     async with (
         secured_kafka() as kafka,
@@ -300,4 +321,6 @@ async def test_nodes_take_over_a_group_survive_faults_and_hand_it_back(tmp_path:
             assert Counter(oracle.billed()) == Counter(shop.expected)
             assert oracle.published_invoices() == oracle.stored_invoices()
             assert kafka.denials() == []
+
+            await lose_the_broker_for_good(project, kafka)
             assert not [log for log in project.logs.values() if PASSWORD in log.read_text()]
