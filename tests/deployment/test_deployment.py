@@ -3,6 +3,8 @@
 Its containers share only PgBouncer in transaction mode, in front of an ordinary PostgreSQL with its JIT. The
 oracle uses the project's own tables, and a file in which the tasks record when they begin and end.
 For locks, leaders, limits, actors, events and services, see `warehouse_oracle.py`.
+
+One task waits through the outages and the kill for a quota that is used up, and the doctor must name it.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import re
 import time
 from collections import Counter, defaultdict
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,11 +26,13 @@ import psycopg
 import pytest
 from containers import Container, Platform, until
 from lab.servers.pooler import Pooler
+from long_waits import wait_for_finding
 from requirements import require_network_namespaces
 from warehouse_oracle import Warehouse
 
 pytestmark = pytest.mark.servers("postgres", "pgbouncer")
 
+UNFINISHED = ("scheduled", "queued", "retrying", "running", "waiting")
 TRANSACTIONS = ("charge", "slow_charge", "refund")
 PLAIN_CELERY = ("mail", "long_import")
 """As in Celery, these tasks fail if their worker is killed. All others run again."""
@@ -59,6 +64,7 @@ class Deployment:
         self.database = database
         self.platform = platform
         self.workers: list[Container] = []
+        self.endless_job = ""
         self.killed = ""
         self.killed_at = 0.0
         self.thawed_at = 0.0
@@ -109,6 +115,10 @@ class Deployment:
         started = await asyncio.gather(platform.start_web(), self.start_worker(), self.start_worker())
         self.web, *self.workers = started
 
+    async def exhaust_a_quota(self) -> None:
+        """A worker waits for its tasks before it stops, so the worker of this one can only be killed."""
+        self.endless_job = await self.begin("declare")
+
     async def replace_every_process(self) -> None:
         old_web = self.web
         self.web = await self.platform.start_web()
@@ -154,9 +164,9 @@ class Deployment:
         await until(lambda: len(self.events()[job]) > 1)
 
     async def final_statuses(self) -> dict[str, str]:
-        """Wait until no work is left, and return the status of each run as an operator sees it."""
+        """Wait until only the endless job is left, and return the status of each run that has stopped."""
         await until(lambda: not self.column("SELECT id FROM coterie_outbox"))
-        while await self.runs("scheduled", "queued", "retrying", "running", "waiting"):
+        while set(await self.runs(*UNFINISHED)) - {self.endless_job}:
             await asyncio.sleep(1)
         return await self.runs("done", "failed", "parked", "cancelled")
 
@@ -174,6 +184,12 @@ async def check_operators_tools(deployment: Deployment) -> None:
     assert "Nothing needs your attention. 2 nodes answered." in await platform.manage("coterie", "doctor")
     for worker in deployment.workers:
         assert "cannot reach" not in worker.log.read_text()
+
+
+async def check_that_the_doctor_names_the_endless_job(deployment: Deployment) -> None:
+    coterie = partial(deployment.platform.manage, "coterie")
+    finding = await wait_for_finding(coterie, "the rate limit 'customs'")
+    assert f"the run declare/{deployment.endless_job}. The last error: " in finding["summary"]
 
 
 def check_that_nothing_was_compiled(deployment: Deployment) -> None:
@@ -204,6 +220,8 @@ def was_aborted_by_the_freeze(deployment: Deployment, job: str) -> bool:
 def check_outcomes(deployment: Deployment, statuses: dict[str, str]) -> None:
     committed = set(deployment.column("SELECT name FROM store_job"))
     events = deployment.events()
+    committed.remove(deployment.endless_job)
+    del events[deployment.endless_job]
     assert set(statuses) == committed, "each committed task has a run, and no other task has"
     assert set(events) <= committed
     payments = Counter(deployment.column("SELECT job FROM store_payment"))
@@ -238,6 +256,7 @@ async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFact
                 group.create_task(warehouse.keep_paying(lambda: deployment.workers))
                 await check_operators_tools(deployment)
                 await deployment.replace_every_process()
+                await deployment.exhaust_a_quota()
                 exports = await asyncio.gather(*(deployment.begin("long_export") for _ in range(6)))
                 await deployment.begin("long_import")
                 await asyncio.gather(
@@ -259,6 +278,7 @@ async def test_no_task_is_lost_or_repeated(tmp_path_factory: pytest.TempPathFact
             (folder / "finish").touch()
             check_outcomes(deployment, await deployment.final_statuses())
             await warehouse.check_outcomes()
+            await check_that_the_doctor_names_the_endless_job(deployment)
             check_that_nothing_was_compiled(deployment)
 
 

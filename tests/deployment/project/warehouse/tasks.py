@@ -19,6 +19,7 @@ from .models import Delivery, Receipt
 
 counts = app.map("counts", int)
 carrier_limit = RateLimit(app, "carrier", rate=2, burst=1)
+customs_quota = RateLimit(app, "customs", rate=1, per=86400)
 parcels = Topic(app, "parcels", str)
 
 
@@ -47,7 +48,15 @@ def buy_label(job: str) -> None:
     record(job, "ended")
 
 
-NATIVE.update(newsletter=newsletter, buy_label=buy_label)
+@app.task
+async def declare(job: str) -> None:
+    """Need two permits of a quota that has one for each day."""
+    record(job, "began")
+    await customs_quota.acquire()
+    await customs_quota.acquire()
+
+
+NATIVE.update(newsletter=newsletter, buy_label=buy_label, declare=declare)
 
 
 @app.leader("reporter")
