@@ -103,7 +103,7 @@ class Site:
     async def start(self) -> None:
         """Migrate, and start the nodes and the load."""
         self._notes.touch()
-        await self._manage("migrate", "--run-syncdb")
+        await self.manage("migrate", "--run-syncdb")
         for name in _NODES:
             await self._spawn(name, *_DJANGO, "coterie", "run", "--http=off", "--json")
         await self.until(lambda: all('"ready"' in self._log_of(name).read_text() for name in _NODES))
@@ -162,8 +162,21 @@ class Site:
     async def runs(self, *statuses: str) -> list[dict[str, Any]]:
         """Return the runs with such a status, except for the schedule's, which never end."""
         options = [f"--status={status}" for status in statuses]
-        output = await self._manage("coterie", "runs", "list", "--json", *options)
+        output = await self.manage("coterie", "runs", "list", "--json", *options)
         return [run for run in json.loads(output)["runs"] if not run["task"].startswith("schedule.")]
+
+    async def start_an_endless_wait(self) -> None:
+        """Start the run `export/1`, which waits for an outage that never ends."""
+        code = f"from {_SITE} import tasks; tasks.export.options(id='1').sync.start()"
+        await self.manage("shell", "-c", code)
+
+    async def manage(self, *arguments: str) -> str:
+        """Run a management command, and return its output."""
+        log = self._log_of("command")
+        log.unlink(missing_ok=True)
+        command = (*_DJANGO, *arguments)
+        await self._keeper.run(command, log=log, env=self._environment(), host=CLIENT, within_s=300)
+        return log.read_text()
 
     async def until(self, is_met: Callable[[], object]) -> None:
         """Wait for a condition. Raises `RuntimeError` if a process of the site ends."""
@@ -202,13 +215,6 @@ class Site:
         environment = self._environment()
         await self._keeper.spawn(name, command, log=self._log_of(name), env=environment, host=CLIENT)
         self._processes.append(name)
-
-    async def _manage(self, *arguments: str) -> str:
-        log = self._log_of("command")
-        log.unlink(missing_ok=True)
-        command = (*_DJANGO, *arguments)
-        await self._keeper.run(command, log=log, env=self._environment(), host=CLIENT, within_s=300)
-        return log.read_text()
 
 
 @asynccontextmanager

@@ -4,6 +4,7 @@ The oracle reads the row that each SQL effect writes, and a file of notes that n
 note tells of a confirmed commit, or of the work of a plain task, which may be done more than once.
 
 Work must go on while the former primary is still silent, because its return would end most waits.
+With synchronous replication, one run waits through all failovers, and the doctor must name it.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 
 import pytest
 from benchmarks.cluster._failover import (
@@ -25,6 +27,7 @@ from benchmarks.cluster._failover import (
     numbers,
     work_of,
 )
+from long_waits import wait_for_finding
 from requirements import program, require_network_namespaces
 
 # Linux gives up on a silent connection after 924 s, so a longer limit could hide a stall.
@@ -69,10 +72,10 @@ async def see_progress(site: Site) -> None:
     await site.until(lambda: numbers(noted(site)[before:], "tick"))
 
 
-async def see_all_work_end(site: Site) -> None:
+async def see_all_work_end(site: Site, *, but: str = "") -> None:
     await site.stop_the_load()
     await site.until(lambda: not site.query("SELECT id FROM coterie_outbox"))
-    while await site.runs(*UNFINISHED):
+    while [run for run in await site.runs(*UNFINISHED) if run["run"] != but]:
         assert not await site.runs("parked")
     assert not await site.runs("failed")
 
@@ -80,13 +83,14 @@ async def see_all_work_end(site: Site) -> None:
 @pytest.mark.parametrize("route", ROUTES)
 async def test_with_synchronous_replication_nothing_is_lost_or_doubled(route: Route) -> None:
     async with deploy(route, synchronous=True) as site:
+        await site.start_an_endless_wait()
         await see_progress(site)
         for fault in FAULTS:
             await site.fail_over(fault)
             await see_progress(site)
             await wait_for(site, work_of(numbers(site.rows(), "placed")))
             await site.repair()
-        await see_all_work_end(site)
+        await see_all_work_end(site, but="export/1")
 
         orders = numbers(site.rows(), "placed")
         ticks = numbers(site.rows(), "tick")
@@ -95,6 +99,9 @@ async def test_with_synchronous_replication_nothing_is_lost_or_doubled(route: Ro
         assert not repeated(site.rows())
         assert {effect for effect in site.done() if effect[0] in WORK} == work_of(orders)
         assert not [effect for effect in repeated(noted(site)) if effect[0] not in PLAIN_WORK]
+
+        finding = await wait_for_finding(partial(site.manage, "coterie"), "the end of an outage")
+        assert "the run export/1. The last error: Unavailable: the archive has closed" in finding["summary"]
 
 
 async def test_with_asynchronous_replication_nothing_stays_stuck() -> None:

@@ -8,6 +8,7 @@ from django.db import Error, connection, transaction
 
 from coterie import SchedulePolicy, Tick, sleep, step
 from coterie.django import app, db
+from coterie.errors import Unavailable
 from coterie.events import Topic
 
 from .models import Effect, insert, note
@@ -37,6 +38,11 @@ async def restock(order: int) -> None:
         note(f"token/{shelf}", lease.token)
         await asyncio.sleep(2 * _PAUSE_S)  # So some lock is held whenever a fault begins.
     note("restocked", order)
+
+
+@app.task
+async def export() -> None:
+    raise Unavailable("the archive has closed down")
 
 
 @app.workflow
