@@ -135,6 +135,10 @@ class Platform:
         command = self._start(app, release, "command", "django", *arguments)
         return await command.finish()
 
+    def calls_to_the_carrier(self, process: Process) -> int:
+        calls = self._folder / "calls-to-the-carrier"
+        return calls.read_text().split().count(process.name) if calls.exists() else 0
+
     async def start_web(self, release: Release) -> Process:
         code = "from shop.web import serve; serve()"
         web = self._start("shop", release, "web", "django", "shell", "--verbosity=0", "-c", code)

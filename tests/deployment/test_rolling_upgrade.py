@@ -6,6 +6,9 @@ together, also across apps. To roll back, deploy the previous release.
 The oracle reads the row that each effect writes, which names the release that wrote it.
 
 An app that calls a service has peers. They notice a kill at once, so no run waits for the lease.
+
+One run of the depot waits for a carrier that never comes back. The depot is the first process to be upgraded,
+so the minute after which the doctor reports that wait overlaps the upgrade and the rollback.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import lab
@@ -25,6 +29,7 @@ import pytest
 from benchmarks.cluster.upgrade import LATER_ADDITIONS
 from lab.servers.network import reserve_port
 from lab.servers.pooler import Pooler
+from long_waits import long_waits, wait_for_finding
 from rolling_platform import Database, Effect, Platform, Process, Release
 
 from coterie._core.engines.postgres.migrations import PostgresMigrations
@@ -34,6 +39,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 
 APPS = ("shop", "depot")
 UNFINISHED = ("scheduled", "queued", "running", "retrying", "waiting", "parked")
+START_THE_PICKUP = "from depot.tasks import pickup; pickup.options(id='0').sync.start(0)"
+PICKUP_EFFECTS = {("booked", 0), ("unbooked", 0)}
 
 
 def is_declined(order: int) -> bool:
@@ -188,6 +195,29 @@ class Deployment:
         assert self.releases(accepted, "reserved", "completed") == [source, target]
         assert self.releases(declined, "reserved", "put back") == [source, target]
 
+    async def start_the_pickup(self) -> None:
+        await self.platform.manage("depot", "old", "shell", "-c", START_THE_PICKUP)
+        await self.see_the_pickup_wait()
+
+    async def see_the_pickup_wait(self) -> None:
+        """Wait until the current depot has met the outage, and has tried again."""
+        await self.platform.until(lambda: self.platform.calls_to_the_carrier(self.depot) >= 2)
+
+    async def give_up_the_pickup(self) -> None:
+        """The new doctor names the wait that its release has stored, and the old release ends the run."""
+        old = partial(self.platform.manage, "depot", "old", "coterie")
+        new = partial(self.platform.manage, "depot", "new", "coterie")
+        finding = await wait_for_finding(new, "the end of an outage")
+        assert (
+            "the run pickup/0. The last error: Unavailable: the carrier has closed down" in finding["summary"]
+        )
+        await old("runs", "cancel", "pickup/0")
+        await self.wait_for(PICKUP_EFFECTS)
+        while "pickup/0" not in await old("runs", "list", "--status=cancelled"):
+            assert "pickup/0" not in await old("runs", "list", "--status=parked", "--status=failed")
+        assert self.releases(0, "booked", "unbooked") == ["old", "old"]
+        assert await long_waits(new) == []
+
     def releases(self, number: int, *kinds: str) -> list[Release]:
         books = self.books()
         return [books[kind, number].release for kind in kinds]
@@ -208,7 +238,7 @@ class Deployment:
         await self.platform.until(lambda: not shop.query("SELECT id FROM coterie_outbox"))
         while await self.runs(*UNFINISHED):
             assert not await self.runs("parked")
-        books = self.books()
+        books = {key: effect for key, effect in self.books().items() if key not in PICKUP_EFFECTS}
         assert {(kind, number) for kind, number in books if kind != "tick"} == expected
         kinds = {kind for kind, _ in books}
         done_by = {(effect.kind, effect.release) for effect in books.values()}
@@ -247,7 +277,7 @@ async def test_each_effect_happens_once_during_an_upgrade_and_its_rollback(platf
     await deployment.start()
     async with asyncio.TaskGroup() as group:
         group.create_task(deployment.send_load())
-        await deployment.complete_an_order()
+        await asyncio.gather(deployment.complete_an_order(), deployment.start_the_pickup())
         if platform.databases["shop"].is_postgres:
             async with deployment.open_transaction():
                 await deployment.migrate("new")
@@ -257,7 +287,9 @@ async def test_each_effect_happens_once_during_an_upgrade_and_its_rollback(platf
         else:
             await deployment.migrate("new")  # On SQLite, an open transaction would stop every other writer.
         await deployment.roll("old", "new")
+        await deployment.see_the_pickup_wait()
         await deployment.migrate("old")  # The previous deployment runs its own `migrate` again.
         await deployment.roll("new", "old")
+        await deployment.see_the_pickup_wait()
         deployment.is_open = False
-    await deployment.audit()
+    await asyncio.gather(deployment.audit(), deployment.give_up_the_pickup())
