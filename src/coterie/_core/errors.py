@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
+from datetime import timedelta
 from difflib import get_close_matches
 from typing import ClassVar
 
@@ -82,7 +83,7 @@ class CoterieError(Exception):
         *,
         hint: str | None = None,
         outcome: Outcome | None = None,
-        retry_after_s: float | None = None,
+        retry_after_s: float | timedelta | None = None,
     ) -> None:
         super().__init__(message)
         self.message = message
@@ -91,7 +92,9 @@ class CoterieError(Exception):
         """What to do about it, if that is known."""
         self.outcome: Outcome = outcome if outcome is not None else self.default_outcome
         """Whether the operation may have taken effect."""
-        if retry_after_s is not None:
+        if isinstance(retry_after_s, timedelta):  # `ranges.in_seconds` imports this module.
+            self.retry_after_s = retry_after_s.total_seconds()
+        elif retry_after_s is not None:
             self.retry_after_s = retry_after_s
 
     def __str__(self) -> str:

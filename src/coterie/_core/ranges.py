@@ -10,6 +10,10 @@
 
 A `Literal` also declares the allowed values. Function arguments are checked with `Range.number` or
 `Range.whole`. We do not use `msgspec.Meta`, because it checks only decoded data and its errors have no units.
+
+Every public duration also accepts a `timedelta`. A function converts it on entry, with `in_seconds`, and
+`check_fields` converts fields. So a field is always a number, and only its class's constructor, which is
+declared for type checkers, has the wider type.
 """
 
 from __future__ import annotations
@@ -18,9 +22,12 @@ import math
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import KW_ONLY, dataclass
+from datetime import timedelta
 from functools import cache
 from types import NoneType, UnionType
-from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+
+import msgspec
 
 from .errors import CoterieError, InvalidArgument, InvalidConfiguration, most_similar
 
@@ -38,8 +45,11 @@ __all__ = [
     "check_known",
     "checked_delay",
     "field_rules",
+    "in_seconds",
     "unit_of",
 ]
+
+T = TypeVar("T")
 
 DAY_S = 86400
 
@@ -195,6 +205,10 @@ class Field:
         elif not isinstance(value, str) or not re.fullmatch(rule.pattern, value):
             raise InvalidConfiguration(f"{name} must be {rule.words}, got {value!r:.80}")
 
+    def is_duration(self, name: str) -> bool:
+        """Return whether the field, which has this name, is a number of seconds."""
+        return isinstance(self.rule, Range) and (self.rule.unit or unit_of(name)) == "seconds"
+
     def parse(self, name: str, text: str) -> object:
         """Convert `text` to the field's type. An invalid number is returned as is, for `check` to report."""
         if self.kind is bool:
@@ -225,13 +239,24 @@ def field_rules(cls: type) -> Mapping[str, Field]:
 
 
 def check_fields(config: object, of: str = "") -> None:
-    """Raise `InvalidConfiguration` if a field of `config` violates its rule.
+    """Convert the durations in `config` to seconds. Raise `InvalidConfiguration` if a field violates its rule.
 
     `of` names the owner of the fields in the error message, for example `a queue`.
     """
     cls: type = type(config)
     for name, field in _fields_with_rules(cls):
-        field.check(f"{name} of {of}" if of else name, getattr(config, name), config)
+        value = getattr(config, name)
+        if isinstance(value, timedelta) and field.is_duration(name):
+            value = in_seconds(value)
+            _set_frozen(config, name, value)
+        field.check(f"{name} of {of}" if of else name, value, config)
+
+
+def _set_frozen(config: object, name: str, value: object) -> None:
+    if isinstance(config, msgspec.Struct):
+        msgspec.structs.force_setattr(config, name, value)
+    else:
+        object.__setattr__(config, name, value)
 
 
 @cache
@@ -262,6 +287,11 @@ def check_known(name: str, known: Collection[str], problem: str) -> None:
 def _join_with_or(values: tuple[object, ...]) -> str:
     *first, last = map(str, values)
     return f"{', '.join(first)} or {last}"
+
+
+def in_seconds(duration: T | timedelta) -> T | float:
+    """Return the seconds of a `timedelta`, and any other value as it is."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def checked_delay(after_s: object) -> float:

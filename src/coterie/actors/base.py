@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import Any, ClassVar, Generic, Self, TypeVar, TypeVarTuple
 
+from coterie._core.ranges import in_seconds
 from coterie.errors import InvalidArgument
 from coterie.events import Topic
 
@@ -59,8 +61,8 @@ class Actor(Generic[S]):
         self,
         method: Callable[[*Ts], Awaitable[object]],
         *args: *Ts,
-        after_s: float,
-        every_s: float | None = None,
+        after_s: float | timedelta,
+        every_s: float | timedelta | None = None,
         name: str = "",
     ) -> None:
         """Call a method of this actor after `after_s` seconds, and then every `every_s` if that is given.
@@ -75,6 +77,8 @@ class Actor(Generic[S]):
             every_s: Seconds between later calls. None means that there is only one.
             name: Tells several reminders for one method apart.
         """
+        after_s = in_seconds(after_s)
+        every_s = in_seconds(every_s)
         effects_of(self).remind(_name_of(self, method), name, args, after_s, every_s)
 
     def cancel_reminder(self, method: Callable[..., Awaitable[object]], *, name: str = "") -> None:
@@ -85,10 +89,12 @@ class Actor(Generic[S]):
         self,
         method: Callable[[*Ts], Awaitable[object]],
         *args: *Ts,
-        after_s: float,
-        every_s: float | None = None,
+        after_s: float | timedelta,
+        every_s: float | timedelta | None = None,
     ) -> None:
         """Like `remind`, but in memory: a timer needs no write, is not retried, and stops at passivation."""
+        after_s = in_seconds(after_s)
+        every_s = in_seconds(every_s)
         effects_of(self).start_timer(_name_of(self, method), args, after_s, every_s)
 
     def cancel_timer(self, method: Callable[..., Awaitable[object]]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import inspect
 from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from typing import Annotated, Any, NamedTuple, TypedDict
 
 import msgspec
@@ -15,7 +16,7 @@ from coterie._core.concurrency.synchronous.blocking import Synchronous
 from coterie._core.concurrency.synchronous.plain import is_plain
 from coterie._core.effects.supervisor import RetryPolicy
 from coterie._core.kernel.declarations import checked_name
-from coterie._core.ranges import Count, Range, check_known, field_rules
+from coterie._core.ranges import Count, Range, check_known, field_rules, in_seconds
 from coterie.access import Who, rule_of
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
 from coterie.services import Policy, client, service
@@ -39,13 +40,13 @@ class ActorOptions(TypedDict, total=False):
 
     name: str
     """The name of the actor's service and map. Default: the name of the class."""
-    idle_s: Annotated[float, Range(above=0)]
+    idle_s: Annotated[float | timedelta, Range(above=0)]
     """An actor leaves memory after this many seconds without a call or a reminder. Default: 60."""
     mailbox: Count
     """How many pending messages one actor accepts. Further messages get `Overloaded`. Default: 1,000."""
     max_active: Count
     """How many actors of this type a node keeps in memory. Default: 100,000."""
-    reminder_timeout_s: Annotated[float, Range(above=0)]
+    reminder_timeout_s: Annotated[float | timedelta, Range(above=0)]
     """How many seconds a reminder or a timer may run. Default: 60."""
     recovery_attempts: Count
     """How many attempts a reminder gets before it is parked. Default: 10.
@@ -103,10 +104,10 @@ class ActorSpec:
         self.cls: type[Any] = cls
         self.name: str = checked_name("an actor", options.get("name", cls.__name__))
         self._keys: ActorKeys = ActorKeys(app.name, self.name)
-        self.idle_s: float = options.get("idle_s", 60.0)
+        self.idle_s: float = in_seconds(options.get("idle_s", 60.0))
         self.mailbox: int = options.get("mailbox", 1000)
         self.max_active: int = options.get("max_active", 100_000)
-        self.reminder_timeout_s: float = options.get("reminder_timeout_s", 60.0)
+        self.reminder_timeout_s: float = in_seconds(options.get("reminder_timeout_s", 60.0))
         self.retry: RetryPolicy = RetryPolicy(attempts=options.get("recovery_attempts", 10))
         self.repeatable: bool = options.get("repeatable", False)
         self._hooks: frozenset[str] = actor.hooks
@@ -233,4 +234,5 @@ def _check_options(options: ActorOptions) -> None:
     known = field_rules(ActorOptions)
     for name, value in options.items():
         check_known(name, known, f"@actor has no option {name!r}")
-        known[name].check(f"{name} of an actor", value)
+        field = known[name]
+        field.check(f"{name} of an actor", in_seconds(value) if field.is_duration(name) else value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 
 from coterie import Output, Retry, step
 from coterie._core.codec import UNENCODABLE, canonical_digest
@@ -31,7 +32,7 @@ class ToolOptions:
     correct even if the tool had no effect.
     """
     retry: Retry | None = None
-    timeout_s: float | None = None
+    timeout_s: float | timedelta | None = None
     """How long each attempt may take."""
 
 

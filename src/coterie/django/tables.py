@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
@@ -61,9 +62,11 @@ class DjangoTables(BaseTables):
     @overload
     def transaction(self, function: Callable[P, R], /) -> SqlStep[P, R]: ...
     @overload
-    def transaction(self, *, isolation: Isolation | None = None, idle_s: float = 30.0) -> _Declaring: ...
     def transaction(
-        self, function: Any = None, *, isolation: Isolation | None = None, idle_s: float = 30.0
+        self, *, isolation: Isolation | None = None, idle_s: float | timedelta = 30.0
+    ) -> _Declaring: ...
+    def transaction(
+        self, function: Any = None, *, isolation: Isolation | None = None, idle_s: float | timedelta = 30.0
     ) -> Any:
         """Declare a plain function that runs within `atomic()`, and whose changes commit exactly once.
 

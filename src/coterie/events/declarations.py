@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from types import UnionType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from coterie import App, StrongMap, Transaction
 from coterie._core.concurrency.synchronous.blocking import Synchronous
+from coterie._core.ranges import in_seconds
 from coterie.access import Who, permissions_of
 from coterie.errors import InvalidConfiguration
 
@@ -69,7 +70,7 @@ class Topic(BaseTopic[E], Synchronous):
         *,
         key: Callable[[E], str] | None = None,
         partitions: int = 0,
-        retention_s: float = 7 * 86400.0,
+        retention_s: float | timedelta = 7 * 86400.0,
         at: str = "",
         format: Format | None = None,  # noqa: A002
         settings: Mapping[str, object] | None = None,
@@ -77,6 +78,7 @@ class Topic(BaseTopic[E], Synchronous):
         subscribe: Who | None = None,
         wait_for_groups: bool = False,
     ) -> None:
+        retention_s = in_seconds(retention_s)
         app.use(TopicBlock)
         if not partitions:
             partitions = 1 if at else 16

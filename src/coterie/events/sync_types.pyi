@@ -1,6 +1,7 @@
 """The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
 from typing import Generic, Self, TypeVar, Unpack
 
 from coterie.events.events import Event
@@ -24,7 +25,7 @@ class BlockingTopic(_Form, Generic[_E]):
         event: _E,
         *,
         id: str = "",
-        after_s: float = 0.0,
+        after_s: float | timedelta = 0.0,
         key: str | bytes | None = None,
         headers: GivenHeaders = ...,
     ) -> None:
@@ -38,7 +39,7 @@ class BlockingTopic(_Form, Generic[_E]):
         *,
         group: str,
         most: int = 100,
-        within_s: float = 0.05,
+        within_s: float | timedelta = 0.05,
         **options: Unpack[SubscriptionOptions[_E]],
     ) -> SubscribeDecorator[Sequence[Event[_E]]]:
         """Like `subscribe_many`, for a handler that gets each whole `Event`, with its key and headers."""

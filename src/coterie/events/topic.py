@@ -8,6 +8,7 @@ import math
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
+from datetime import timedelta
 from functools import partial
 from itertools import tee
 from typing import (
@@ -46,7 +47,7 @@ from coterie._core.maps.transactions import Transactional
 from coterie._core.ports.context import CURRENT, bound
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Put, validate_key
-from coterie._core.ranges import Range
+from coterie._core.ranges import Range, in_seconds
 from coterie.engines.api.external import TOMBSTONE, as_text
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
@@ -136,7 +137,12 @@ class BaseTopic(TopicDefinition[E]):
         return self, self.dead_letters
 
     def event(
-        self, value: E, *, after_s: float = 0.0, key: str | bytes | None = None, headers: GivenHeaders = ()
+        self,
+        value: E,
+        *,
+        after_s: float | timedelta = 0.0,
+        key: str | bytes | None = None,
+        headers: GivenHeaders = (),
     ) -> Staged:
         """Return an event to pass to `txn.add` or `db.add`.
 
@@ -150,6 +156,7 @@ class BaseTopic(TopicDefinition[E]):
             key: Overrides the key that the topic would compute.
             headers: A mapping, or a sequence of pairs.
         """
+        after_s = in_seconds(after_s)
         return _StagedEvent(self, value, after_s, key, headers)
 
     def _staged(self, event: E, after_s: float, key: str | bytes | None, headers: GivenHeaders) -> EventWrite:
@@ -172,7 +179,7 @@ class BaseTopic(TopicDefinition[E]):
         event: E,
         *,
         id: str = "",  # noqa: A002
-        after_s: float = 0.0,
+        after_s: float | timedelta = 0.0,
         key: str | bytes | None = None,
         headers: GivenHeaders = (),
     ) -> None:
@@ -192,6 +199,7 @@ class BaseTopic(TopicDefinition[E]):
         Raises:
             Overloaded: Too many events are waiting for the engine.
         """
+        after_s = in_seconds(after_s)
         id_ = "" if id == "" else checked_id(id)
         try:
             outgoing = self._outgoing(event, key, headers)
@@ -343,7 +351,7 @@ class BaseTopic(TopicDefinition[E]):
         *,
         group: str,
         most: int = 100,
-        within_s: float = 0.05,
+        within_s: float | timedelta = 0.05,
         **options: Unpack[SubscriptionOptions[E]],
     ) -> SubscribeDecorator[Sequence[E]]:
         """Like `subscribe`, for a handler that receives a batch of up to `most` events from one partition.
@@ -367,7 +375,7 @@ class BaseTopic(TopicDefinition[E]):
         *,
         group: str,
         most: int = 100,
-        within_s: float = 0.05,
+        within_s: float | timedelta = 0.05,
         **options: Unpack[SubscriptionOptions[E]],
     ) -> SubscribeDecorator[Sequence[Event[E]]]:
         """Like `subscribe_many`, for a handler that gets each whole `Event`, with its key and headers."""
@@ -512,9 +520,9 @@ class SubscriptionOptions(TypedDict, Generic[E], total=False):
 
     With `False` the event is retried forever, and later events with the same key wait for it.
     """
-    timeout_s: float
+    timeout_s: float | timedelta
     """The handler's timeout. Exceeding it cancels and fails the attempt. 300 by default; may be `inf`."""
-    handover_s: float
+    handover_s: float | timedelta
     """How long a running handler may continue when its partition moves to another node. 1 by default."""
 
 
@@ -544,15 +552,18 @@ class Subscription(Synchronous, Generic[E]):
         retry: Retry | None = None,
         repeatable: bool = False,
         dead_letter: BaseTopic[E] | bool = True,
-        timeout_s: float = 300.0,
-        handover_s: float = 1.0,
+        timeout_s: float | timedelta = 300.0,
+        handover_s: float | timedelta = 1.0,
         ordered: bool = True,
         concurrency: int = 1,
         most: int = 1,
-        within_s: float = 0.0,
+        within_s: float | timedelta = 0.0,
         decodes: bool = True,
     ) -> None:
         """Only Coterie calls this constructor."""
+        timeout_s = in_seconds(timeout_s)
+        handover_s = in_seconds(handover_s)
+        within_s = in_seconds(within_s)
         if is_plain(handler) and _takes_transaction(handler):
             raise InvalidConfiguration(f"a handler that takes a transaction must be `async def`: {handler!r}")
         self._declared = handler

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 from dataclasses import dataclass
+from datetime import timedelta
 from decimal import Decimal
 from pkgutil import resolve_name
 from typing import Any
 from uuid import NAMESPACE_OID, uuid5
 
+from coterie._core.ranges import in_seconds
 from coterie._core.system.clock import SystemClock
 from coterie._core.system.entropy import SystemEntropy
 from coterie._core.tasks.steps import running_step_key
@@ -39,13 +41,14 @@ class _Context:
         return max(0, int(1000 * (self._deadline - SystemClock().monotonic())))
 
 
-def invoke(handler: str, event: Any, *, timeout_s: float = _LONGEST_S) -> Any:
+def invoke(handler: str, event: Any, *, timeout_s: float | timedelta = _LONGEST_S) -> Any:
     """Call a Lambda handler such as `"orders.handler"` with an event, and return its result. Both are JSON.
 
     Use it in a task with `process=True`. The module is imported at the first call, so only workers load it.
     The context counts down from `timeout_s`; the task's own `timeout_s` enforces that. Its `aws_request_id`
     is the same in each attempt of a run. Raises what the handler raises.
     """
+    timeout_s = in_seconds(timeout_s)
     module, _, function = handler.replace("/", ".").rpartition(".")
     name = os.environ.get("AWS_LAMBDA_FUNCTION_NAME", module)
     key = running_step_key()

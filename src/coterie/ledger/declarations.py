@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -64,7 +65,7 @@ class Ledger(BaseLedger[E], Synchronous):
         key_env: str = "",
         policy: str | Path = "",
         id: Callable[[E], str] | None = None,  # noqa: A002
-        verify_s: float = DAY_S,
+        verify_s: float | timedelta = DAY_S,
         allow: Who | None = None,
         erase: Who | None = None,
     ) -> None:

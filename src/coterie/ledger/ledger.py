@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -16,7 +17,7 @@ from coterie._core.maps.transactions import Transactional
 from coterie._core.ports.context import current
 from coterie._core.ports.entropy import Entropy
 from coterie._core.ports.log import Record as LogRecord
-from coterie._core.ranges import DAY_S, Range
+from coterie._core.ranges import DAY_S, Range, in_seconds
 from coterie.errors import CorruptData, InvalidArgument, InvalidConfiguration, NotFound, Outcome, Unavailable
 from coterie.events import Topic
 
@@ -86,7 +87,7 @@ class BaseLedger(Generic[E]):
     def __repr__(self) -> str:
         return f"<ledger {self.name}>"
 
-    async def prove(self, id: str | int, *, wait_s: float = 30.0) -> Receipt:  # noqa: A002
+    async def prove(self, id: str | int, *, wait_s: float | timedelta = 30.0) -> Receipt:  # noqa: A002
         """Return the receipt for the first event with an id, or for the event at a position.
 
         Args:
@@ -98,6 +99,7 @@ class BaseLedger(Generic[E]):
             Unavailable: The event was not sealed in time.
             CorruptData: The ledger has raised an alarm.
         """
+        wait_s = in_seconds(wait_s)
         if type(id) not in {str, int} or id == "" or (isinstance(id, int) and not 0 <= id < 10**16):
             raise InvalidArgument(f"prove requires the id of an event or its position, got {id!r:.60}")
         id = self._checked_id(id)  # noqa: A001

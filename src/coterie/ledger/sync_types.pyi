@@ -1,6 +1,7 @@
 """The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
 
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Generic, Self, TypeVar
 
 from coterie.ledger.ledger import LedgerEntry, LedgerStatus
@@ -14,7 +15,7 @@ class _Form:
     def sync(self) -> Self: ...
 
 class BlockingLedger(_Form, Generic[_E]):
-    def prove(self, id: str | int, *, wait_s: float = 30.0) -> Receipt:
+    def prove(self, id: str | int, *, wait_s: float | timedelta = 30.0) -> Receipt:
         """Return the receipt for the first event with an id, or for the event at a position."""
     def checkpoint(self) -> Checkpoint | None:
         """Return the latest checkpoint that the witnesses have cosigned, or None if there is none yet."""

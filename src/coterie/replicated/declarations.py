@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn, TypeVar
 
 from coterie import App, Item, MapChange
 from coterie._core.effects.steps import recorded, recording
 from coterie._core.maps.kinds import declare_map
-from coterie._core.ranges import DAY_S, Range
+from coterie._core.ranges import DAY_S, Range, in_seconds
 from coterie.errors import Unsupported
 
 from . import sync_types
@@ -123,7 +124,7 @@ class EventualMap(_KeyOperations[M]):
         ttl_s: Seconds after its last update at which a key expires. None means never.
     """
 
-    def __init__(self, app: App, name: str, tp: type[M], *, ttl_s: float | None = None) -> None:
+    def __init__(self, app: App, name: str, tp: type[M], *, ttl_s: float | timedelta | None = None) -> None:
         app.use(ReplicationBlock)
         app.use(EdgesBlock)
         super().__init__(name, tp, ttl_s=ttl_s)
@@ -196,8 +197,15 @@ class CausalMap(MergedMap[M]):
     """
 
     def __init__(
-        self, app: App, name: str, tp: type[M], *, ttl_s: float | None = None, wait_s: float = 1.0
+        self,
+        app: App,
+        name: str,
+        tp: type[M],
+        *,
+        ttl_s: float | timedelta | None = None,
+        wait_s: float | timedelta = 1.0,
     ) -> None:
+        wait_s = in_seconds(wait_s)
         app.use(ReplicationBlock)
         app.use(EdgesBlock)
         super().__init__(name, tp, consistency="causal", ttl_s=ttl_s)

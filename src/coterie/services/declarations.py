@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
 from coterie import App, Workflow
@@ -289,7 +290,7 @@ class RateLimit(SharedRate):
         name: str,
         *,
         rate: float,
-        per: float = 1.0,
+        per: float | timedelta = 1.0,
         burst: int | None = None,
         when_unsure: WhenUnsure = "open",
     ) -> None:

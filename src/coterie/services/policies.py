@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any, TypeVar, overload
 
-from coterie._core.ranges import DAY_S, Range, check_choice
+from coterie._core.ranges import DAY_S, Range, check_choice, in_seconds
 from coterie.errors import InvalidConfiguration
 
 from .resilience import Policy, Priority, QueueConfig
@@ -49,7 +50,7 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
     return mark if function is None else mark(function)
 
 
-def cacheable(*, max_age_s: int) -> Callable[[F], F]:
+def cacheable(*, max_age_s: int | timedelta) -> Callable[[F], F]:
     """Serve a method at `GET /Service/method?name=value`, and let HTTP caches store it for `max_age_s`.
 
     During a GET request, the method and everything that it calls may only read. Shared caches may store the
@@ -59,10 +60,13 @@ def cacheable(*, max_age_s: int) -> Callable[[F], F]:
     The method must take only scalar arguments. It must not be a stream, and must not store its replies
     (`@idempotent`).
     """
-    Range(1, 365 * DAY_S).whole("max_age_s of @cacheable", max_age_s)
+    seconds = in_seconds(max_age_s)
+    if isinstance(seconds, float) and seconds.is_integer():
+        seconds = int(seconds)  # `Cache-Control` has no fractions.
+    Range(1, 365 * DAY_S).whole("max_age_s of @cacheable", seconds)
 
     def decorate(function: F) -> F:
-        function.__coterie_max_age_s__ = max_age_s  # type: ignore[attr-defined]
+        function.__coterie_max_age_s__ = seconds  # type: ignore[attr-defined]
         return function
 
     return decorate

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, ClassVar
+from datetime import timedelta
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import msgspec
 
@@ -47,6 +48,17 @@ class ServiceSettings(Settings):
     """The `url`, `token`, `token_file` and `ca_file` of each other app that this app calls, by its name."""
     workflows: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """The workflows and tasks served at `/workflows/NAME`, each with its signals, updates and queries."""
+
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self,
+            *,
+            grpc: str = ...,
+            replies_s: float | timedelta = ...,
+            apps: dict[str, ProviderSettings] = ...,
+            workflows: dict[str, tuple[str, ...]] = ...,
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -1,5 +1,6 @@
 """The types of `.sync`. Do not edit: `python docs/generate.py` writes this file."""
 
+from datetime import timedelta
 from typing import Generic, ParamSpec, Self, TypeVar
 
 _P = ParamSpec("_P")
@@ -24,7 +25,7 @@ class BlockingRemoteWorkflow(_Form, Generic[_P, _R]):
 class BlockingRemoteHandle(_Form, Generic[_R]):
     @property
     def id(self) -> str: ...
-    def result(self) -> _R:
+    def result(self, *, timeout_s: float | timedelta | None = None) -> _R:
         """Poll until the run has ended, and return its result."""
     def status(self) -> str:
         """Return the status of the run, such as `"running"`, `"parked"` or `"done"`. Raises `NotFound`."""

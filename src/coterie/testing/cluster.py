@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, suppress
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from importlib import import_module
 from operator import attrgetter
@@ -27,6 +28,7 @@ from coterie._core.node.moved_log import serve_moved_log
 from coterie._core.ports import Clock, Durability, Engine, Log, Store
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.context import CURRENT, Call, refuse_lost_context
+from coterie._core.ranges import in_seconds
 from coterie._core.replay.definition import Definitions
 from coterie._core.runs.encoding import decode_run
 from coterie._core.sql.block import TablesBlock
@@ -126,12 +128,13 @@ class Cluster:
         /,
         *others: App,
         nodes: int = 3,
-        lease_s: float = 1.0,
+        lease_s: float | timedelta = 1.0,
         engine: str | None = None,
         edge_maps: str = "",
         processes: int | None = None,
         brokers: bool = False,
     ) -> None:
+        lease_s = in_seconds(lease_s)
         check_distinct((app, *others))
         self.app = app
         """The app that the cluster runs."""
@@ -211,7 +214,7 @@ class Cluster:
             )
         return found
 
-    async def run_until_idle(self, timeout_s: float = 30.0) -> None:
+    async def run_until_idle(self, timeout_s: float | timedelta = 30.0) -> None:
         """Wait until no app has a run that is in progress or due, or an unprocessed event or outbox row.
 
         Runs that have finished, are parked, or are waiting for a signal or a later time do not count. Note
@@ -223,6 +226,7 @@ class Cluster:
         Raises:
             DeadlineExceeded: Work remained after `timeout_s`. The message lists it.
         """
+        timeout_s = in_seconds(timeout_s)
         until = self._clock.monotonic() + timeout_s
         quiet = 0
         while quiet < 2:  # Require two idle checks, because work may move between blocks during a check.
@@ -236,7 +240,9 @@ class Cluster:
             quiet = 0 if left else quiet + 1
             await asyncio.sleep(_POLL_S)
 
-    async def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
+    async def started(
+        self, task: Workflow[..., Any], *, timeout_s: float | timedelta = 30.0
+    ) -> list[dict[str, object]]:
         """Return the arguments of each run of a task or workflow, as dicts by parameter name, oldest first.
 
             assert await cluster.started(welcome) == [{"address": "ada@example.org"}]
@@ -245,6 +251,7 @@ class Cluster:
         inputs of `map`. It waits until the outboxes are delivered, and raises `DeadlineExceeded` if that
         takes more than `timeout_s`. It does not wait for the runs to finish.
         """
+        timeout_s = in_seconds(timeout_s)
         with self.on(self.nodes[0]):
             await self._wait_for(partial(self._unfinished, TablesBlock), timeout_s)
             return await _arguments_of_runs(task)
@@ -271,11 +278,12 @@ class Cluster:
         with self.on(self.nodes[0]):
             await _topic_helpers().feed(topic, event, key, headers or ())
 
-    async def published(self, topic: Topic[E], *, timeout_s: float = 30.0) -> list[E]:
+    async def published(self, topic: Topic[E], *, timeout_s: float | timedelta = 30.0) -> list[E]:
         """Return the events that the app has published to a topic, oldest first.
 
         Like `started`, this waits up to `timeout_s` for the outboxes, but not for tasks or handlers.
         """
+        timeout_s = in_seconds(timeout_s)
         helpers = _topic_helpers()
         with self.on(self.nodes[0]):
             await self._wait_for(partial(self._unfinished, TablesBlock), timeout_s)

@@ -9,6 +9,7 @@ import inspect
 import re
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from datetime import timedelta
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, overload
 
@@ -17,7 +18,7 @@ import msgspec
 from coterie import App
 from coterie._core.codec.annotations import signature_of
 from coterie._core.ports.context import CURRENT, Call, current
-from coterie._core.ranges import Range
+from coterie._core.ranges import Range, in_seconds
 from coterie._ops.http.request import ASGIApp
 from coterie.errors import InvalidConfiguration, NotRunning
 
@@ -147,8 +148,10 @@ class Simulation:
     @overload
     def workload(self, function: W) -> W: ...
     @overload
-    def workload(self, *, clients: int = 1, pause_s: float = 1.0) -> Callable[[W], W]: ...
-    def workload(self, function: W | None = None, *, clients: int = 1, pause_s: float = 1.0) -> Any:
+    def workload(self, *, clients: int = 1, pause_s: float | timedelta = 1.0) -> Callable[[W], W]: ...
+    def workload(
+        self, function: W | None = None, *, clients: int = 1, pause_s: float | timedelta = 1.0
+    ) -> Any:
         """Declare a client of the app for `coterie sim`. This has no effect outside the simulator.
 
         A Coterie error, an error caused by a fault, or an error that the app declares only ends the current
@@ -160,6 +163,7 @@ class Simulation:
             clients: On how many hosts of its own the function runs.
             pause_s: About how many seconds a client pauses between calls.
         """
+        pause_s = in_seconds(pause_s)
 
         def declare(function: W) -> W:
             self._declared.workloads.append(_workload(function, clients=clients, pause_s=pause_s))
@@ -180,12 +184,13 @@ class Simulation:
     @overload
     def eventually(self, function: F) -> F: ...
     @overload
-    def eventually(self, *, within_s: float = 30.0) -> Callable[[F], F]: ...
-    def eventually(self, function: F | None = None, *, within_s: float = 30.0) -> Any:
+    def eventually(self, *, within_s: float | timedelta = 30.0) -> Callable[[F], F]: ...
+    def eventually(self, function: F | None = None, *, within_s: float | timedelta = 30.0) -> Any:
         """Declare a condition that must become true within `within_s` seconds after the last fault.
 
         Write the function as for `always`.
         """
+        within_s = in_seconds(within_s)
 
         def declare(function: F) -> F:
             self._declared.goals.append(_promise("eventually", function, within_s=within_s))

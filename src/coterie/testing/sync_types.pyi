@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
+from datetime import timedelta
 from typing import Any, Self, TypeVar
 
 from coterie import App, Node, Workflow
@@ -18,9 +19,11 @@ class BlockingCluster(_Form):
     def nodes(self) -> list[Node]: ...
     def of(self, app: App) -> BlockingCluster:
         """Return the cluster of one of the test's apps, with which to kill, add or inspect its nodes."""
-    def run_until_idle(self, timeout_s: float = 30.0) -> None:
+    def run_until_idle(self, timeout_s: float | timedelta = 30.0) -> None:
         """Wait until no app has a run that is in progress or due, or an unprocessed event or outbox row."""
-    def started(self, task: Workflow[..., Any], *, timeout_s: float = 30.0) -> list[dict[str, object]]:
+    def started(
+        self, task: Workflow[..., Any], *, timeout_s: float | timedelta = 30.0
+    ) -> list[dict[str, object]]:
         """Return the arguments of each run of a task or workflow, as dicts by parameter name, oldest first."""
     def feed(
         self,
@@ -31,7 +34,7 @@ class BlockingCluster(_Form):
         headers: Mapping[str, str | bytes] | None = None,
     ) -> None:
         """Add an event to an external topic, as another program would. `published` leaves it out."""
-    def published(self, topic: Topic[_E], *, timeout_s: float = 30.0) -> list[_E]:
+    def published(self, topic: Topic[_E], *, timeout_s: float | timedelta = 30.0) -> list[_E]:
         """Return the events that the app has published to a topic, oldest first."""
     def add(self, *, zone: str = "", queues: str = "") -> Node:
         """Start one more node and return it. The parameters are the node settings of the same names."""

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 
 from ..errors import InvalidArgument
 from ..ports.context import CURRENT, enter, is_detached, leave
+from ..ranges import in_seconds
 from .synchronous import has_loop
 from .synchronous.presence import detached_time, join_only_app
 from .threads import ProgramThreads
@@ -20,13 +22,14 @@ __all__ = ["deadline", "remaining_s"]
 
 
 @contextmanager
-def deadline(seconds: float) -> Iterator[float]:
+def deadline(seconds: float | timedelta) -> Iterator[float]:
     """Limit the calls inside the `with` block to `seconds` in total. An earlier deadline still applies.
 
     Yields the deadline as a time on the event loop's clock. The deadline limits calls to other nodes, and
     waiting for runs and locks: a call that would start after it raises `DeadlineExceeded`. Other code that
     waits is not interrupted; use `asyncio.timeout` for that.
     """
+    seconds = in_seconds(seconds)
     if not 0 <= seconds < float("inf"):
         raise InvalidArgument(f"a deadline must be a finite number of seconds from now, got {seconds!r}")
     join_only_app()

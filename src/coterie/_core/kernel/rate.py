@@ -7,7 +7,8 @@ rejected caller when to retry.
 
 from __future__ import annotations
 
-from typing import Annotated
+from datetime import timedelta
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
@@ -22,6 +23,10 @@ class Rate(msgspec.Struct, frozen=True, kw_only=True):
     rate: Annotated[float, Range(above=0, below=1e9)]
     per: Annotated[float, Range(above=0, most=366 * DAY_S, unit="seconds")] = 1.0
     burst: Annotated[int, Range(1, 1_000_000_000)] = 1
+
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(self, *, rate: float, per: float | timedelta = ..., burst: int = ...) -> None: ...
 
     def __post_init__(self) -> None:
         check_fields(self)

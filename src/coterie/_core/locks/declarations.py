@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import TypeVar
 
 from ..kernel.declarations import Declarations, checked_function, checked_name
@@ -28,7 +29,7 @@ class NamedLocks(dict[str, Lockable | ReadWriteLock]):
 class CoordinationDeclarations(Declarations):
     """The part of `App` for work that nodes must not do at the same time."""
 
-    def lock(self, name: str, *, wait_s: WaitTime = "auto") -> Lock:
+    def lock(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> Lock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`.
 
         Args:
@@ -38,7 +39,7 @@ class CoordinationDeclarations(Declarations):
         """
         return self._named("lock", Lock(name, wait_s=wait_s))
 
-    def read_write_lock(self, name: str, *, wait_s: WaitTime = "auto") -> ReadWriteLock:
+    def read_write_lock(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> ReadWriteLock:
         """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`.
 
         Args:
@@ -50,7 +51,7 @@ class CoordinationDeclarations(Declarations):
         lock.read._presence = lock.write._presence = self._presence
         return self._named("read-write lock", lock)
 
-    def semaphore(self, name: str, places: int, *, wait_s: WaitTime = "auto") -> Semaphore:
+    def semaphore(self, name: str, places: int, *, wait_s: WaitTime | timedelta = "auto") -> Semaphore:
         """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`.
 
         Args:
@@ -61,7 +62,7 @@ class CoordinationDeclarations(Declarations):
         """
         return self._named("semaphore", Semaphore(name, places, wait_s=wait_s))
 
-    def election(self, name: str, *, wait_s: float | None = None) -> Election:
+    def election(self, name: str, *, wait_s: float | timedelta | None = None) -> Election:
         """Return the election `name`: `async with election as lease:` waits until this task leads.
 
         Args:

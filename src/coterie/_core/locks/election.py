@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -38,7 +39,7 @@ class Election(Lockable):
     immediately. When a leader dies, the next candidate takes over as soon as the leader's lease has expired.
     """
 
-    def __init__(self, name: str, *, wait_s: float | None = None) -> None:
+    def __init__(self, name: str, *, wait_s: float | timedelta | None = None) -> None:
         super().__init__(QueueSpec("election", checked_name("an election", name)), wait_s)
 
     if TYPE_CHECKING:

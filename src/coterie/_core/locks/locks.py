@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ from ..concurrency.synchronous.forwarding import leave_block
 from ..concurrency.synchronous.portal import calling_thread
 from ..concurrency.synchronous.transactions import is_in_transaction
 from ..errors import InvalidArgument
+from ..ranges import in_seconds
 from .coordination import WaitTime, bound
 from .lease import Lease
 from .lock_machine import Mode
@@ -28,8 +30,9 @@ class Lockable(Synchronous):
 
     _cleanup_methods = ("release",)
 
-    def __init__(self, spec: QueueSpec, wait_s: WaitTime) -> None:
+    def __init__(self, spec: QueueSpec, wait_s: WaitTime | timedelta) -> None:
         """Only Coterie calls this constructor."""
+        wait_s = in_seconds(wait_s)
         is_seconds = isinstance(wait_s, int | float) and wait_s >= 0
         if not is_seconds and wait_s not in {"auto", None}:
             raise InvalidArgument(f"wait_s must be at least 0, 'auto', or None for no limit, got {wait_s!r}")
@@ -117,7 +120,7 @@ class Lock(Lockable):
     until its lease has expired, and only `fence=lease` prevents it from writing after that.
     """
 
-    def __init__(self, name: str, *, wait_s: WaitTime = "auto") -> None:
+    def __init__(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> None:
         super().__init__(QueueSpec("lock", checked_name("a lock", name)), wait_s)
 
 
@@ -129,7 +132,7 @@ class ReadWriteLock(Synchronous):
     without releasing the lock.
     """
 
-    def __init__(self, name: str, *, wait_s: WaitTime = "auto") -> None:
+    def __init__(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> None:
         self.name: str = checked_name("a read-write lock", name)
         """The name of the lock."""
         self.read: Lockable = Lockable(QueueSpec("rwlock", name, Mode.SHARED, mixed=True), wait_s)
@@ -155,7 +158,7 @@ class Semaphore(Lockable):
     with `fence=lease` is refused only once that lease itself has ended.
     """
 
-    def __init__(self, name: str, places: int, *, wait_s: WaitTime = "auto") -> None:
+    def __init__(self, name: str, places: int, *, wait_s: WaitTime | timedelta = "auto") -> None:
         if type(places) is not int or not 1 <= places <= _MAX_PLACES:
             raise InvalidArgument(f"a semaphore must have 1 to {_MAX_PLACES} places, got {places!r}")
         self.places: int = places

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 import msgspec
@@ -15,6 +16,7 @@ from ..concurrency.synchronous import Synchronous, sync_types
 from ..errors import InvalidArgument
 from ..ports.guarantees import Consistency, Durability
 from ..ports.store import Change, ChangeBatch, Entry
+from ..ranges import in_seconds
 from .binding import binding_of
 from .deadlines import Ttl, deadline_of, expires_at
 from .fencing import Fencing
@@ -118,7 +120,7 @@ class StrongMap(MapValues[V], Synchronous):
         *,
         expect: int | None = None,
         fence: Fencing | None = None,
-        ttl_s: Ttl = None,
+        ttl_s: Ttl | timedelta = None,
     ) -> int:
         """Write `value` under `key` and return its version.
 
@@ -137,6 +139,7 @@ class StrongMap(MapValues[V], Synchronous):
             Conflict: The entry does not have the expected version.
             Fenced: The lease has ended.
         """
+        ttl_s = in_seconds(ttl_s)
         return await binding_of(self).put(key, value, expect=expect, fence=fence, ttl_s=ttl_s)
 
     async def put_many(
@@ -145,7 +148,7 @@ class StrongMap(MapValues[V], Synchronous):
         *,
         atomic: bool = True,
         fence: Fencing | None = None,
-        ttl_s: Ttl = None,
+        ttl_s: Ttl | timedelta = None,
     ) -> None:
         """Write all `items` or none. Raises `TooLarge` if they do not fit in one commit. See also `put`.
 
@@ -156,6 +159,7 @@ class StrongMap(MapValues[V], Synchronous):
             fence: A lease. The write is refused once it has ended.
             ttl_s: Seconds after which the entries are deleted, as in `put`.
         """
+        ttl_s = in_seconds(ttl_s)
         if not hasattr(items, "keys"):
             raise InvalidArgument(f"put_many requires a dict of values by key, got a {type(items).__name__}")
         await binding_of(self).put_many(dict(items), atomic=atomic, fence=fence, ttl_s=ttl_s)
@@ -177,7 +181,7 @@ class StrongMap(MapValues[V], Synchronous):
         fn: Callable[[V | None], V],
         *,
         fence: Fencing | None = None,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
     ) -> V: ...
     @overload
     async def update(
@@ -187,7 +191,7 @@ class StrongMap(MapValues[V], Synchronous):
         *,
         default: V,
         fence: Fencing | None = None,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
     ) -> V: ...
     async def update(
         self,
@@ -196,7 +200,7 @@ class StrongMap(MapValues[V], Synchronous):
         *,
         default: V | None = None,
         fence: Fencing | None = None,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
     ) -> V:
         """Atomically replace the value of `key` with `fn(value)`, and return the new value.
 
@@ -212,6 +216,7 @@ class StrongMap(MapValues[V], Synchronous):
             Conflict: Each of many attempts conflicted with another write.
             Fenced: The lease has ended.
         """
+        ttl_s = in_seconds(ttl_s)
 
         def change(entry: Entry | None) -> V:
             return fn(default if entry is None else self._decode(entry))

@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Set
+from datetime import timedelta
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -50,6 +51,7 @@ from ..kernel.operations import Operation, Operations
 from ..ports.context import Scope, current
 from ..ports.entropy import Entropy
 from ..ports.store import Entry, KeyRange, Page, Store
+from ..ranges import in_seconds
 from ..storage.contention import Attempts
 from .binding import MapBinding, binding_of
 from .contenders import Contender
@@ -221,7 +223,7 @@ class Transaction:
             for entry, value in binding.values._readable(seen)
         ]
 
-    def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: Ttl = None) -> None:
+    def put(self, mapping: StrongMap[V], key: str, value: V, *, ttl_s: Ttl | timedelta = None) -> None:
         """Write `value` under `key` on commit. Unless `get` has read the key, this overwrites any value.
 
         If the entry was read, in this transaction or before it, fields that only a later version of the
@@ -233,6 +235,7 @@ class Transaction:
             value: A value of the map's type.
             ttl_s: Seconds after which the entry is deleted, as in `StrongMap.put`.
         """
+        ttl_s = in_seconds(ttl_s)
         binding = self._binding(mapping)
         stored = binding.locate(key, "write")
         binding.draft_put(self.draft, stored, value, ttl_s)

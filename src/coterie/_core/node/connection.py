@@ -8,6 +8,7 @@ import logging
 import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from ..kernel.runtime import Block, Ports, Runtime
 from ..kernel.settings.config import NodeConfig
 from ..ports.context import CURRENT
 from ..ports.engine import mask_url
+from ..ranges import in_seconds
 from .default_engine import with_default_engine
 from .extensions import Extensible
 from .settings import resolve
@@ -35,8 +37,9 @@ class Connection:
         self.runtime = runtime
         """The connection's engine and bindings, for extensions."""
 
-    async def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
+    async def status(self, *, timeout_s: float | timedelta = 1.0) -> list[NodeStatus]:
         """Return every member's status, including members that do not respond within `timeout_s`."""
+        timeout_s = in_seconds(timeout_s)
         return await node_statuses(self.runtime, timeout_s=timeout_s)
 
 

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
+from datetime import timedelta
 from typing import TYPE_CHECKING, NoReturn
 
 from ..errors import CoterieError, InvalidConfiguration
@@ -14,6 +15,7 @@ from ..kernel.runtime import Block, Ports, Runtime
 from ..kernel.settings.config import DEFAULT_DRAIN_S, NodeConfig
 from ..ports import Clock, SharingScope
 from ..ports.context import CURRENT, Call
+from ..ranges import in_seconds
 from ..version import __version__
 from .extensions import Extensible
 from .settings import configured
@@ -135,7 +137,7 @@ class Node:
         """
         return self._http.open_gateway(config, self._metrics, mounted=mounted)
 
-    async def drain(self, timeout_s: float | None = None) -> int:
+    async def drain(self, timeout_s: float | timedelta | None = None) -> int:
         """Finish the accepted work, and return how many calls did not finish in time.
 
         `/readyz` returns 503 immediately. The node works as usual during the shutdown delay, so that load
@@ -145,6 +147,7 @@ class Node:
             timeout_s: The most seconds to wait. By default, the setting `drain_s`. If that is not set either,
                 requests and event handlers get 20 s, and tasks and steps take as long as they need.
         """
+        timeout_s = in_seconds(timeout_s)
         if self._draining or not self._started:
             return self.pending
         self._draining = True

@@ -6,6 +6,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -28,7 +29,7 @@ from ..errors import InvalidArgument, InvalidConfiguration
 from ..kernel.declarations import Declarations, checked_name
 from ..maps.staged import Destinations, Staged
 from ..ports.context import bound
-from ..ranges import Range
+from ..ranges import Range, in_seconds
 from ..runs.queues import run_queues_of
 from ..runs.starting import Start
 from ..system import SystemClock
@@ -106,8 +107,9 @@ class BaseTables:
         await RelayDuty(bound(TablesBinding, self._connector), self._wakers).run()
 
     def _transaction(
-        self, function: Callable[..., object] | None, isolation: Isolation | None, idle_s: float
+        self, function: Callable[..., object] | None, isolation: Isolation | None, idle_s: float | timedelta
     ) -> Any:
+        idle_s = in_seconds(idle_s)
         if isolation not in {None, *get_args(Isolation)}:
             raise InvalidConfiguration(f"isolation must be one of {get_args(Isolation)}, got {isolation!r}")
         Range(1, 86_400).number("idle_s of a transaction", idle_s)
@@ -259,13 +261,15 @@ class Tables(BaseTables, Generic[S]):
     @overload
     def transaction(self, function: Callable[Concatenate[S, P], R], /) -> SqlStep[P, R]: ...
     @overload
-    def transaction(self, *, isolation: Isolation | None = None, idle_s: float = 30.0) -> _Declaring[S]: ...
+    def transaction(
+        self, *, isolation: Isolation | None = None, idle_s: float | timedelta = 30.0
+    ) -> _Declaring[S]: ...
     def transaction(
         self,
         function: Callable[..., object] | None = None,
         *,
         isolation: Isolation | None = None,
-        idle_s: float = 30.0,
+        idle_s: float | timedelta = 30.0,
     ) -> Any:
         """Declare a function that takes a session, and whose changes to the tables commit exactly once.
 
@@ -349,14 +353,14 @@ class AsyncTables(BaseTables, Generic[S]):
     def transaction(self, function: Callable[Concatenate[S, P], Awaitable[R]], /) -> SqlStep[P, R]: ...
     @overload
     def transaction(
-        self, *, isolation: Isolation | None = None, idle_s: float = 30.0
+        self, *, isolation: Isolation | None = None, idle_s: float | timedelta = 30.0
     ) -> _DeclaringAsync[S]: ...
     def transaction(
         self,
         function: Callable[..., object] | None = None,
         *,
         isolation: Isolation | None = None,
-        idle_s: float = 30.0,
+        idle_s: float | timedelta = 30.0,
     ) -> Any:
         """Declare an `async def` that takes a session, and whose table changes commit exactly once.
 

@@ -9,11 +9,13 @@ import threading
 import time
 from collections import deque
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, TextIO
 
 import msgspec
 
 from ..concurrency.patches import replace_last_resort
+from ..ranges import in_seconds
 from .logs import add_context, exception_of, origin, parse_levels, redact, traceback_of
 
 __all__ = ["LogFormatter", "LogHandler", "configure"]
@@ -123,8 +125,9 @@ class LogHandler(logging.Handler):
     """When a handler last dropped a line, in Unix time."""
 
     def __init__(
-        self, stream: TextIO | None = None, *, window_s: float = 10.0, max_queued: int = 2_000_000
+        self, stream: TextIO | None = None, *, window_s: float | timedelta = 10.0, max_queued: int = 2_000_000
     ) -> None:
+        window_s = in_seconds(window_s)
         super().__init__()
         self.setFormatter(LogFormatter())
         self._stream = stream

@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import KW_ONLY, dataclass, fields
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -154,6 +154,17 @@ class Aligned(Window):
 class Tumbling(Aligned):
     """Back-to-back windows of `seconds` each, aligned to the Unix epoch: `Tumbling(60)` is each minute."""
 
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self,
+            seconds: float | timedelta,
+            *,
+            late_s: float | timedelta = ...,
+            idle_s: float | timedelta = ...,
+            keep_s: float | timedelta = ...,
+        ) -> None: ...
+
 
 @dataclass(frozen=True)
 class Hopping(Aligned):
@@ -163,6 +174,18 @@ class Hopping(Aligned):
     """
 
     every_s: _Length
+
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self,
+            seconds: float | timedelta,
+            every_s: float | timedelta,
+            *,
+            late_s: float | timedelta = ...,
+            idle_s: float | timedelta = ...,
+            keep_s: float | timedelta = ...,
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -190,12 +213,33 @@ class Sliding(Buffering):
 
     seconds: _Length
 
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self,
+            seconds: float | timedelta,
+            *,
+            late_s: float | timedelta = ...,
+            idle_s: float | timedelta = ...,
+            most: int = ...,
+        ) -> None: ...
+
 
 @dataclass(frozen=True)
 class SessionWindow(Window):
     """One window for each burst of a key's events. It closes after `gap_s` seconds without an event."""
 
     gap_s: _Length
+
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self,
+            gap_s: float | timedelta,
+            *,
+            late_s: float | timedelta = ...,
+            idle_s: float | timedelta = ...,
+        ) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -204,6 +248,12 @@ class Latest(Buffering):
 
     Each left event is paired with the latest right event up to its own time, however old that right event is.
     """
+
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self, *, late_s: float | timedelta = ..., idle_s: float | timedelta = ..., most: int = ...
+        ) -> None: ...
 
 
 def window_key(key: str, start: float) -> str:

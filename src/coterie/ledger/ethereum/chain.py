@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from datetime import timedelta
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ import msgspec
 
 from coterie import App, StrongMap, Workflow, step
 from coterie._core.kernel.declarations import checked_name
-from coterie._core.ranges import DAY_S, Range
+from coterie._core.ranges import DAY_S, Range, in_seconds
 from coterie.errors import AlreadyExists, InvalidConfiguration
 from coterie.events import Topic
 
@@ -60,8 +61,9 @@ class Ethereum:
         key_env: str = "",
         max_fee_gwei: float = 200,
         confirmations: int | None = None,
-        poll_s: float = 6.0,
+        poll_s: float | timedelta = 6.0,
     ) -> None:
+        poll_s = in_seconds(poll_s)
         of = f"of the chain {checked_name('a chain', name)!r}"
         if type(url) is not str:
             raise InvalidConfiguration(f"url {of} must be a string")
@@ -113,7 +115,7 @@ class Ethereum:
         ContractFollower(self._app, self._rpc, topic, address=address, start=start, poll_s=self._poll_s)
         return topic
 
-    def anchor(self, ledger: Ledger[Any], *, every_s: float = 3600.0) -> StrongMap[Anchor]:
+    def anchor(self, ledger: Ledger[Any], *, every_s: float | timedelta = 3600.0) -> StrongMap[Anchor]:
         """Record the hash of the ledger's latest checkpoint on the chain, at most every `every_s` seconds.
 
         The hash is the data of a transaction from the account to itself. Returns the map of anchors, whose

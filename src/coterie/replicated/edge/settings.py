@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 from coterie import NodeConfig
 from coterie._core.kernel.settings.config import Settings, setting
@@ -56,6 +57,24 @@ class EdgeSettings(Settings):
     """The memory that one edge principal's uploads may use on each node, across all eventual maps."""
     max_edge_writers: _Limit = 10_000
     """How many writers and edge names one principal may ever register. They stay in the Store permanently."""
+
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self,
+            *,
+            edge_maps: str = ...,
+            edge: str = ...,
+            sync: str = ...,
+            sync_every_s: float | timedelta = ...,
+            local_services: str = ...,
+            edge_token: str = ...,
+            edge_ca: str = ...,
+            edge_certificate: str = ...,
+            max_edges: int = ...,
+            max_edge_bytes: int = ...,
+            max_edge_writers: int = ...,
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         super().__post_init__()

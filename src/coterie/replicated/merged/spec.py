@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Generic, TypeVar
 
 from coterie._core.kernel.declarations import checked_name
-from coterie._core.ranges import DAY_S, Range
+from coterie._core.ranges import DAY_S, Range, in_seconds
 from coterie.errors import InvalidArgument
 
 from ..crdt import EMPTY, CrdtEntries, Kind, Mergeable, kind_of
@@ -30,8 +31,9 @@ class MapSpec(Generic[M]):
         tp: type[M],
         *,
         consistency: str = "eventual",
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
     ) -> None:
+        ttl_s = in_seconds(ttl_s)
         if ttl_s is not None:
             Range(1, 3660 * DAY_S, unit="seconds").number(f"ttl_s of the map {name!r}", ttl_s)
         self.name: str = checked_name("a map", name)

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, cast
 
 import msgspec
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 
 from coterie._core.codec.annotations import signature_of
 from coterie._core.codec.values import Codec
+from coterie._core.concurrency.deadlines import deadline
 from coterie._core.concurrency.synchronous import Synchronous, counts_as_async
 from coterie._core.effects.outages import is_outage
 from coterie._core.effects.stalls import blockage
@@ -104,13 +106,20 @@ class RemoteHandle(Synchronous, Generic[R]):
     def __repr__(self) -> str:
         return f"<{self._provided.describe(self.id)}>"
 
-    async def result(self) -> R:
+    async def result(self, *, timeout_s: float | timedelta | None = None) -> R:
         """Poll until the run has ended, and return its result.
 
         Raises the run's error if both apps declare it, `Cancelled`, `TimedOut`, `NotFound` if there is no
         such run, and otherwise `RemoteError`. The wait continues while the run is parked or the other app is
         down, and ends only at the caller's deadline. The run then continues.
+
+        Args:
+            timeout_s: The most seconds to wait, as with `deadline`. Then this raises `DeadlineExceeded`, and
+                the run continues.
         """
+        if timeout_s is not None:
+            with deadline(timeout_s):
+                return await self.result()
         name = self._provided.describe(self.id)
         report = await recorded(
             f"result of {name}",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from datetime import timedelta
 from functools import partial
 from types import FunctionType
 from typing import Any, ParamSpec, TypeVar
@@ -25,7 +26,7 @@ from coterie._core.kernel.declarations import checked_function
 from coterie._core.kernel.remote_methods import describe_with
 from coterie._core.ports.clock import Clock
 from coterie._core.ports.context import CURRENT, Call, enter, leave
-from coterie._core.ranges import DAY_S, Range
+from coterie._core.ranges import DAY_S, Range, in_seconds
 from coterie._core.system.clock import SystemClock
 from coterie._core.tasks.steps import encode_result
 from coterie._core.telemetry.failures import Failures
@@ -94,7 +95,7 @@ def fallback(
 
 
 def last_good(
-    method: Callable[P, Coroutine[Any, Any, R]], /, *, max_age_s: float
+    method: Callable[P, Coroutine[Any, Any, R]], /, *, max_age_s: float | timedelta
 ) -> Callable[P, Coroutine[Any, Any, R]]:
     """Wrap a client's method so that it falls back on its last result, if at most `max_age_s` old.
 
@@ -105,6 +106,7 @@ def last_good(
     Raises `InvalidConfiguration` unless the method is `@idempotent(by_nature=True)` or `@reentrant`, or is a
     function with `@guard.wrap(idempotent=True)`.
     """
+    max_age_s = in_seconds(max_age_s)
     declared = _declared(method)
     Range(above=0, most=366 * DAY_S, unit="seconds").number("max_age_s", max_age_s)
     if not declared.is_harmless:

@@ -9,12 +9,13 @@ from __future__ import annotations
 import bisect
 import math
 from collections.abc import Iterable, Sequence
+from datetime import timedelta
 from hashlib import blake2b
 from typing import Protocol
 
 import msgspec
 
-from coterie._core.ranges import Range
+from coterie._core.ranges import Range, in_seconds
 
 from .latency import PeakEwma
 
@@ -48,7 +49,8 @@ class Load:
 
     __slots__ = ("cost_s", "cost_until", "latency", "measured", "pending", "since")
 
-    def __init__(self, since: float, decay_s: float) -> None:
+    def __init__(self, since: float, decay_s: float | timedelta) -> None:
+        decay_s = in_seconds(decay_s)
         self.pending: int = 0
         self.latency: PeakEwma = PeakEwma(decay_s)
         self.measured: bool = False
@@ -63,7 +65,16 @@ class Load:
 class Loads:
     """Statistics of the calls from this process to all targets, with one `Load` for each target."""
 
-    def __init__(self, *, decay_s: float = 10.0, warm_s: float = 10.0, penalty_s: float = 1.0) -> None:
+    def __init__(
+        self,
+        *,
+        decay_s: float | timedelta = 10.0,
+        warm_s: float | timedelta = 10.0,
+        penalty_s: float | timedelta = 1.0,
+    ) -> None:
+        decay_s = in_seconds(decay_s)
+        warm_s = in_seconds(warm_s)
+        penalty_s = in_seconds(penalty_s)
         self._decay_s = decay_s
         self._warm_s = warm_s
         self._penalty_s = penalty_s
@@ -89,8 +100,9 @@ class Loads:
             load = self._loads[address] = Load(-math.inf, self._decay_s)
         return load
 
-    def measured(self, load: Load, now: float, took_s: float, *, failed: bool) -> None:
+    def measured(self, load: Load, now: float, took_s: float | timedelta, *, failed: bool) -> None:
         """Record a call's duration. A failure counts as slow, so failing fast attracts no traffic."""
+        took_s = in_seconds(took_s)
         if failed:
             load.latency.add(now, max(took_s, self._penalty_s))
         elif load.measured:

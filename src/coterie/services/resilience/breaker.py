@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import enum
 import math
-from typing import Annotated
+from datetime import timedelta
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
-from coterie._core.ranges import Count, Range, Timeout, check_fields
+from coterie._core.ranges import Count, Range, Timeout, check_fields, in_seconds
 
 __all__ = ["Breaker", "BreakerConfig", "BreakerState", "OutcomeWindow"]
 
@@ -42,6 +43,21 @@ class BreakerConfig(msgspec.Struct, frozen=True, kw_only=True):
     longest_open_s: Annotated[float, Range(above=0, most=math.inf)] = 30.0
     probes: Count = 2
     """How many probe calls must succeed in a row to close the breaker. This many may run concurrently."""
+
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self,
+            *,
+            error_ratio: float = ...,
+            slow_ratio: float = ...,
+            slow_s: float | timedelta = ...,
+            window_s: float | timedelta = ...,
+            min_calls: int = ...,
+            open_s: float | timedelta = ...,
+            longest_open_s: float | timedelta = ...,
+            probes: int = ...,
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         check_fields(self, "a breaker")
@@ -161,12 +177,13 @@ class Breaker:
             return max(self._opened_until - now, 0.0)
         return 0.0
 
-    def record(self, now: float, *, failed: bool, took_s: float) -> BreakerState | None:
+    def record(self, now: float, *, failed: bool, took_s: float | timedelta) -> BreakerState | None:
         """Count a finished call, and return the breaker's new state if the state changed.
 
         Set `failed` only for failures of the endpoint. For cancelled calls and the caller's own errors, use
         `forget` instead.
         """
+        took_s = in_seconds(took_s)
         slow = took_s > self._slow_s
         if self.state is BreakerState.CLOSED:
             window = self.window
@@ -197,8 +214,9 @@ class Breaker:
         if self.state is BreakerState.CLOSED:
             self.window.add(now, calls=calls)
 
-    def forget(self, now: float, *, took_s: float) -> None:
+    def forget(self, now: float, *, took_s: float | timedelta) -> None:
         """Discard an admitted call whose outcome says nothing about the endpoint's health."""
+        took_s = in_seconds(took_s)
         if self.state is BreakerState.HALF_OPEN and now - took_s >= self._probing_since - _ROUNDING_S:
             self._probing = max(self._probing - 1, 0)
 

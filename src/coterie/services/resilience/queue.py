@@ -11,7 +11,8 @@ Jacobson, 2012) on requests.
 from __future__ import annotations
 
 from collections import deque
-from typing import Annotated, Generic, TypeVar
+from datetime import timedelta
+from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
 
 import msgspec
 
@@ -35,6 +36,12 @@ class QueueConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The longest that a call may wait while the queue is overloaded."""
     interval_s: Timeout = 0.1
     """The longest that a call may normally wait. A queue that stays non-empty this long is overloaded."""
+
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self, *, length: int = ..., target_s: float | timedelta = ..., interval_s: float | timedelta = ...
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         check_fields(self, "a queue")

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
+
+from coterie._core.ranges import in_seconds
 
 from .loop.loop import VirtualLoop
 from .tape import Tape
@@ -101,15 +104,17 @@ class Storm:
             self.note(fault.label, fault.kind, injected.what, fault.duration_s)
             self.undo_after(fault.label, fault.duration_s, injected.undo)
 
-    def note(self, label: str, kind: str, what: str, lasts_s: float) -> None:
+    def note(self, label: str, kind: str, what: str, lasts_s: float | timedelta) -> None:
         """Record a fault that happens now."""
+        lasts_s = in_seconds(lasts_s)
         loop = self._loop
         now = self._loop.time()
         self.fired.append(Fired(label, kind, now, lasts_s, what))
         loop.trace.mark(now, loop.world.name, "fault", fault=kind, what=what, duration_s=lasts_s)
 
-    def undo_after(self, label: str, lasts_s: float, undo: Undo) -> None:
+    def undo_after(self, label: str, lasts_s: float | timedelta, undo: Undo) -> None:
         """Undo a fault after `lasts_s`, or earlier if `end` is called."""
+        lasts_s = in_seconds(lasts_s)
         self._undo[label] = undo
         self._timers.append(self._loop.call_in_world(self._loop.time() + lasts_s, self._heal, label))
 

@@ -22,9 +22,11 @@ import dataclasses
 import gc
 import signal as signals
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Sequence
+from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
+from coterie._core.ranges import in_seconds
 from coterie.errors import InvalidArgument
 
 from .errors import ProcessFailed
@@ -65,9 +67,10 @@ class World:
         conditions: Conditions | None = None,
         private: Iterable[str] = (),
         max_events: int = 50_000_000,
-        max_time_s: float = 1e9,
+        max_time_s: float | timedelta = 1e9,
         record: int = 0,
     ) -> None:
+        max_time_s = in_seconds(max_time_s)
         self.tape = tape
         self.trace: Trace = Trace(keep=record)
         self.loop: SimulationLoop = SimulationLoop(tape, trace=self.trace, max_events=max_events)
@@ -208,8 +211,9 @@ class World:
         """Make `restart` and `revive` start nothing on a host. Running processes continue."""
         self._restarts.pop(name, None)
 
-    def slow(self, name: str, step_s: float) -> None:
+    def slow(self, name: str, step_s: float | timedelta) -> None:
         """Make every step of a host's processes take `step_s` seconds. Pass 0 for full speed."""
+        step_s = in_seconds(step_s)
         self.note("slow", name, step_s=step_s)
         for process in self.host(name).running:
             process.slow(step_s)
@@ -220,8 +224,9 @@ class World:
         for process in self.host(name).running:
             process.signal(number)
 
-    def pause(self, name: str, duration_s: float | None = None) -> None:
+    def pause(self, name: str, duration_s: float | timedelta | None = None) -> None:
         """Stop a host's processes as SIGSTOP does, for `duration_s` or until `resume`."""
+        duration_s = in_seconds(duration_s)
         host = self.host(name)
         self.note("pause", name, duration_s=duration_s)
         paused = host.running
@@ -251,8 +256,11 @@ class World:
 
     # Clocks.
 
-    def clock(self, name: str, *, offset_s: float | None = None, drift_ppm: float | None = None) -> None:
+    def clock(
+        self, name: str, *, offset_s: float | timedelta | None = None, drift_ppm: float | None = None
+    ) -> None:
         """Offset a host's wall clock from true time, or make its clocks run fast or slow, from now on."""
+        offset_s = in_seconds(offset_s)
         self.note("clock", name, offset_s=offset_s, drift_ppm=drift_ppm)
         self.host(name).clock.set(offset_s=offset_s, drift_ppm=drift_ppm)
 
@@ -296,7 +304,8 @@ class World:
         for pair in pairs:
             before = self.network.undisturbed(pair)
             self.network.set_conditions(dataclasses.replace(before, **conditions), pair)
-        self.note("link", source, target=target, **conditions)
+        changed = self.network.undisturbed((source, target))
+        self.note("link", source, target=target, **{name: getattr(changed, name) for name in conditions})
 
     def reset(self, source: str, target: str) -> int:
         """Reset both ends of all connections between two hosts, and return the number of connections."""
@@ -322,7 +331,7 @@ class World:
     @contextlib.asynccontextmanager
     async def storm(
         self,
-        duration_s: float,
+        duration_s: float | timedelta,
         *,
         classes: Iterable[str] | None = None,
         hosts: Iterable[str] | None = None,
@@ -335,6 +344,7 @@ class World:
         hosts. Each universe enables about half of the classes, unless `use_swarm` is false. Leaving the block
         does not wait for `duration_s` to pass, so sleep inside it.
         """
+        duration_s = in_seconds(duration_s)
         enabled = swarm(self.tape, classes) if use_swarm else _checked_classes(classes)
         names = list(self.hosts if hosts is None else self._names(hosts))
         label = f"fault{len(self.storms)}" if self.storms else "fault"
@@ -353,8 +363,9 @@ class World:
 
     # Running.
 
-    def later(self, delay_s: float, action: Callable[[], object]) -> Any:
+    def later(self, delay_s: float | timedelta, action: Callable[[], object]) -> Any:
         """Call `action` after `delay_s` seconds, outside any host."""
+        delay_s = in_seconds(delay_s)
         return self.loop.call_in_world(self.loop.time() + delay_s, action)
 
     def run(self, main: Callable[[World], Coroutine[Any, Any, T]]) -> T:

@@ -11,9 +11,10 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from datetime import datetime
+from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, Unpack, overload
+from zoneinfo import ZoneInfo
 
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.locks.coordination import WaitTime
@@ -50,7 +51,7 @@ class _Form:
     def sync(self) -> Self: ...
 
 class BlockingConnection(_Form):
-    def status(self, *, timeout_s: float = 1.0) -> list[NodeStatus]:
+    def status(self, *, timeout_s: float | timedelta = 1.0) -> list[NodeStatus]:
         """Return every member's status, including members that do not respond within `timeout_s`."""
 
 class BlockingApp(_Form):
@@ -58,13 +59,15 @@ class BlockingApp(_Form):
         self, engine: str | None = None, *, config: NodeConfig | None = None
     ) -> AbstractContextManager[BlockingConnection]:
         """Connect as a client that runs no work. The app's handles work within the `async with`."""
-    def lock(self, name: str, *, wait_s: WaitTime = "auto") -> BlockingLock:
+    def lock(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> BlockingLock:
         """Return the lock called `name`: `async with app.lock("restock") as lease:`. See `Lock`."""
-    def read_write_lock(self, name: str, *, wait_s: WaitTime = "auto") -> BlockingReadWriteLock:
+    def read_write_lock(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> BlockingReadWriteLock:
         """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
-    def semaphore(self, name: str, places: int, *, wait_s: WaitTime = "auto") -> BlockingSemaphore:
+    def semaphore(
+        self, name: str, places: int, *, wait_s: WaitTime | timedelta = "auto"
+    ) -> BlockingSemaphore:
         """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`."""
-    def election(self, name: str, *, wait_s: float | None = None) -> BlockingElection:
+    def election(self, name: str, *, wait_s: float | timedelta | None = None) -> BlockingElection:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
     @overload
     def __call__(
@@ -90,16 +93,16 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
         self,
         *,
         id: str | None = None,
-        after_s: float = 0.0,
+        after_s: float | timedelta = 0.0,
         at: datetime | None = None,
         queue: Queue | None = None,
         key: str = "",
         priority: int = 0,
         attributes: Mapping[str, str] = ...,
-        debounce_s: float = 0.0,
-        longest_s: float = ...,
-        timeout_s: float | None = None,
-        expires: float | datetime | None = None,
+        debounce_s: float | timedelta = 0.0,
+        longest_s: float | timedelta = ...,
+        timeout_s: float | timedelta | None = None,
+        expires: float | timedelta | datetime | None = None,
         unique: bool = False,
     ) -> BlockingStarter[_P, _R]:
         """Choose how to start a run: `await checkout.options(id=order.id).start(order)`."""
@@ -112,7 +115,7 @@ class BlockingWorkflow(_Form, Generic[_P, _R]):
         many: Iterable[tuple[*_Ts]],
         *,
         id: Callable[[*_Ts], str],
-        after_s: float = 0.0,
+        after_s: float | timedelta = 0.0,
         at: datetime | None = None,
         queue: Queue | None = None,
         key: Callable[[*_Ts], str] | None = None,
@@ -162,11 +165,16 @@ class BlockingStrongMap(_Form, Generic[_V]):
         *,
         expect: int | None = None,
         fence: Fencing | None = None,
-        ttl_s: Ttl = None,
+        ttl_s: Ttl | timedelta = None,
     ) -> int:
         """Write `value` under `key` and return its version."""
     def put_many(
-        self, items: Mapping[str, _V], *, atomic: bool = True, fence: Fencing | None = None, ttl_s: Ttl = None
+        self,
+        items: Mapping[str, _V],
+        *,
+        atomic: bool = True,
+        fence: Fencing | None = None,
+        ttl_s: Ttl | timedelta = None,
     ) -> None:
         """Write all `items` or none. Raises `TooLarge` if they do not fit in one commit. See also `put`."""
     def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
@@ -178,7 +186,7 @@ class BlockingStrongMap(_Form, Generic[_V]):
         fn: Callable[[_V | None], _V],
         *,
         fence: Fencing | None = None,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
     ) -> _V: ...
     @overload
     def update(
@@ -188,7 +196,7 @@ class BlockingStrongMap(_Form, Generic[_V]):
         *,
         default: _V,
         fence: Fencing | None = None,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
     ) -> _V: ...
     def scan(self, prefix: str = "", *, limit: int | None = None) -> Generator[Item[_V]]:
         """Iterate over the entries whose keys start with `prefix`, in key order."""
@@ -221,8 +229,8 @@ class BlockingSchedules(_Form, Generic[*_Ts]):
         id: str,
         *args: *_Ts,
         cron: str | None = None,
-        tz: str = "UTC",
-        every_s: float | None = None,
+        tz: str | ZoneInfo = "UTC",
+        every_s: float | timedelta | None = None,
         policy: SchedulePolicy | None = None,
     ) -> BlockingStoredSchedule:
         """Add a schedule that starts the workflow with `args`."""
@@ -312,7 +320,7 @@ class BlockingElection(BlockingLockable):
 class BlockingHandle(_Form, Generic[_R]):
     @property
     def id(self) -> str: ...
-    def result(self) -> _R:
+    def result(self, *, timeout_s: float | timedelta | None = None) -> _R:
         """Wait for the run to end, and return its result."""
     def status(self) -> RunStatus:
         """Return the run's current status without waiting. Raises `NotFound` if there is no such run."""

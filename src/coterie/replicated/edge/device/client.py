@@ -8,6 +8,7 @@ import math
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -17,6 +18,7 @@ from coterie import Node
 from coterie._core.concurrency.background import Background, backoff_s, wait_at_most
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import current
+from coterie._core.ranges import in_seconds
 from coterie._core.telemetry.repeats import LogRateLimiter
 from coterie.errors import Conflict, CoterieError, InvalidArgument, Outcome, PermissionDenied, Unavailable
 from coterie.peers.tcp.links import TcpLinks
@@ -128,12 +130,13 @@ class Edge:
         received = self._traffic.received
         return EdgeStatus(self._centre, pending, self._synced_at, sent, received, self._problem)
 
-    async def sync(self, *, timeout_s: float = 30.0) -> None:
+    async def sync(self, *, timeout_s: float | timedelta = 30.0) -> None:
         """Wait until the centre's engine has all earlier writes, and this edge has the centre's changes.
 
         Connects immediately if necessary. Raises `Unavailable` if the edge is asleep or the timeout expires,
         and the centre's error if the centre rejects a change. In both cases, the edge keeps its writes.
         """
+        timeout_s = in_seconds(timeout_s)
         if self._task is None:
             raise Unavailable("the edge is asleep", hint="call wake() first")
         needed = self._begun + 1

@@ -7,8 +7,11 @@ import contextvars
 import enum
 import signal
 from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from types import ModuleType
 from typing import Any
+
+from coterie._core.ranges import in_seconds
 
 from ..loop.scope import SCOPE, ProcessScope, ScopedHandle, TimerHandle, drop, hold, leak
 from ..loop.tasks import pending_tasks
@@ -138,8 +141,9 @@ class Process(Environment):
             self._release()
             self._run_callbacks()
 
-    def slow(self, step_s: float) -> None:
+    def slow(self, step_s: float | timedelta) -> None:
         """Run one callback each `step_s` seconds; 0 for full speed."""
+        step_s = in_seconds(step_s)
         self._step_s = step_s
         if self.state is ProcessState.RUNNING:
             self._run_callbacks()
@@ -205,8 +209,9 @@ class Process(Environment):
         with self.host.loop.within(self.scope):
             self.host.loop.call_soon(callback, *args)
 
-    def set_alarm(self, seconds: float) -> float:
+    def set_alarm(self, seconds: float | timedelta) -> float:
         """Send SIGALRM after `seconds`, or never for 0. Return the remaining time of the previous alarm."""
+        seconds = in_seconds(seconds)
         loop = self.host.loop
         before = self._alarm
         left_s = 0.0 if before is None or before.cancelled() else max(0.0, before.when() - loop.time())

@@ -10,8 +10,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
 
+from coterie._core.ranges import in_seconds
 from coterie.errors import InvalidArgument
 
 from ..tape import Stream
@@ -40,6 +42,20 @@ class Conditions:
     bytes_per_s: float = math.inf
     """The bandwidth of the link. Packets queue when it is exceeded."""
 
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self,
+            *,
+            latency_s: tuple[float | timedelta, float | timedelta] = ...,
+            tail: float = ...,
+            tail_s: tuple[float | timedelta, float | timedelta] = ...,
+            loss: float = ...,
+            duplicate: float = ...,
+            fragment: float = ...,
+            bytes_per_s: float = ...,
+        ) -> None: ...
+
     def __post_init__(self) -> None:
         for name in ("tail", "loss", "duplicate", "fragment"):
             if not 0.0 <= getattr(self, name) <= 1.0:
@@ -47,7 +63,8 @@ class Conditions:
                     f"{name} must be a probability between 0 and 1, got {getattr(self, name)!r}"
                 )
         for name in ("latency_s", "tail_s"):
-            low, high = getattr(self, name)
+            low, high = map(in_seconds, getattr(self, name))
+            object.__setattr__(self, name, (low, high))
             if not 0.0 <= low <= high < math.inf:
                 raise InvalidArgument(
                     f"{name} must be a range (low, high) of non-negative numbers, got {(low, high)!r}"

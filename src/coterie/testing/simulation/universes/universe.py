@@ -19,9 +19,11 @@ import time
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
+from datetime import timedelta
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from coterie._core.ranges import in_seconds
 from coterie.errors import Outcome
 
 from ..errors import ProcessFailed, SimulationError, without_simulator
@@ -93,6 +95,22 @@ class UniverseSettings:
     max_events: int = 20_000_000
     timeout_s: float = 60.0
     """A universe is killed after this much CPU time, or five times as much real time."""
+
+    if TYPE_CHECKING:  # The constructor also takes a `timedelta`, and stores its seconds.
+
+        def __init__(
+            self,
+            *,
+            conditions: Conditions = ...,
+            private: tuple[str, ...] = ...,
+            max_time_s: float | timedelta = ...,
+            max_events: int = ...,
+            timeout_s: float | timedelta = ...,
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "max_time_s", in_seconds(self.max_time_s))
+        object.__setattr__(self, "timeout_s", in_seconds(self.timeout_s))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
