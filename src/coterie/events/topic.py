@@ -44,6 +44,7 @@ from coterie._core.kernel.declarations import checked_function, checked_name
 from coterie._core.maps.draft import Draft
 from coterie._core.maps.staged import Destination, Serialized, Staged
 from coterie._core.maps.transactions import Transactional
+from coterie._core.no_effect import warn_of_option
 from coterie._core.ports.context import CURRENT, bound
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Put, validate_key
@@ -388,6 +389,8 @@ class BaseTopic(TopicDefinition[E]):
                 hint="remove it: every subscription to a Kafka topic is now Kafka's own consumer group",
             )
 
+        _warn_of_other_variant(gives, options["group"], options)
+
         def subscribe(handler: Callable[..., Awaitable[None]]) -> Subscription[E]:
             subscription: Subscription[E] = Subscription(self, handler=handler, gives=gives, **options)
             self._declare(subscription)
@@ -588,6 +591,8 @@ class Subscription(Synchronous, Generic[E]):
         self.repeatable: bool = repeatable
         self.dead_letter: BaseTopic[E] | None = _dead_letter_topic(topic, dead_letter)
         self.retry: RetryPolicy = _retry_policy(retry, gives_up=self.dead_letter is not None)
+        if retry is not None and gives != "range":  # The policy of a view is not the user's.
+            _check_retry(retry, self.name, gives_up=self.dead_letter is not None)
         self.timeout_s: float = Range(above=0, most=math.inf).number(f"timeout_s {of}", timeout_s)
         self.handover_s: float = Range(0).number(f"handover_s {of}", handover_s)
         self.most: int = Range(1, _MAX_EVENTS, unit="events").whole(f"most {of}", most)
@@ -642,6 +647,30 @@ def _retry_policy(retry: object, *, gives_up: bool) -> RetryPolicy:
         raise InvalidConfiguration(f"retry must be a Retry, got {retry!r}", hint="write Retry(attempts=5)")
     policy = RetryPolicy() if retry is None else retry._applied_to(RetryPolicy())
     return policy if gives_up else replace(policy, attempts=math.inf)
+
+
+def _check_retry(retry: Retry, subscription: str, *, gives_up: bool) -> None:
+    retry._check_for_work("subscription", subscription)
+    retry._check_in_memory(f"the subscription {subscription}")
+    if gives_up:
+        return
+    where = f"on the subscription {subscription}, which has no dead letters and so retries forever"
+    hint = "remove it, or give the subscription a dead_letter topic"
+    retry._refuse_selection(where, hint=hint)
+    if retry.attempts is not None:
+        warn_of_option("attempts= of Retry", where, hint=hint)
+
+
+def _warn_of_other_variant(gives: HandlerArgument, group: str, options: Mapping[str, object]) -> None:
+    """Warn of the options of `subscribe` in `subscribe_many`, and the reverse."""
+    if gives in {"batch", "event batch"}:
+        ignored = {"concurrency"}
+        hint = "each partition handles one batch at a time"
+    else:
+        ignored = {"most", "within_s"}
+        hint = "for batches, use subscribe_many"
+    for option in sorted(ignored & options.keys()):
+        warn_of_option(f"{option}=", f"on the subscription of the group {group}", hint=hint)
 
 
 def _takes_transaction(handler: Callable[..., object]) -> bool:

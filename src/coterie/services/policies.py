@@ -6,6 +6,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, TypeVar, overload
 
+from coterie._core.no_effect import warn_of_option
 from coterie._core.ranges import DAY_S, Range, check_choice, in_seconds
 from coterie.errors import InvalidConfiguration
 
@@ -38,6 +39,9 @@ def idempotent(function: Any = None, *, by_nature: bool = False, repeatable: boo
     """
 
     def mark(function: F) -> F:
+        if by_nature and repeatable:
+            where = f"on {function.__qualname__}, which is idempotent by nature"
+            warn_of_option("repeatable=", where, hint="remove it")
         if by_nature:
             kind = "by nature"
         elif repeatable:

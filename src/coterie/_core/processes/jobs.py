@@ -14,6 +14,7 @@ import msgspec
 from ..codec import Codec
 from ..concurrency.synchronous import Presence
 from ..effects.error_registry import ErrorRegistry
+from ..effects.selection import ErrorClasses
 from ..errors import InvalidConfiguration, Outcome
 from ..ports.context import Metadata, RunInfo
 
@@ -128,6 +129,8 @@ class JobReply(msgspec.Struct, frozen=True, array_like=True):
     """Whether the worker must not be reused for another call."""
     preserved: bytes = b""
     """The result of `preserve_error` for the call's error."""
+    classes: ErrorClasses = []
+    """The classes by which `Retry` selects the call's error."""
 
 
 def framed(message: object) -> bytes:

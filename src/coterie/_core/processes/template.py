@@ -30,6 +30,7 @@ from ..concurrency.synchronous import Presence
 from ..concurrency.synchronous.plain import enter_hooks
 from ..effects.error_registry import cut_traceback
 from ..effects.raised import preserve_error
+from ..effects.selection import classes_of
 from ..errors import InvalidArgument, NotRunning, TooLarge
 from ..ports.bindings import Bindings
 from ..ports.context import CURRENT, Call, own_context
@@ -167,7 +168,11 @@ def reply_to(
         sent = job.declared.errors.to_failure_with_traceback(error)
         failure = sent.code, sent.message, sent.hint, sent.outcome, sent.traceback
         return JobReply(
-            sent.detail, failure, is_last=isinstance(error, MemoryError), preserved=preserve_error(error)
+            sent.detail,
+            failure,
+            is_last=isinstance(error, MemoryError),
+            preserved=preserve_error(error),
+            classes=classes_of(error),
         )
 
 

@@ -16,6 +16,7 @@ from typing import NoReturn
 
 from coterie._core.concurrency.background import Background, FailingTask
 from coterie._core.effects.outages import OUTAGES
+from coterie._core.effects.selection import always_retried
 from coterie._core.effects.stalls import StalledWork, stalled_tasks
 from coterie._core.kernel.runtime import Runtime
 
@@ -306,10 +307,11 @@ class _Dispatcher:
             return
         if task.interrupted is not None:
             _log.error("%s: a handler is ignoring its cancellation, and blocking its key", subscription.name)
-        task.interrupted = TimeoutError(
+        timeout = TimeoutError(
             f"the handler did not end within {subscription.timeout_s:g} s, and was cancelled; "
             "raise timeout_s, or start a workflow for long work"
         )
+        task.interrupted = always_retried(timeout)
         task.began = self._loop.time()  # It is cancelled again if its clean-up takes as long.
         self._tasks[task].cancel()
 

@@ -1,0 +1,26 @@
+"""Reports an option that would have no effect where it is given.
+
+Such an option is refused. If the previous release accepted it, it causes a warning for one release first.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+
+from .errors import InvalidConfiguration
+
+__all__ = ["refuse_option", "warn_of_option"]
+
+_log = logging.getLogger("coterie")
+
+
+def refuse_option(option: str, where: str, *, hint: str) -> None:
+    """Raise `InvalidConfiguration`. `where` follows "has no effect", as in `on the task send`."""
+    raise InvalidConfiguration(f"{option} has no effect {where}", hint=hint)
+
+
+@functools.lru_cache(maxsize=1024)
+def warn_of_option(option: str, where: str, *, hint: str) -> None:
+    """Like `refuse_option`, but log a warning, once. The next release replaces each call with that function."""
+    _log.warning("%s has no effect %s, and the next release will not accept it; %s", option, where, hint)
