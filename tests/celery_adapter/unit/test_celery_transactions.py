@@ -90,7 +90,7 @@ async def test_a_call_that_cannot_be_recognized_is_refused_only_in_a_retry(site:
 
     await run(site, attempt)
     (error,) = errors
-    assert "pass its primary key" in error
+    assert "its primary key" in error
     assert len(site.names) == 1
 
 

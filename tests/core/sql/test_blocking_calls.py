@@ -111,7 +111,7 @@ async def test_a_call_that_a_retry_could_take_for_another_is_refused(urls: Urls)
         add(Customer(name="ann"))
 
     async with site.running():
-        with pytest.raises(InvalidArgument, match="pass its primary key"):
+        with pytest.raises(InvalidArgument, match="its primary key"):
             await bill()
     assert site.names == []
 

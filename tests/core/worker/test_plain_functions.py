@@ -387,6 +387,8 @@ async def test_lifespans_open_in_order_and_close_after_the_work() -> None:
 class Order:
     """Stands for an object of an ORM."""
 
+    __mapper__ = None
+
 
 def test_an_invalid_plain_function_is_refused_at_the_declaration() -> None:
     app = App("jobs")

@@ -19,6 +19,7 @@ from msgspec import inspect
 
 from .defaults import with_explicit_defaults
 from .descriptions import TYPE_KEY, Choice, ChoiceType, described, fields_of, is_model, names_in_data, parts
+from .foreign import scalar_type
 from .unknown import field_finder
 
 __all__ = ["choose", "tagged", "tagged_classes"]
@@ -32,7 +33,7 @@ def tagged_classes(info: inspect.Type) -> set[type]:
             objects = (
                 each for each in part.types if isinstance(each, inspect.DataclassType | inspect.CustomType)
             )
-            found.update(get_origin(each.cls) or each.cls for each in objects)
+            found.update(get_origin(each.cls) or each.cls for each in objects if not scalar_type(each.cls))
         elif isinstance(part, inspect.StructType) and any(
             isinstance(each, ChoiceType) for each in parts(part)
         ):

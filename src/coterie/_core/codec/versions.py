@@ -18,6 +18,7 @@ import msgspec
 
 from .defaults import PLAIN, field_values
 from .descriptions import UNSET_KEY, is_model, parts
+from .foreign import scalar_type, to_scalar
 from .unknown import Find, field_finder, field_place
 from .values import ENCODER, UNENCODABLE, UNREADABLE, Codec, encode_hook
 
@@ -314,6 +315,8 @@ def _is_fixed_default(field: msgspec.inspect.Field, held: object) -> bool:
 def _is_default(field: msgspec.inspect.Field, held: object) -> bool:
     factory: Any = field.default_factory
     default = field.default if factory is msgspec.NODEFAULT else factory()
+    if type(held) is not type(default) and scalar_type(type(held)):
+        held = to_scalar(held)  # The reader gets the same value for `numpy.int64(0)` as for 0.
     return type(held) is type(default) and bool(held == default)
 
 

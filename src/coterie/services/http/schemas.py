@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from coterie._core.codec.descriptions import TYPE_KEY, Choice, decodable, portable_type
+from coterie._core.codec.descriptions import TYPE_KEY, Choice, decodable, parts, portable_type
+from coterie._core.codec.foreign import scalar_type
+from coterie._core.codec.values import encode_hook
 
 __all__ = ["REF", "Schema", "Schemas"]
 
@@ -30,21 +34,19 @@ class Schemas:
                 members = list(cls.objects.values())
                 if cls.others is not None:
                     members.append(cls.others)
-                schemas, named = msgspec.json.schema_components(members, schema_hook=hook, ref_template=REF)
+                schemas, named = _components(members, hook)
                 inner.update(named)
                 return {"anyOf": list(schemas), "description": f"`{TYPE_KEY}` may name the object's class."}
-            plain = portable_type(cls)
+            plain = portable_type(cls) or scalar_type(cls)
             if plain:
-                (schema,), named = msgspec.json.schema_components([plain], schema_hook=hook, ref_template=REF)
+                (schema,), named = _components([plain], hook)
                 inner.update(named)
                 return schema
             models[f"{cls.__module__}.{cls.__qualname__}"] = cls
             return {"$ref": f"#/pydantic/{cls.__module__}.{cls.__qualname__}"}
 
         self.components: dict[str, Schema]
-        found, self.components = msgspec.json.schema_components(
-            map(decodable, each.values()), schema_hook=hook, ref_template=REF
-        )
+        found, self.components = _components([*map(decodable, each.values())], hook)
         self.components = inner | self.components
         references = _lift_models(models, self.components)
         self.components.update(_renamed(self.components, references))
@@ -56,6 +58,25 @@ class Schemas:
     def of(self, tp: object) -> Schema:
         """Return the JSON schema of a type that was passed to the constructor."""
         return self._found[id(tp)]
+
+
+def _components(
+    types: list[object], hook: Callable[[type], Schema]
+) -> tuple[tuple[Schema, ...], dict[str, Schema]]:
+    """Like `msgspec.json.schema_components`, which fails for a field whose default is, say, a `Path`."""
+    with suppress(TypeError):
+        return msgspec.json.schema_components(types, schema_hook=hook, ref_template=REF)
+    infos = msgspec.inspect.multi_type_info(types)
+    for part in parts(infos):
+        if isinstance(part, msgspec.inspect.Field) and part.default is not msgspec.NODEFAULT:
+            part.default = msgspec.to_builtins(part.default, str_keys=True, enc_hook=encode_hook)
+    # No public function takes the changed descriptions, so only these types depend on msgspec's internals.
+    internals = sys.modules[msgspec.json.schema_components.__module__]
+    named = internals._collect_component_types(infos)
+    names = internals._build_name_map(named)
+    to_schema = internals._SchemaGenerator(names, hook, REF).to_schema
+    components = {names[cls]: to_schema(info, check_ref=False) for cls, info in named.items()}
+    return tuple(map(to_schema, infos)), components
 
 
 def _lift_models(models: Mapping[str, Any], components: dict[str, Schema]) -> dict[str, str]:

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec import inspect
 
 from coterie._core.codec import field_finder, fields_of, type_name
+from coterie._core.codec.foreign import scalar_type
 
 __all__ = ["removed_fields", "unreadable"]
 
@@ -37,7 +38,7 @@ def unreadable(
     elif element_types is not None:
         for inner, written in element_types:
             yield from unreadable(inner, written, above)
-    elif not _same_kind(reader, writer):
+    elif not _same_kind(_as_sent(reader), _as_sent(writer)):
         yield f"{_type_label(writer)} is not {_type_label(reader)}"
     for name in _LIMITS:
         limit = getattr(reader, name, None)
@@ -145,6 +146,12 @@ def _values(info: inspect.Type) -> set[object] | None:
     if isinstance(info, inspect.EnumType):
         return {member.value for member in info.cls}
     return set(info.values) if isinstance(info, inspect.LiteralType) else None
+
+
+def _as_sent(info: inspect.Type) -> inspect.Type:
+    """Return the standard type as which a path or a numpy scalar is sent, and any other type as it is."""
+    scalar = scalar_type(getattr(info, "cls", None))
+    return info if scalar is None else inspect.type_info(scalar)
 
 
 def _same_kind(reader: Any, writer: Any) -> bool:

@@ -1,0 +1,57 @@
+"""Classes that msgspec does not know: paths and numpy's scalars, which we send, and ORM objects.
+
+No library is imported here. An application that has such a value has already imported its library.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import PurePath
+from typing import Any
+
+__all__ = ["ORM_HINT", "is_orm_class", "scalar_type", "to_scalar", "without_numpy"]
+
+ORM_HINT = "instead of an ORM object, pass or return its primary key"
+
+_NUMPY_KINDS: dict[str, type] = {"b": bool, "i": int, "u": int, "f": float, "S": bytes, "U": str}
+"""The standard types of numpy's scalars, by `dtype.kind`. Times would lose their unit."""
+_DJANGO_BASES = {"django.db.models.base.Model", "django.db.models.query.QuerySet"}
+
+
+def scalar_type(cls: object) -> type | None:
+    """Return the standard type as which a path or a numpy scalar is sent. None for any other class."""
+    if not isinstance(cls, type):
+        return None
+    if issubclass(cls, PurePath):
+        return str
+    numpy = sys.modules.get("numpy")
+    # A `longdouble` would lose digits.
+    if numpy is None or not issubclass(cls, numpy.generic) or cls is numpy.longdouble:
+        return None
+    if cls not in numpy.sctypeDict.values():  # An abstract class, such as `numpy.integer`, has no dtype.
+        return None
+    return _NUMPY_KINDS.get(numpy.dtype(cls).kind)
+
+
+def to_scalar(value: Any) -> object:
+    """Return the standard value for an instance of a class that has a `scalar_type`."""
+    return str(value) if isinstance(value, PurePath) else value.item()
+
+
+def without_numpy(value: object) -> object:
+    """Replace numpy's scalars by standard values, also inside lists, tuples and dicts."""
+    if isinstance(value, dict):
+        return {key: without_numpy(held) for key, held in value.items()}
+    if isinstance(value, list | tuple):
+        return [without_numpy(held) for held in value]
+    if scalar_type(type(value)) and not isinstance(value, PurePath):
+        return to_scalar(value)
+    return value
+
+
+def is_orm_class(cls: object) -> bool:
+    """Return whether `cls` is a model or a query set of Django, or a mapped class of SQLAlchemy."""
+    if not isinstance(cls, type):
+        return False
+    bases = {f"{each.__module__}.{each.__qualname__}" for each in cls.__mro__}
+    return hasattr(cls, "__mapper__") or not bases.isdisjoint(_DJANGO_BASES)
