@@ -22,5 +22,5 @@ def refuse_option(option: str, where: str, *, hint: str) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def warn_of_option(option: str, where: str, *, hint: str) -> None:
-    """Like `refuse_option`, but log a warning, once. The next release replaces each call with that function."""
+    """Like `refuse_option`, but log a warning, once. In the next release, each caller will refuse."""
     _log.warning("%s has no effect %s, and the next release will not accept it; %s", option, where, hint)

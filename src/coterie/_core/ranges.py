@@ -239,7 +239,7 @@ def field_rules(cls: type) -> Mapping[str, Field]:
 
 
 def check_fields(config: object, of: str = "") -> None:
-    """Convert the durations in `config` to seconds. Raise `InvalidConfiguration` if a field violates its rule.
+    """Convert durations to seconds, and raise `InvalidConfiguration` if a field violates its rule.
 
     `of` names the owner of the fields in the error message, for example `a queue`.
     """

@@ -1,7 +1,7 @@
 """Decides whether `Retry(only=..., never=...)` rules out another attempt after an error.
 
-Errors are compared by the names of their classes, because the error of a worker process may be of a class that
-the node has not imported.
+Errors are compared by the names of their classes, because the error of a worker process may be of a class
+that the node has not imported.
 """
 
 from __future__ import annotations

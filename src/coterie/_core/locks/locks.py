@@ -32,12 +32,12 @@ class Lockable(Synchronous):
 
     def __init__(self, spec: QueueSpec, wait_s: WaitTime | timedelta) -> None:
         """Only Coterie calls this constructor."""
-        wait_s = in_seconds(wait_s)
-        is_seconds = isinstance(wait_s, int | float) and wait_s >= 0
-        if not is_seconds and wait_s not in {"auto", None}:
+        limit: WaitTime = in_seconds(wait_s)
+        is_seconds = isinstance(limit, int | float) and limit >= 0
+        if not is_seconds and limit not in {"auto", None}:
             raise InvalidArgument(f"wait_s must be at least 0, 'auto', or None for no limit, got {wait_s!r}")
         self._spec = spec
-        self._wait_s = wait_s
+        self._wait_s = limit
 
     def _refuse_in_transaction(self) -> None:
         """Refuse an exclusive lock that would end before the commit, so that the next holder saw old rows."""

@@ -139,8 +139,7 @@ class StrongMap(MapValues[V], Synchronous):
             Conflict: The entry does not have the expected version.
             Fenced: The lease has ended.
         """
-        ttl_s = in_seconds(ttl_s)
-        return await binding_of(self).put(key, value, expect=expect, fence=fence, ttl_s=ttl_s)
+        return await binding_of(self).put(key, value, expect=expect, fence=fence, ttl_s=in_seconds(ttl_s))
 
     async def put_many(
         self,
@@ -159,10 +158,9 @@ class StrongMap(MapValues[V], Synchronous):
             fence: A lease. The write is refused once it has ended.
             ttl_s: Seconds after which the entries are deleted, as in `put`.
         """
-        ttl_s = in_seconds(ttl_s)
         if not hasattr(items, "keys"):
             raise InvalidArgument(f"put_many requires a dict of values by key, got a {type(items).__name__}")
-        await binding_of(self).put_many(dict(items), atomic=atomic, fence=fence, ttl_s=ttl_s)
+        await binding_of(self).put_many(dict(items), atomic=atomic, fence=fence, ttl_s=in_seconds(ttl_s))
 
     async def delete(self, key: str, *, expect: int | None = None, fence: Fencing | None = None) -> None:
         """Remove the entry of `key`, if there is one. `expect` and `fence` work as in `put`.
@@ -216,12 +214,11 @@ class StrongMap(MapValues[V], Synchronous):
             Conflict: Each of many attempts conflicted with another write.
             Fenced: The lease has ended.
         """
-        ttl_s = in_seconds(ttl_s)
 
         def change(entry: Entry | None) -> V:
             return fn(default if entry is None else self._decode(entry))
 
-        return await binding_of(self).update(key, change, fence=fence, ttl_s=ttl_s)
+        return await binding_of(self).update(key, change, fence=fence, ttl_s=in_seconds(ttl_s))
 
     async def scan(self, prefix: str = "", *, limit: int | None = None) -> AsyncGenerator[Item[V], None]:
         """Iterate over the entries whose keys start with `prefix`, in key order.

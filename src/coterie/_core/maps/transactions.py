@@ -235,11 +235,11 @@ class Transaction:
             value: A value of the map's type.
             ttl_s: Seconds after which the entry is deleted, as in `StrongMap.put`.
         """
-        ttl_s = in_seconds(ttl_s)
+        seconds: Ttl = in_seconds(ttl_s)
         binding = self._binding(mapping)
         stored = binding.locate(key, "write")
-        binding.draft_put(self.draft, stored, value, ttl_s)
-        self.draft.ask("put", stored, value, ttl_s)
+        binding.draft_put(self.draft, stored, value, seconds)
+        self.draft.ask("put", stored, value, seconds)
 
     def delete(self, mapping: StrongMap[Any], key: str) -> None:
         """Remove the entry of `key` on commit, if there is one."""
