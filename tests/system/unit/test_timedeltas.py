@@ -104,6 +104,12 @@ def counter(app: App, **options: Any) -> object:
     return actor(app, **options)(Counter)
 
 
+def load_after_a_call(took_s: timedelta) -> Load:
+    load = Load(0, 1)
+    Loads().measured(load, 0, took_s, failed=False)
+    return load
+
+
 def breaker_after_a_call(took_s: timedelta) -> Breaker:
     breaker = Breaker(BreakerConfig())
     breaker.record(0, took_s=took_s, failed=False)
@@ -166,7 +172,7 @@ DECLARATIONS: dict[str, Callable[[App, Any], object]] = {
     "last_good": lambda _, d: last_good(Guard().wrap(idempotent=True)(nothing), max_age_s=d),
     "Load": lambda _, d: Load(0, d),
     "Loads": lambda _, d: Loads(decay_s=d, warm_s=d, penalty_s=d),
-    "measured": lambda _, d: Loads().measured(Load(0, 1), 0, d, failed=False),
+    "measured": lambda _, d: load_after_a_call(d),
     "Breaker": lambda _, d: breaker_after_a_call(d),
     "invoke": lambda _, d: invoke("operator.is_", {}, timeout_s=d),
     "Cluster": lambda app, d: Cluster(app, lease_s=d),
