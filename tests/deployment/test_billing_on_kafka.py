@@ -283,6 +283,8 @@ async def lose_the_broker_for_good(project: Project, kafka: SecuredKafka) -> Non
     critical = ("--ignore=broker", "--ignore=publishes_failing")
     finding = await wait_for_finding(coterie, "the broker of the topic invoices", *critical)
     assert "The last error: Unavailable: Kafka at " in finding["summary"]
+    finding = await wait_for_finding(coterie, "the broker of the topic orders", *critical)
+    assert "the subscription " in finding["summary"]
 
 
 async def test_nodes_take_over_a_group_survive_faults_and_hand_it_back(tmp_path: Path) -> None:

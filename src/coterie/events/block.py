@@ -154,7 +154,11 @@ class TopicBlock(Extension):
         publisher = self._publishers[topic]
         relay = partial(TopicRelay, self.runtime, topic=topic, publisher=publisher, log_clock=log_clock)
         return Unit(
-            f"{RELAY}/{topic.name}", topic.partitions, relay, growing=lambda: publisher.routing.layout.base
+            f"{RELAY}/{topic.name}",
+            topic.partitions,
+            relay,
+            growing=lambda: publisher.routing.layout.base,
+            title=f"the relay of the topic {topic.name}",
         )
 
     def _consumers(self, subscription: Subscription[Any]) -> Unit:
@@ -269,6 +273,7 @@ class TopicBlock(Extension):
             if isinstance(owner.worker, Consumer | ViewCoordinator):
                 yield from owner.worker.stalled()
         yield from self._groups.stalled()
+        yield from self._brokers.stalled()
 
     def collect(self) -> Iterable[Family]:
         if self._groups is not None and self._lag is not None:

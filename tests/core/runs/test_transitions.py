@@ -55,6 +55,7 @@ ARGUMENTS: dict[str, dict[str, object]] = {
     "cancel": {"now": NOW, "cause": CANCELLED},
     "retry": {"now": NOW},
     "reopen": {"now": NOW, "arguments": b"", "journal": b"", "deadline": 0},
+    "reopen_calls": {"journal": b""},
     "begin_termination": {"now": NOW},
     "terminate": {"now": NOW, "cause": CANCELLED, "journal": b""},
 }

@@ -203,6 +203,7 @@ async def test_a_parked_run_shows_the_traceback_of_its_body(cluster: Cluster) ->
 
 async def log_in(account: Account) -> Session:
     await history.write(account)
+    await latest.report(account)
     return Session(account, "t-123456", "postgresql://ada:hunter2@db/shop")
 
 
@@ -211,7 +212,6 @@ async def unlock(code: str) -> None: ...
 
 @app.workflow
 async def synchronize(account: Account) -> Session:
-    await latest.report(account)
     session = await step(log_in, account)
     other = await receive(logged_in)
     await step(unlock, other.pin.get_secret_value())

@@ -21,7 +21,7 @@ from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.child_links import linked_child
 from coterie._core.telemetry.logs import redact
 
-__all__ = ["Inspection", "TimelineStep", "inspect_run", "read_attempts"]
+__all__ = ["Inspection", "TimelineStep", "inspect_run", "read_attempts", "steps_of"]
 
 _MAX_READS = 200
 """The most steps for which a child, or a run of another app, is read."""
@@ -70,7 +70,7 @@ async def inspect_run(runs: Runs, path: str) -> Inspection:
     app = runs.runtime.app
     run, records = await read_history(runs, path)
     replayed = replay(definitions_of(app), app._errors, run, records)
-    steps = _steps_of(run, records, replayed, runs.clock.time(), await _remote_runs(runs, run, records))
+    steps = steps_of(run, records, replayed, runs.clock.time(), await _remote_runs(runs, run, records))
     return Inspection(run, records, replayed, steps, await read_delay(runs, run))
 
 
@@ -125,12 +125,12 @@ async def _read_child(runs: Runs, parent: RunRecord, step: TimelineStep) -> None
         step.failed_attempts = child.progress.failed_attempts
 
 
-def _steps_of(
+def steps_of(
     run: RunRecord,
     records: Mapping[str, StepRecord],
     replayed: Replayed,
     now: float,
-    remote_runs: Mapping[str, str],
+    remote_runs: Mapping[str, str] = {},
 ) -> list[TimelineStep]:
     """Return a run's steps and undos in the order in which they finished, followed by the pending ones.
 

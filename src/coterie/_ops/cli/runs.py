@@ -276,7 +276,7 @@ def show(program: CliProgram, run: str) -> None:
         echo(click.style(f"{name:14}", dim=True) + shown[:_MAX_SHOWN] + cut)
     if found.steps:
         echo("")
-        for line in lines(found.steps, of_steps, shutil.get_terminal_size().columns):
+        for line in lines(found.steps, shutil.get_terminal_size().columns, of_steps):
             echo(line)
     if found.traceback:
         echo("")

@@ -37,7 +37,7 @@ _STYLES = {
 """For each step state: the bar character, its fallback for consoles without Unicode, and the colour."""
 
 
-def lines(steps: Sequence[TimelineStep], values: Mapping[str, StepValues], width: int) -> Iterator[str]:
+def lines(steps: Sequence[TimelineStep], width: int, values: Mapping[str, StepValues] = {}) -> Iterator[str]:
     """Yield the timeline as lines for a terminal with `width` columns. Names are never cut off."""
     if len(steps) > _MAX_LINES:
         yield f"(the last {_MAX_LINES} of {len(steps)} steps; --json prints all)"

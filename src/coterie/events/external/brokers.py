@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Iterator
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, NoReturn
 
 from coterie._core.concurrency.background import Background, cancel_and_wait
 from coterie._core.effects.outages import OUTAGES
+from coterie._core.effects.stalls import StalledWork, stalled_tasks
 from coterie._core.engines import find_engine, load_reference
 from coterie._core.kernel.runtime import Runtime
 from coterie.engines.api.external import ConsumerGroup, ExternalTopic, OpenTopic, SharedClients
@@ -103,7 +104,16 @@ class Brokers:
             lookups += [each.describe() for each in self._logs.values()]
         await self._wait_briefly(lookups)
         for topic, log in self._logs.items():
-            self._background.run(f"looking up {topic.name} on its broker", partial(_keep_describing, log))
+            self._background.run(_lookup_of(topic), partial(_keep_describing, log))
+
+    def stalled(self) -> Iterator[StalledWork]:
+        """Yield the subscriptions whose broker is gone. Its client hides that: a read just finds nothing."""
+        failing = {each.name: each for each in self._background.failing()}
+        now = self._runtime.ports.clock.time()
+        for subscription in self._subscriptions:
+            if lookup := failing.get(_lookup_of(subscription.topic)):
+                reading = lookup._replace(name=f"the subscription {subscription.name}")
+                yield from stalled_tasks([reading], now, "topics", "TARGET", subscription.topic.name)
 
     def _create_members(self) -> None:
         for subscription in self._subscriptions:
@@ -207,8 +217,11 @@ async def _fetch_schemas(topic: BaseTopic[Any]) -> None:
         await topic.format.prepare()
 
 
+def _lookup_of(topic: BaseTopic[Any]) -> str:
+    return f"looking up {topic.name} on its broker"
+
+
 async def _keep_describing(log: ExternalLog) -> NoReturn:
-    await log.locate()
     while True:
-        await asyncio.sleep(_REFRESH_S)
         await log.describe()
+        await asyncio.sleep(_REFRESH_S)

@@ -79,6 +79,8 @@ class Unit(msgspec.Struct, frozen=True, eq=False):
     """Returns the current number of partitions, for units to which other applications can add partitions."""
     planned: bool = True
     """If false, there is no plan, and `Groups.assign` says which partitions this node takes."""
+    title: str = ""
+    """What messages call the unit, if that is not its name."""
 
 
 class Ownership(Claim):
@@ -326,7 +328,7 @@ class Groups:
         ownership = self.owned[key] = Ownership(self, unit, partition, version, lease)
         self._to_take.set()  # The plan may have changed meanwhile.
         task = self._tasks[key] = self._background.run(
-            f"partition {partition} of {unit.name}", partial(self._work, ownership)
+            f"partition {partition} of {unit.title or unit.name}", partial(self._work, ownership)
         )
         task.add_done_callback(lambda _task: self._forget(ownership))
 

@@ -185,7 +185,9 @@ class RateBinding:
             )
 
         waits_for = f"the rate limit {self._limit.name!r}"
-        with waiting_on(waits_for), blockage().set(waits_for, f"no permit is free at {self._limit.rate}"):
+        rate = self._limit.rate
+        detail = f"no permit is free: the limit is {rate.rate:g} per {rate.per:g} s"
+        with waiting_on(waits_for), blockage().set(waits_for, detail):
             await within(self._wait(key, units), current().deadline, late)
 
     async def _wait(self, key: str, units: int) -> None:
