@@ -4,6 +4,7 @@
 
 A workflow makes 10,000 steps on SQLite and waits for a signal. A new node then replays it and ends it.
 `longest stall` is the most CPU time that the node's event loop spends between two turns of another task.
+`runs show` reads an open run of 1,000 steps, with the arguments and the result of each.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from tempfile import TemporaryDirectory
 
 from coterie import App, receive, step
+from coterie._ops.admin.run_details import run_output, run_values, show_run, step_values
 from coterie.testing import Cluster
 
 from .._harness import Row, figure, loop_factory, main
@@ -39,8 +41,8 @@ async def store(customer: Customer) -> Customer:
 
 
 @app.workflow
-async def import_customers() -> bool:
-    for number in range(STEPS):
+async def import_customers(steps: int = STEPS) -> bool:
+    for number in range(steps):
         await step(store, Customer(number, f"customer {number}"))
     is_imported.set(True)
     return await receive(approved)
@@ -69,13 +71,27 @@ async def measure(engine: str) -> tuple[float, float]:
     return 1000 * (time.thread_time() - began), 1000 * longest_s
 
 
+async def measure_show(engine: str) -> float:
+    """Return the CPU time of the queries of `runs show`, in milliseconds."""
+    async with Cluster(app, nodes=1, lease_s=60, engine=engine) as cluster:
+        handle = await import_customers.options(id="shown").start(1000)
+        while not await handle.query(is_imported):  # noqa: ASYNC110 - the run is in the engine
+            await asyncio.sleep(0.1)
+        began = time.process_time()
+        for query in (show_run, run_values, run_output, step_values):
+            await query(cluster.nodes[0].runtime, "import_customers/shown")
+        return 1000 * (time.process_time() - began)
+
+
 def run(quick: bool = False) -> list[Row]:
     """Measure one replay, or three."""
     with asyncio.Runner(loop_factory=loop_factory) as runner, TemporaryDirectory() as folder:
         samples = [runner.run(measure(f"sqlite:///{folder}/{n}.db")) for n in range(1 if quick else 3)]
+        shown = [runner.run(measure_show(f"sqlite:///{folder}/shown-{n}.db")) for n in range(len(samples))]
     return [
         figure("whole replay", "CPU-ms", [total for total, _ in samples]),
         figure("longest stall", "CPU-ms", [stall for _, stall in samples], at_most=100),
+        figure("runs show, 1,000 steps", "CPU-ms", shown, at_most=1000),
     ]
 
 
