@@ -110,7 +110,7 @@ async def test_a_retry_continues_after_the_fix_and_repeats_nothing(cluster: Clus
     bugs.add(bug)
     run = await approved_run(publish)
     for is_fixed in (False, True):
-        with pytest.raises(Parked, match=f"failed: KeyError: '{bug}'. Nothing was undone"):
+        with pytest.raises(Parked, match=f"nothing was undone: KeyError: '{bug}'"):
             await run.result()
         assert (await counts())["reserve"] == 1
         detail = await show_run(cluster.nodes[0].runtime, "publish/1")

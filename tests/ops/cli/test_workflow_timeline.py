@@ -65,7 +65,7 @@ def test_a_run_with_branches_waits_and_a_failure_fits_into_80_columns() -> None:
         "4  book seat      01:46:48    2.0 s      ██                   3 tries",
         "5  sleep          01:46:50   10.0 s       ░░░░░░░             waited",
         "6  charge         01:47:00   10.0 s             ▒▒▒▒▒▒        failed",
-        "   Declined: the card has a limit",
+        "     error       Declined: the card has a limit",
         "6  undo charge    01:47:10    5.0 s                   ▓▓▓     undone",
         "1  undo reserve   01:47:20                                  ▓  undone",
     ]

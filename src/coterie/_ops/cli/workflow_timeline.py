@@ -52,6 +52,8 @@ def lines(steps: Sequence[TimelineStep], width: int, values: Mapping[str, StepVa
     bar = min(_MAX_BAR, max(_MIN_BAR, width - longest - time_width - _OTHER_COLUMNS))
     title = f"{'step':{longest}}  {'began':{time_width}}  {'took':>7}  {span(last - first)} in all"
     yield click.style(title, dim=True)
+    indent = " " * (number_width + 4)
+    longest_value = max(width, _MIN_WIDTH) - len(indent) - _LABEL_WIDTH
     for name, step in zip(names, steps, strict=True):
         colour = _STYLES[step.state][2]
         began = "" if step.began is None else moment(step.began)[-time_width:]
@@ -62,28 +64,31 @@ def lines(steps: Sequence[TimelineStep], width: int, values: Mapping[str, StepVa
         drawn = f"{_bar(step, first, (last - first) / bar):{bar if labels else 0}}"
         columns = f"{name:{longest}}  {began:{time_width}}  {took:>7}"
         yield f"{columns}  {click.style(drawn, fg=colour)}  {', '.join(labels)}".rstrip()
-        for label, text in _facts(step, values.get(step.position)):
-            line = f"{'':{number_width}}    {label:{_LABEL_WIDTH}}{visible(text)}"
-            is_cut = label in {"arguments", "result", "value"} and len(line) > max(width, _MIN_WIDTH)
-            yield click.style(line[: max(width, _MIN_WIDTH) - 1] + "…" if is_cut else line, dim=True)
-        if step.remote_run:
-            yield click.style(f"{'':{number_width}}  {visible(step.remote_run)}", dim=True)
+        for label, text in _facts(step, values.get(step.position), longest_value):
+            yield click.style(f"{indent}{label:{_LABEL_WIDTH}}{visible(text)}", dim=True)
         if step.error:
-            yield click.style(f"{'':{number_width}}  {visible(step.error)}", fg=colour)
+            yield click.style(f"{indent}{'error':{_LABEL_WIDTH}}{visible(step.error)}", fg=colour)
 
 
-def _facts(step: TimelineStep, values: StepValues | None) -> Iterator[tuple[str, str]]:
-    """Yield the labels and texts of the lines under a step."""
-    if values is not None and values.arguments not in {None, "{}"}:
-        given = json.loads(values.arguments or "")
-        yield "arguments", ", ".join(f"{name}={json_line(value)}" for name, value in given.items())
+def _facts(step: TimelineStep, values: StepValues | None, longest: int) -> Iterator[tuple[str, str]]:
+    """Yield the labels and texts of the lines under a step. Values are cut at `longest` characters."""
+    arguments = json.loads(values.arguments) if values and values.arguments else None
+    result = json.loads(values.result) if values and values.result else None
+    if arguments:
+        text = ", ".join(f"{name}={json_line(value)}" for name, value in arguments.items())
+        yield "arguments", _cut(text, longest)
     if step.child:
         yield "child", f"{step.child} ({step.child_status})" if step.child_status else step.child
+    if step.remote_run:
+        yield "child", step.remote_run
     for attempt in step.failed_attempts:
         yield f"attempt {attempt.number}", f"failed at {moment(attempt.at)}: {attempt.error}"
-    if values is not None and values.result not in {None, "null"}:
-        label = "value" if step.state == "waited" else "result"
-        yield label, json_line(json.loads(values.result or ""))
+    if result is not None:
+        yield "value" if step.state == "waited" else "result", _cut(json_line(result), longest)
+
+
+def _cut(text: str, longest: int) -> str:
+    return text if len(text) <= longest else f"{text[: longest - 1]}…"
 
 
 def _bar(step: TimelineStep, first: float, scale_s: float) -> str:
