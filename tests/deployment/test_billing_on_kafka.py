@@ -282,7 +282,7 @@ async def lose_the_broker_for_good(project: Project, kafka: SecuredKafka) -> Non
     coterie = partial(project.manage, "coterie")
     critical = ("--ignore=broker", "--ignore=publishes_failing")
     finding = await wait_for_finding(coterie, "the broker of the topic invoices", *critical)
-    assert "The last error: Unavailable: Kafka at " in finding["summary"]
+    assert "The last error: Kafka at " in finding["summary"]
     finding = await wait_for_finding(coterie, "the broker of the topic orders", *critical)
     assert "the subscription " in finding["summary"]
 

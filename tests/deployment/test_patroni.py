@@ -101,7 +101,7 @@ async def test_with_synchronous_replication_nothing_is_lost_or_doubled(route: Ro
         assert not [effect for effect in repeated(noted(site)) if effect[0] not in PLAIN_WORK]
 
         finding = await wait_for_finding(partial(site.manage, "coterie"), "the end of an outage")
-        assert "the run export/1. The last error: Unavailable: the archive has closed" in finding["summary"]
+        assert "the run export/1. The last error: the archive has closed" in finding["summary"]
 
 
 async def test_with_asynchronous_replication_nothing_stays_stuck() -> None:

@@ -208,9 +208,7 @@ class Deployment:
         old = partial(self.platform.manage, "depot", "old", "coterie")
         new = partial(self.platform.manage, "depot", "new", "coterie")
         finding = await wait_for_finding(new, "the end of an outage")
-        assert (
-            "the run pickup/0. The last error: Unavailable: the carrier has closed down" in finding["summary"]
-        )
+        assert "the run pickup/0. The last error: the carrier has closed down" in finding["summary"]
         await old("runs", "cancel", "pickup/0")
         await self.wait_for(PICKUP_EFFECTS)
         while "pickup/0" not in await old("runs", "list", "--status=cancelled"):

@@ -105,7 +105,7 @@ def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
     assert "KeyError" in parked["note"]
     listed = run("list", target)
     assert "buy/13   parked  flows-1" in listed
-    assert f"coterie runs retry {target} buy/13" in listed
+    assert f"coterie runs show {target} buy/13" in listed
     ended = run(target, "--json", "--status", "done", "--status", "failed")["runs"]
     assert {each["run"]: each["status"] for each in ended} == {"buy/5": "done", "buy/500": "failed"}
     failed = run("show", target, "buy/500", "--json")

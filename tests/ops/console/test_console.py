@@ -78,7 +78,7 @@ def act(within: Locator, label: str, **fields: str) -> None:
 def test_a_stuck_workflow_is_found_and_retried(page: Page, shop: Shop) -> None:
     page.goto("#overview")
     shop.buy("stuck", sku="cup")
-    finding = page.get_by_role("listitem").filter(has_text="coterie runs retry shop.py")
+    finding = page.get_by_role("listitem").filter(has_text="coterie runs show shop.py")
     expect(finding).to_contain_text("Needs you")
     expect(page).to_have_title(re.compile(r"\(\d+\)"))
     finding.get_by_role("link").click()

@@ -252,7 +252,7 @@ async def test_the_doctor_reports_stalled_work(caplog: pytest.LogCaptureFixture)
         await orders.publish(7)
         await checkout.options(id="o-1").start()
         parked = await clinic.finds("parked_workflows", "ZeroDivisionError")
-        assert parked.command == "coterie runs retry TARGET checkout/o-1"
+        assert parked.command == "coterie runs show TARGET checkout/o-1"
         await clinic.finds("dead_letters", "1 dead letter. The group shipping failed with KeyError: 7")
         await clinic.finds("schedule_failed", "no paper")
         assert not {"lag", "errors"} & {*await clinic.checks()}

@@ -104,7 +104,8 @@ class Brokers:
             lookups += [each.describe() for each in self._logs.values()]
         await self._wait_briefly(lookups)
         for topic, log in self._logs.items():
-            self._background.run(_lookup_of(topic), partial(_keep_describing, log))
+            lookup = partial(_keep_describing, log, is_on_node=bool(runtime.node))
+            self._background.run(_lookup_of(topic), lookup)
 
     def stalled(self) -> Iterator[StalledWork]:
         """Yield the subscriptions whose broker is gone. Its client hides that: a read just finds nothing."""
@@ -221,7 +222,11 @@ def _lookup_of(topic: BaseTopic[Any]) -> str:
     return f"looking up {topic.name} on its broker"
 
 
-async def _keep_describing(log: ExternalLog) -> NoReturn:
+async def _keep_describing(log: ExternalLog, *, is_on_node: bool) -> NoReturn:
+    """Look up a topic regularly. A node repeats a failed lookup at once, so that its wait stays visible."""
+    if not is_on_node:
+        await log.locate()
+        await asyncio.sleep(_REFRESH_S)
     while True:
         await log.describe()
         await asyncio.sleep(_REFRESH_S)

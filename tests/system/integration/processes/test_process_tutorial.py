@@ -40,8 +40,9 @@ def shows(printed: Iterable[str], expected: list[str]) -> bool:
 class Reader:
     """Somebody with a folder and a terminal."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, program: str = "tickets.py") -> None:
         self.folder = folder
+        self.program = folder / program
         self.environment = clean_environment(folder, {"COTERIE_HTTP": "127.0.0.1:0"})
         self.environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self.background: list[subprocess.Popen[str]] = []
@@ -52,7 +53,7 @@ class Reader:
                 if block[1] == "python":
                     (self.folder / block[2].split()[1]).write_text(block[2])
                 elif block[1] == "diff":
-                    self.change(self.folder / "tickets.py", block[2])
+                    self.change(self.program, block[2])
                 for line, expected in commands(block[0]):
                     self.enter(line, expected)
         finally:
@@ -121,6 +122,11 @@ async def test_the_production_part_of_the_tutorial_runs(tmp_path: Path) -> None:
     async with lab.start("postgres") as server:
         page = PRODUCTION.replace("8000", str(free_ports(1))).replace(SERVER, server.url.partition("://")[2])
         await asyncio.to_thread(Reader(tmp_path).follow, only_files + page)
+
+
+@pytest.mark.slow
+def test_a_pipeline_with_an_approval_is_debugged_and_continued_as_the_guide_says(tmp_path: Path) -> None:
+    Reader(tmp_path, "news.py").follow((ROOT / "docs/how-to/tasks/debug.md").read_text())
 
 
 def test_a_wrong_page_would_be_noticed() -> None:
