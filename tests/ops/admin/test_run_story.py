@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
@@ -262,6 +263,21 @@ async def test_an_edit_cannot_replace_a_secret_with_its_mask(cluster: Cluster) -
     (entry,) = (await scan_map(runtime_of(cluster), "accounts")).entries
     with pytest.raises(InvalidArgument, match="would replace a secret"):
         await put_entry(runtime_of(cluster), "accounts", "a", entry.value or "")
+
+
+async def divide(amount: float) -> float:
+    return amount * 0
+
+
+@app.workflow
+async def calculate() -> None:
+    await step(divide, math.inf)
+
+
+@on_cluster(app)
+async def test_numbers_that_json_lacks_are_shown_as_text(cluster: Cluster) -> None:
+    await calculate.options(id="1").run()
+    assert await story(cluster, "calculate/1") == [("divide", {"amount": "inf"}, "nan")]
 
 
 async def text(size: int) -> str:

@@ -7,6 +7,7 @@ wherever it appears, even if the code has unwrapped it and passed it on.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -77,6 +78,8 @@ def _without(plain: object, secrets: Secrets) -> object:
         return [_without(each, secrets) for each in plain]
     if not isinstance(plain, bool) and plain in secrets.values:
         return MASK
+    if isinstance(plain, float) and not math.isfinite(plain):
+        return repr(plain)  # JSON would turn it into null.
     if isinstance(plain, str) and "://" in plain:
         return _URL_PASSWORD.sub(rf"\1{MASK}@", plain)
     return plain

@@ -6,8 +6,7 @@ from typing import NamedTuple, Unpack
 
 import msgspec
 
-from coterie._core.codec import UndecodablePayload
-from coterie._core.errors import Conflict, NotFound
+from coterie._core.errors import Conflict, CorruptData, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.replay.compatibility import Replayed
 from coterie._core.runs.client import Runs, StillEnding
@@ -58,14 +57,14 @@ async def actions_for(runs: Runs, inspected: Inspection) -> Advice:
 
 @query("runs count")
 async def recommended_action(runtime: Runtime, **options: Unpack[FilterOptions]) -> RunAction | None:
-    """Return the action that is recommended for the newest matching run, such as that of an error group."""
+    """Return the retry or the fork that the newest matching run allows, as advice for its error group."""
     runs = runs_of(runtime)
     for run in await find_runs(runs, checked_filter(runs, filter_in(options)), limit=1):
         try:
             advice = await actions_for(runs, await inspect_run(runs, run.path))
-        except (NotFound, UndecodablePayload):  # It has expired meanwhile, or this reader lacks the key.
+        except (NotFound, CorruptData):  # It has expired meanwhile, or this reader lacks the key.
             return None
-        return next(iter(advice.actions), None)
+        return next((each for each in advice.actions if each.action in {"retry", "fork"}), None)
     return None
 
 

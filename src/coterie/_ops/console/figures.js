@@ -173,7 +173,7 @@ function groupTable(groups, filter, addressOf) {
 /** The action that is recommended for a group's newest run. @param {{ count: number, selection: RunFilter }} group */
 function groupAction({ count, selection }) {
   const { data } = live("recommended_action", selection, { everyS: 30 });
-  if (!data || data.option || !["retry", "fork", "cancel"].includes(data.action)) return null;
-  const verb = /** @type {"Retry" | "Fork" | "Cancel"} */ (capitalize(data.action));
+  if (!data || data.option) return null;
+  const verb = data.action === "fork" ? "Fork" : "Retry";
   return bulkButton(`${verb} ${number(count)}`, verb, selection);
 }
