@@ -83,8 +83,6 @@ function item(finding) {
       finding.symptoms.map((each) => remark("Symptom: ", prose(clauses(each.summary)[0]), ".")),
       finding.command && suggested(finding.command),
     ),
-    row(
-      view && h("a.button", { href: address(view, target) }, runs ? "See the runs" : label),
-    ),
+    row(view && h("a.button", { href: address(view, target) }, runs ? "See the runs" : label)),
   );
 }
