@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing
 from dataclasses import dataclass
-from datetime import timedelta
 from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock
@@ -30,7 +29,7 @@ async def three(number: int, first: Any, second: Any) -> None: ...
 
 MISTAKES: dict[str, Any] = {
     "key= of the topic": lambda app, _: Topic(app, "a", int, key="sku"),
-    "at least 1 second": lambda app, _: Topic(app, "a", int, retention_s=timedelta(days=1)),
+    "at least 1 second": lambda app, _: Topic(app, "a", int, retention_s="1d"),
     "format must be": lambda app, _: Topic(app, "a", int, format=Json),
     "dead-letter topic": lambda app, _: Topic(app, "orders-dead", int),
     "retry must be": lambda _, orders: orders.subscribe(group="a", retry=3)(plain),
@@ -63,7 +62,7 @@ def test_a_default_is_not_replaced_by_a_transaction(handler: Any, takes: bool) -
     assert bool(Topic(App("shop"), "a", int).subscribe(group="a")(handler)._transaction) == takes
 
 
-@pytest.mark.parametrize("options", [{"id": 0}, {"id": 7}, {"after_s": timedelta(1)}])
+@pytest.mark.parametrize("options", [{"id": 0}, {"id": 7}, {"after_s": "1d"}])
 @virtual
 async def test_publish_checks_its_options(options: Any) -> None:
     app = App("shop")
