@@ -33,7 +33,7 @@ from coterie._core.runs.causes import clipped
 from coterie._core.sql.once import ONCE, Body, Once
 from coterie._core.sql.steps import SqlStep
 from coterie._core.system.clock import SystemClock
-from coterie._core.telemetry.logs import redact
+from coterie._core.telemetry.logs import EXTERNAL_RUN, redact
 
 from .link import MAX_REPORT_BYTES, Deliver, TaskOutcome, Ticket
 from .messages import ORIGIN, CeleryMessage, Origin
@@ -137,7 +137,7 @@ class _ResultCodec(NamedTuple):
 
 @contextmanager
 def as_origin(task: Any, ticket: Ticket, headers: Mapping[str, Any]) -> Generator[Origin, None, None]:
-    """Mark `task` as the sender of the messages that are published within this block.
+    """Within this block, `task` is the sender of published messages, and log records name its run.
 
     The caller must have entered `committing_once`.
     """
@@ -149,9 +149,11 @@ def as_origin(task: Any, ticket: Ticket, headers: Mapping[str, Any]) -> Generato
         origin.transaction = once
         once.body = Body(transaction, f"{task.name} {ticket.key}", _ResultCodec(task.backend))
     token = ORIGIN.set(origin)
+    run_token = EXTERNAL_RUN.set(ticket.path)
     try:
         yield origin
     finally:
+        EXTERNAL_RUN.reset(run_token)
         ORIGIN.reset(token)
 
 

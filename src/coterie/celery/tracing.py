@@ -19,6 +19,7 @@ from celery import signals, states
 from msgspec.structs import replace
 
 from coterie._core.sql.once import committing_once
+from coterie._core.telemetry.logs import add_context
 from coterie.errors import CoterieError
 
 from .broker import Broker
@@ -55,6 +56,7 @@ class Reporter:
         self._broker = broker
         self._descriptor = descriptor
         self._running: dict[Ticket | None, _RunningTask] = {}
+        add_context()
         signals.task_prerun.connect(self._on_prerun)
         signals.task_failure.connect(self._on_failure)
         signals.task_postrun.connect(self._on_postrun)

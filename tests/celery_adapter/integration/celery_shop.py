@@ -1,6 +1,7 @@
 """A Celery project without Django. Only its broker and its last lines are Coterie's."""
 
 import json
+import logging
 import os
 import signal
 import time
@@ -83,6 +84,11 @@ def record_received(request, **_):
 @celery.task(name="add", shared=False)
 def add(a, b):
     return a + b
+
+
+@celery.task(name="logged_run", shared=False)
+def logged_run():
+    return logging.makeLogRecord({}).coterie_run
 
 
 @celery.task(name="total", shared=False)

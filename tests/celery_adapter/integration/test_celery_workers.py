@@ -64,6 +64,7 @@ def test_a_pool_runs_tasks_and_finishes_them_after_sigterm(shop: Any, pool: str)
         names = ["first"]
     with started_worker(shop, f"--pool={pool}") as worker:
         assert worker.command("ping") == {"ok": "pong"}
+        assert shop.logged_run.delay().get(**WAIT) == f"logged_run/{runs_of(shop, 'logged_run')[0].id}"
         assert shop.flaky.delay(1).get(**WAIT) == 1
         with pytest.raises(RemoteError, match="no good") as raised:
             run_of(shop, "broken", shop.broken.delay()).result()

@@ -224,6 +224,8 @@ class Call(msgspec.Struct, eq=False):
 
     They continue even if another of its asyncio tasks fails.
     """
+    run: str = ""
+    """The run that log records name, such as `checkout/order-7`."""
 
     @property
     def principal(self) -> Principal | None:
@@ -262,6 +264,7 @@ def enter(deadline: float | None = None, key: str | None = None) -> tuple[Call, 
     inner = Call(
         here.node, here.bindings, until, here.metadata, key or here.key, False, here.execution, here.work
     )
+    inner.run = here.run
     return inner, CURRENT.set(inner)
 
 

@@ -98,6 +98,8 @@ class WorkerStep(msgspec.Struct, frozen=True, array_like=True):
 
     step_key: str
     run_info: RunInfo
+    path: str
+    """The name of the run in log records."""
 
 
 class JobRequest(msgspec.Struct, frozen=True, array_like=True):

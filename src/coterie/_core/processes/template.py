@@ -155,7 +155,8 @@ def reply_to(
     """Call a job's function, and return its outcome. The job's memory limit applies to the whole process."""
     # These bindings contain no node, so handles cannot be used.
     bindings = Bindings({Presence: job.declared.presence} if is_simulated else {})
-    CURRENT.set(Call(request.node, bindings, metadata=request.metadata, work=request.step))
+    run = request.step.path if request.step else ""
+    CURRENT.set(Call(request.node, bindings, metadata=request.metadata, work=request.step, run=run))
     try:
         with resumed(request.metadata.context), _limited(0 if is_simulated else job.memory_mb):
             if request.first is not None:

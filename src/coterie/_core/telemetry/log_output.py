@@ -20,13 +20,15 @@ from .logs import add_context, exception_of, origin, parse_levels, redact, trace
 
 __all__ = ["LogFormatter", "LogHandler", "configure"]
 
-_CONTEXT = ("node", "trace_id", "span_id", "request_id", "principal")
+_CONTEXT = ("node", "run", "trace_id", "span_id", "request_id", "principal")
 _STANDARD = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}
 _COLOURS = {"debug": "2", "info": "32", "warning": "33", "error": "31", "critical": "1;31"}
 _MAX_MESSAGE = 16_000
 _MAX_COUNTED = 1000
 """How many distinct lines are tracked for repeats at a time. Further lines are written every time."""
 _MAX_REQUESTS = 20
+_MAX_RUNS = 100
+"""For how many runs the same line is written within a window. The lines of further runs are only counted."""
 _FLUSH_S = 2.0
 _STDERR = 2
 
@@ -104,6 +106,8 @@ class _Repeated(msgspec.Struct):
 
     until: float
     fields: dict[str, Any]
+    runs: set[str]
+    """The runs for which the line was written. An empty string stands for code outside any run."""
     count: int = 0
     requests: list[str] = []
 
@@ -114,7 +118,7 @@ class LogHandler(logging.Handler):
     Args:
         stream: Where the lines are written.
         window_s: A warning or error that recurs within this many seconds is only counted, and a single line
-            then reports the count.
+            then reports the count. It is still written once for each of the first 100 runs that log it.
         max_queued: While this many characters wait to be written, further lines are dropped. A later line
             reports how many.
     """
@@ -170,7 +174,11 @@ class LogHandler(logging.Handler):
 
     def _is_repeat(self, record: logging.LogRecord) -> bool:
         key = _key(record)
+        run = getattr(record, "coterie_run", "")
         if (seen := self._repeated.get(key)) is not None:
+            if run not in seen.runs and len(seen.runs) < _MAX_RUNS:  # A search by run should find the line.
+                seen.runs.add(run)
+                return False
             seen.count += 1
             request = getattr(record, "coterie_request_id", "")
             if request and len(seen.requests) < _MAX_REQUESTS:
@@ -179,7 +187,7 @@ class LogHandler(logging.Handler):
         if len(self._repeated) < _MAX_COUNTED:
             fields = {name: getattr(record, name, "") for name in ("name", "levelname", "coterie_node")}
             fields["msg"] = redact(record.getMessage(), 500)
-            self._repeated[key] = _Repeated(time.monotonic() + self._window_s, fields)
+            self._repeated[key] = _Repeated(time.monotonic() + self._window_s, fields, {run})
         return False
 
     def _summarize(self, now: float) -> None:
@@ -191,8 +199,9 @@ class LogHandler(logging.Handler):
             del self._repeated[key]
             if seen.count:
                 requests = {"request_ids": ",".join(seen.requests)} if seen.requests else {}
-                self._log_notice(**seen.fields, repeated=seen.count, **requests)
-                self._repeated[key] = _Repeated(now + self._window_s, seen.fields)
+                run = next(iter(seen.runs)) if len(seen.runs) == 1 else ""
+                self._log_notice(**seen.fields, coterie_run=run, repeated=seen.count, **requests)
+                self._repeated[key] = _Repeated(now + self._window_s, seen.fields, {run})
 
     def _log_notice(self, **fields: object) -> None:
         own = {"name": "coterie.logs", "levelname": "WARNING", "levelno": logging.WARNING}
@@ -257,7 +266,7 @@ class LogHandler(logging.Handler):
 
 
 def _key(record: logging.LogRecord) -> int:
-    """Return a hash that is equal for repeats of a line.
+    """Return a hash that is equal for repeats of a line, in any run: see `_Repeated.runs`.
 
     Coterie's own lines count as repeats even if their backoff times and attempt numbers differ.
     """

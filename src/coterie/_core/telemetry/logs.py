@@ -9,6 +9,7 @@ import traceback
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from ..ports.context import CURRENT, request_id_in
 from .tracing import trace_ids
 
 __all__ = [
+    "EXTERNAL_RUN",
     "ErrorGroup",
     "ErrorGroups",
     "LogSwitch",
@@ -39,6 +41,9 @@ __all__ = [
     "traceback_of",
     "unexpected",
 ]
+
+EXTERNAL_RUN: ContextVar[str] = ContextVar("coterie_external_run", default="")
+"""The run that log records name while another program executes its task, and so there is no `Call.run`."""
 
 MAX_GROUPS = 200
 MAX_EXAMPLES = 10
@@ -295,6 +300,7 @@ class _RecordFactory:
         # The names have a prefix because `extra=` refuses names that a record already has.
         vars(record).update(
             coterie_node=call.node if call else "",
+            coterie_run=call.run if call and call.run else EXTERNAL_RUN.get(),
             coterie_trace_id=ids.trace_id,
             coterie_span_id=ids.span_id,
             coterie_request_id=request,

@@ -41,7 +41,9 @@ async def report_failure(
     """Log `text` as an error with the traceback of `error`, and call the hooks. This never raises."""
 
     async def report() -> None:
-        CURRENT.set(Call(runtime.name, runtime.bindings, metadata=Metadata(run.request.context)))
+        CURRENT.set(
+            Call(runtime.name, runtime.bindings, metadata=Metadata(run.request.context), run=run.path)
+        )
         if run.routing.pool == EXTERNAL and run.status is not Status.PARKED:
             count_error(_log, text, error)  # The program that has executed the task has logged its error.
         elif logged_as(error) is None:

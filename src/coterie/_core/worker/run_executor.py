@@ -60,6 +60,8 @@ class RunExecutor:
         return self._executor.steps
 
     async def _work(self) -> None:
+        own_call = Call(self._runtime.name, self._runtime.bindings, run=self.writer.path)
+        CURRENT.set(own_call)
         try:
             try:
                 if self.owned.is_recovered:
@@ -81,7 +83,7 @@ class RunExecutor:
                 _log.info("the run %s was cancelled or has moved to another node", self.writer.path)
         finally:
             # Otherwise the task's context would keep the run alive through its last step.
-            CURRENT.set(Call(self._runtime.name, self._runtime.bindings))
+            CURRENT.set(own_call)
             await self.steps.stop_saving()
             await self.owned.stalls.close()
             if self.writer.output is not None:

@@ -21,6 +21,7 @@ from coterie._core.tasks.outputs import Output
 from coterie._core.tasks.queries import Query
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.steps import named_arguments
+from coterie._core.telemetry.log_links import link_to_logs
 from coterie._core.telemetry.logs import redact
 
 from .masking import Secrets, masked
@@ -56,6 +57,8 @@ class RunDetail(RunSummary, frozen=True, kw_only=True):
     """The end of the traceback of the error that has stopped the run, or else of the last failed attempt."""
     would_undo: list[str]
     steps: list[TimelineStep]
+    logs_url: str | None
+    """The link to the run's log lines, if the setting of that name is given."""
 
 
 class RunValues(msgspec.Struct, frozen=True):
@@ -92,7 +95,14 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
         traceback=_traceback(inspected),
         would_undo=list(inspected.replayed.undo),
         steps=inspected.steps,
+        logs_url=_logs_url(runtime.config.logs_url, record, runs.clock.time()),
     )
+
+
+def _logs_url(template: str, run: RunRecord, now: float) -> str | None:
+    if not template:
+        return None
+    return link_to_logs(template, run.path, run.request.created, run.outcome.ended if run.has_ended else now)
 
 
 def _traceback(inspected: Inspection) -> str | None:

@@ -274,6 +274,8 @@ def show(program: CliProgram, run: str) -> None:
         shown = visible(value)
         cut = "…" if len(shown) > _MAX_SHOWN else ""
         echo(click.style(f"{name:14}", dim=True) + shown[:_MAX_SHOWN] + cut)
+    if found.logs_url:  # A link must not be cut.
+        echo(click.style(f"{'logs':14}", dim=True) + found.logs_url)
     if found.steps:
         echo("")
         for line in lines(found.steps, shutil.get_terminal_size().columns, of_steps):

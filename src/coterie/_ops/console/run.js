@@ -98,6 +98,9 @@ export function runPanel(path) {
           [run.status === "retrying" ? "Next attempt" : "Due"]: run.due && moment(run.due),
           Queue: run.queue,
           Node: run.node,
+          Logs:
+            run.logs_url &&
+            h("a", { href: run.logs_url, target: "_blank", rel: "noreferrer" }, "Open the logs"),
           ...run.attributes,
           ...Object.fromEntries(
             run.steps
