@@ -16,12 +16,12 @@ from coterie import App
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.state import Status
 from coterie._ops.admin.logs import errors
-from coterie._ops.admin.run_changes import retry_runs
+from coterie._ops.admin.run_changes import retry_runs, start_run
 from coterie._ops.admin.run_details import run_values
 from coterie._ops.admin.runs import list_runs, run_errors, run_overview
 from coterie._ops.doctor.doctor import doctor
 from coterie.celery.worker import WorkerBroker
-from coterie.errors import RemoteError
+from coterie.errors import InvalidArgument, RemoteError
 from coterie.testing import Cluster
 
 
@@ -169,3 +169,17 @@ async def test_arguments_that_are_named_like_secrets_are_masked() -> None:
         for shown in (listed.arguments, (await run_values(runtime, run.path)).arguments):
             assert "hush" not in str(shown)
             assert "99" in str(shown)
+
+
+async def test_a_plain_celery_task_cannot_be_started_by_name() -> None:
+    async with after_a_failure() as runtime:
+        with pytest.raises(InvalidArgument, match="only Celery can start"):
+            await start_run(runtime, "log_in")
+
+
+async def test_celerys_line_about_a_failure_names_the_run(caplog: pytest.LogCaptureFixture) -> None:
+    async with after_a_failure() as runtime:
+        (run,) = (await list_runs(runtime)).runs
+    assert [vars(each)["coterie_run"] for each in caplog.records if each.name == "celery.app.trace"] == [
+        run.run
+    ]

@@ -66,6 +66,8 @@ def test_the_command_of_an_action_gets_the_same_arguments(name: str, text: str) 
     endpoint = ENDPOINTS[name]
     fields = msgspec.structs.fields(endpoint.arguments)
     given = {each.name: SAMPLES.get(each.name) or sample(types.type_info(each.type), text) for each in fields}
+    if name == "start_run":  # Elsewhere, `arguments` is a filter.
+        given["arguments"] = msgspec.json.encode({"sku": text}).decode()
     command, words = command_of(shlex.split(endpoint.preview("my shop.py", given).command)[1:])
     parsed = command.make_context(name, words).params
     assert parsed["target"] == "my shop.py"

@@ -25,6 +25,7 @@ from . import (
     maps,
     migrate,
     queues,
+    run_start,
     runs,
     schedules,
     status,
@@ -46,6 +47,7 @@ _MODULES = (
     maps,
     migrate,
     queues,
+    run_start,
     runs,
     schedules,
     status,
@@ -59,7 +61,7 @@ _GROUPS = {
     "logs": "Show the errors of all nodes, and change what they log.",
     "maps": "Read, write and watch the entries of maps.\n\nValues are JSON of the map's type.",
     "queues": "Show the queues of runs, pause them, and change their limits.",
-    "runs": "Find and count the runs of tasks and workflows, and retry, cancel or delete them.\n\n"
+    "runs": "Start, find and count the runs of tasks and workflows, and retry, cancel or delete them.\n\n"
     "The commands that change runs take names of runs, or a filter.",
     "schedules": "Show what is scheduled, pause it, and start runs for past ticks.",
     "security": "Manage keys and logins.",
