@@ -18,7 +18,7 @@ from msgspec.structs import asdict
 
 from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.concurrency.synchronous import on_own_loop
-from coterie._core.kernel.runtime import Block
+from coterie._core.kernel.runtime import Block, Runtime
 from coterie._core.kernel.settings.config import DEFAULT_URL
 from coterie._core.node import App, Node, NodeConfig, Ports
 from coterie._core.node.blocks import blocks_of
@@ -40,6 +40,7 @@ from coterie.errors import DeadlineExceeded, InvalidConfiguration, NotRunning, O
 from . import sync_types
 from .extensions import check_distinct, gateways_for, settings_for
 from .memory.network import MemoryNetwork
+from .open_runs import describe_open_runs, skip_backoffs
 
 if TYPE_CHECKING:
     from coterie.events import Topic
@@ -217,14 +218,14 @@ class Cluster:
     async def run_until_idle(self, timeout_s: float | timedelta = 30.0) -> None:
         """Wait until no app has a run that is in progress or due, or an unprocessed event or outbox row.
 
-        Runs that have finished, are parked, or are waiting for a signal or a later time do not count. Note
-        that a failing task is retried for about a minute, unless its `retry` says otherwise.
+        Runs that have finished, are parked, or are waiting for a signal or a later time do not count.
+        Meanwhile, tasks and steps that have failed are retried without their backoff.
 
         Args:
             timeout_s: The most seconds to wait.
 
         Raises:
-            DeadlineExceeded: Work remained after `timeout_s`. The message lists it.
+            DeadlineExceeded: Work remained after `timeout_s`. The message lists it, with reasons.
         """
         timeout_s = in_seconds(timeout_s)
         until = self._clock.monotonic() + timeout_s
@@ -236,9 +237,23 @@ class Cluster:
                     with self.on(cluster.nodes[0]):
                         left += await cluster._unfinished(Block)
             if left and self._clock.monotonic() > until:
-                raise DeadlineExceeded(f"after {timeout_s:g} s, there is still work: {', '.join(left)}")
+                lines = [f"after {timeout_s:g} s, there is still work: {', '.join(left)}"]
+                for sentences in await self._in_each_app(describe_open_runs):
+                    lines += sentences
+                raise DeadlineExceeded("\n  ".join(lines))
+            if left:
+                await self._in_each_app(skip_backoffs)
             quiet = 0 if left else quiet + 1
             await asyncio.sleep(_POLL_S)
+
+    async def _in_each_app(self, function: Callable[[Runtime], Awaitable[E]]) -> list[E]:
+        """Call `function` on the first node of each app that has one, and return the results."""
+        results = []
+        for cluster in self._by_app.values():
+            if cluster.nodes:
+                with self.on(cluster.nodes[0]):
+                    results.append(await function(cluster.nodes[0].runtime))
+        return results
 
     async def started(
         self, task: Workflow[..., Any], *, timeout_s: float | timedelta = 30.0

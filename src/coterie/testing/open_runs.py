@@ -1,0 +1,56 @@
+"""What `Cluster.run_until_idle` does with open runs: it ends their backoffs, and says why they remain."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from coterie._core.errors import Conflict, NotFound
+from coterie._core.kernel.runtime import Runtime
+from coterie._core.runs import transitions
+from coterie._core.runs.client import Runs
+from coterie._core.runs.delays import end_backoffs
+from coterie._core.runs.filters import Filter
+from coterie._core.runs.search import find_runs
+from coterie._core.runs.state import RunRecord, Status
+from coterie._ops.admin.run_details import show_run
+
+__all__ = ["describe_open_runs", "skip_backoffs"]
+
+_MAX_SKIPPED = 1000
+_MAX_DESCRIBED = 10
+
+
+async def skip_backoffs(runtime: Runtime) -> None:
+    """Let the tasks and steps that wait out a backoff make their next attempt now."""
+    runs = runtime.bindings.get(Runs)
+    if runs is None:
+        return
+
+    def end_backoff(run: RunRecord) -> RunRecord | None:
+        if run.status is not Status.RETRYING:  # Unlike `retry`, leave a run that has failed meanwhile.
+            return None
+        return transitions.retry(run, now=runs.clock.time())
+
+    for run in await find_runs(runs, Filter(statuses=(Status.RETRYING, Status.RUNNING)), limit=_MAX_SKIPPED):
+        if run.status is Status.RUNNING:
+            await end_backoffs(runs, run)
+        else:
+            with suppress(Conflict, NotFound):
+                await runs.update(run.path, end_backoff)
+
+
+async def describe_open_runs(runtime: Runtime) -> list[str]:
+    """Return a sentence for each of the latest runs that are queued, running or retrying."""
+    runs = runtime.bindings.get(Runs)
+    if runs is None:
+        return []
+    wanted = Filter(statuses=(Status.QUEUED, Status.RUNNING, Status.RETRYING))
+    sentences = []
+    for run in await find_runs(runs, wanted, limit=_MAX_DESCRIBED):
+        with suppress(NotFound):
+            detail = await show_run(runtime, run.path)
+            sentence = f"{run.path} {detail.story}"
+            if detail.last_error and detail.last_error not in sentence:
+                sentence += f" (last error: {detail.last_error})"
+            sentences.append(sentence)
+    return sentences
