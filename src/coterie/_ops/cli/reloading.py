@@ -23,10 +23,12 @@ from .generator import Terminal
 from .output import echo, json_line
 from .sources import folder_of, forget_bytecode, is_source
 
-__all__ = ["STOP_SIGNALS", "run_reloading"]
+__all__ = ["STOP_SIGNALS", "parent_pipe", "run_reloading"]
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
+_PIPE_VARIABLE = "_COTERIE_PARENT_PIPE"
+"""Tells the node the file descriptor of the pipe from its parent."""
 _TICK_MS = 200
 _GRACE_S = 20.0
 """How long a node may take to exit after its drain timeout, before it is killed."""
@@ -44,13 +46,13 @@ def run_reloading(
     switches = {"--json": terminal.json, "--console": console}
     flags += [flag for flag, is_on in switches.items() if is_on]
     command = [sys.executable, "-m", "coterie", "run", "--until-eof", *flags, "--", target]
-    node: subprocess.Popen[bytes] | None = None
+    node: _Node | None = None
     is_stopping = is_waiting = False
 
     def stop(*_: object) -> None:
         nonlocal is_stopping
         if is_stopping and node is not None:
-            node.terminate()  # The node is already draining, so this second signal cuts the drain short.
+            node.process.terminate()  # The node is already draining, so this cuts the drain short.
         is_stopping = True
 
     def report(text: str, **facts: object) -> None:
@@ -62,21 +64,19 @@ def run_reloading(
         for files in _changes(folder):
             if files and node is not None:
                 report(f"{files[0]} has changed: restarting", event="reloading", files=files)
-                _drain(node, patience_s)
+                node.drain(patience_s)
             if is_stopping or (until_eof and select.select([0], [], [], 0)[0] and not os.read(0, 4096)):
                 break
             if files or node is None:
                 forget_bytecode(files)
-                # A separate session keeps Ctrl-C from reaching the node. The stdin pipe closes, and so stops
-                # the node, even if the parent is killed.
-                node = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)  # noqa: S603
+                node = _Node(command, gets_stdin=not until_eof)
                 is_waiting = False
-            elif node.poll() is not None and not is_waiting:
+            elif node.process.poll() is not None and not is_waiting:
                 report(f"waiting for a change in {folder}", event="waiting")
                 is_waiting = True
     finally:
         if node is not None:
-            _drain(node, patience_s)
+            node.drain(patience_s)
 
 
 def _changes(folder: str) -> Iterator[list[str]]:
@@ -101,11 +101,40 @@ def _changes(folder: str) -> Iterator[list[str]]:
         yield sorted({file for _, file in changes if is_source(Path(os.path.relpath(file, folder)))})
 
 
-def _drain(node: subprocess.Popen[bytes], patience_s: float) -> None:
-    """Close the node's stdin, which makes it drain, and kill the node if it does not exit in time."""
-    with node:
-        if node.stdin is not None:
-            node.stdin.close()
-        with suppress(subprocess.TimeoutExpired):
-            node.wait(patience_s)
-        node.kill()
+class _Node:
+    """The child process. It stops when a pipe from the parent closes, as it does if the parent is killed.
+
+    The pipe is not the standard input, because `breakpoint()` reads that.
+    """
+
+    def __init__(self, command: list[str], *, gets_stdin: bool) -> None:
+        reader, writer = os.pipe()
+        self._pipe = os.fdopen(writer, "wb")
+        try:
+            self.process = subprocess.Popen(  # noqa: S603
+                command,
+                stdin=None if gets_stdin else subprocess.DEVNULL,
+                pass_fds=[reader],
+                env={**os.environ, _PIPE_VARIABLE: str(reader)},
+                start_new_session=True,  # This keeps Ctrl-C from reaching the node.
+            )
+        finally:
+            os.close(reader)
+
+    def drain(self, patience_s: float) -> None:
+        """Make the node drain, and kill it if it does not exit in time."""
+        self._pipe.close()
+        with self.process:
+            with suppress(subprocess.TimeoutExpired):
+                self.process.wait(patience_s)
+            self.process.kill()
+
+
+def parent_pipe() -> int | None:
+    """In a node under `--reload`, return the pipe from its parent, and hide it from child processes."""
+    text = os.environ.pop(_PIPE_VARIABLE, None)
+    if text is None:
+        return None
+    descriptor = int(text)
+    os.set_inheritable(descriptor, False)
+    return descriptor
