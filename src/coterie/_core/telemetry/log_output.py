@@ -56,6 +56,11 @@ class LogFormatter(logging.Formatter):
             str(fields.pop(name, ""))
             for name in ("time", "level", "node", "logger", "message", "traceback", "span_id")
         )
+        if record.name == "coterie.audit" and isinstance(record.args, dict):
+            # The message already has these fields. They are repeated for JSON and for other handlers.
+            fields = {k: v for k, v in fields.items() if f"%({k})" not in record.msg}
+            if fields.get("principal") == record.args.get("who"):
+                fields.pop("principal", None)
         rest = " ".join(f"{k}={v!r}" if " " in str(v) else f"{k}={v}" for k, v in fields.items())
         parts = (at, "2"), (node, "36"), (level.upper(), _COLOURS.get(level, "")), (f"{logger}:", "2")
         line = " ".join(self._paint(*part) for part in (*parts, (message, ""), (rest, "2")) if part[0])

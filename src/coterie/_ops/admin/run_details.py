@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 import msgspec
 
 from coterie._core.effects import StepRecord
+from coterie._core.errors import InvalidArgument, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.replay.commands import Recorded, StepCall
 from coterie._core.replay.compatibility import replay
 from coterie._core.runs.answers import read_answers
+from coterie._core.runs.client import Runs
 from coterie._core.runs.columns import visible_arguments
 from coterie._core.runs.history import read_history
 from coterie._core.runs.journal import TASK_STEP, UNDO, OnRetry, read_detail
 from coterie._core.runs.output_log import last_items
-from coterie._core.runs.state import RunRecord, Status
+from coterie._core.runs.state import RunRecord, Status, path_of
 from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.outputs import Output
 from coterie._core.tasks.queries import Query
@@ -81,7 +84,12 @@ class StepValues(msgspec.Struct, frozen=True):
 async def show_run(runtime: Runtime, run: str) -> RunDetail:
     """Return a run with its steps. This replays the body to find the next steps, but executes no step."""
     runs = runs_of(runtime)
-    inspected = await inspect_run(runs, run)
+    try:
+        inspected = await inspect_run(runs, run)
+    except NotFound as error:
+        if meant := await _path_meant(runs, run):
+            error.hint = f"did you mean {meant}?"
+        raise
     record = inspected.run
     await read_attempts(runs, inspected)
     summary = await summarize(runs, record, (await notes_of(runs, [record]))[record.path])
@@ -97,6 +105,16 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
         steps=inspected.steps,
         logs_url=_logs_url(runtime.config.logs_url, record, runs.clock.time()),
     )
+
+
+async def _path_meant(runs: Runs, given: str) -> str | None:
+    """Return an existing run whose id was given without its task, or with unquoted slashes."""
+    for task in sorted({each.base for each in definitions_of(runs.runtime.app).values()}):
+        with suppress(InvalidArgument):  # No run can have this id.
+            path = path_of(task, given.removeprefix(f"{task}/"))
+            if await runs.get(path) is not None:
+                return path
+    return None
 
 
 def _logs_url(template: str, run: RunRecord, now: float) -> str | None:

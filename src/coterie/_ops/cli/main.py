@@ -5,7 +5,8 @@ from __future__ import annotations
 import errno
 import importlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import ClassVar
 
 import click
 
@@ -44,6 +45,8 @@ def _operators(extensions: tuple[type[Extension], ...]) -> dict[str, click.Comma
 
 
 class _Root(Group):
+    synonyms: ClassVar[Mapping[str, str]] = {"worker": "run"}
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[WORDS] = list(args)
         return super().parse_args(ctx, args)

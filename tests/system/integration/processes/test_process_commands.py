@@ -105,7 +105,7 @@ def test_a_call_ends_with_ctrl_c(shared: Any) -> None:
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=PATIENCE_S)
     [line] = err.strip().splitlines()
-    assert (process.returncode, out, "coterie.audit" in line, "outcome=unknown" in line) == (
+    assert (process.returncode, out, "coterie.audit" in line, ": unknown" in line) == (
         130,
         "",
         True,
