@@ -238,6 +238,20 @@ async def undoing_child() -> None:
     await step(do, "label", retry=ONCE)
 
 
+async def print_label(name: str) -> None:
+    await add("printed", 1)
+    if name in bugs:
+        raise KeyError(name)
+
+
+@app.workflow
+async def edited() -> None:
+    await step(do, "reserve", undo=undo)
+    await receive(approved)
+    if "removed" not in bugs:
+        await step(print_label, "sticker" if "argument" in bugs else "label", retry=ONCE)
+
+
 @app.workflow(failed="park")
 async def parent() -> None:
     await step(do, "reserve", undo=undo)
@@ -245,16 +259,41 @@ async def parent() -> None:
 
 
 @on_cluster(app)
-async def test_no_retry_is_offered_if_the_child_has_undone_its_steps(cluster: Cluster) -> None:
+async def test_a_run_is_undone_if_its_child_has_undone_its_steps() -> None:
     bugs.add("label")
-    run = await parent.options(id="1").start()
+    with pytest.raises(RemoteError):
+        await parent.run()
+    assert await counts() == {"label": 1}
+
+
+@on_cluster(app)
+async def test_a_child_is_retried_only_with_its_parked_parent(cluster: Cluster) -> None:
+    bugs.add("child")
+    run = await approved_run(publish)
     with pytest.raises(Parked):
         await run.result()
-    detail = await show_run(cluster.nodes[0].runtime, "parent/1")
-    assert [each.action for each in detail.choices] == ["cancel"]
-    with pytest.raises(Conflict, match="has undone its step"):
-        await run.retry()
-    assert await state_of(run) == "parked"
+    runtime = cluster.nodes[0].runtime
+    (path,) = [each.child for each in (await show_run(runtime, "publish/1")).steps if each.child]
+    assert (await show_run(runtime, path)).choices == []
+    with pytest.raises(Conflict, match="belongs to the parked run publish/1"):
+        await do_in_child.handle(path.partition("/")[2]).retry()
+
+
+@pytest.mark.parametrize(("change", "option"), [("argument", "accept_changes"), ("removed", "restart")])
+@on_cluster(app)
+async def test_the_advice_works_after_the_failed_step_has_changed(
+    cluster: Cluster, change: str, option: str
+) -> None:
+    bugs.add("label")
+    run = await approved_run(edited)
+    with pytest.raises(Parked):
+        await run.result()
+    bugs.add(change)  # As if new code were deployed.
+    first = (await show_run(cluster.nodes[0].runtime, "edited/1")).choices[0]
+    assert (first.action, first.option) == ("retry", option)
+    await run.retry(**{option: True})
+    await run.result()
+    assert (await counts())["reserve"] == 1
 
 
 @pytest.mark.parametrize("applied_after_s", [0.0, 20.0], ids=["applied", "late"])

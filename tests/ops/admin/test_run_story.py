@@ -8,11 +8,11 @@ import math
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel, Field, SecretStr
 from virtual import deploy, on_cluster
 
 from coterie import App, Retry, Transaction, gather, receive, step
@@ -244,12 +244,47 @@ async def test_no_secret_is_displayed(cluster: Cluster) -> None:
     assert [each for each in (PIN, "battery-staple", "t-123456", "hunter2") if each in displayed] == []
 
 
+class Login(NamedTuple):
+    user: str
+    password: str
+
+
+class Form(BaseModel):
+    password: str = Field(alias="pw")
+
+
+async def fetch_account() -> Account:
+    return Account(user="ada", pin=SecretStr(PIN))
+
+
+async def send(anything: dict[str, str]) -> None: ...
+
+
+@app.workflow
+async def careless(login: Login, form: Form, api_key: str) -> str:
+    pin = (await step(fetch_account)).pin.get_secret_value()
+    await step(send, {"header": f"Bearer {pin}", pin: api_key})
+    return pin
+
+
 @on_cluster(app)
-async def test_a_secret_stays_masked_if_the_value_no_longer_fits_its_type(cluster: Cluster) -> None:
+async def test_a_secret_stays_masked_wherever_the_run_passes_it(cluster: Cluster) -> None:
+    await careless.options(id="1").run(Login("ada", "in-a-tuple"), Form(pw="aliased"), "renamed")
+    answers = [await query(runtime_of(cluster), "careless/1") for query in (run_values, step_values)]
+    displayed = msgspec.json.encode(answers).decode()
+    assert "Bearer (secret)" in displayed
+    assert [each for each in (PIN, "in-a-tuple", "aliased", "renamed") if each in displayed] == []
+
+
+@pytest.mark.parametrize("version", [1, 2])
+@on_cluster(app)
+async def test_a_secret_stays_masked_if_the_value_no_longer_fits_its_type(
+    cluster: Cluster, version: int
+) -> None:
     await synchronize.options(id="1").start(Account(user="ada", pin=SecretStr(PIN)))
     changed = App("papers")
 
-    @changed.workflow(name="synchronize")
+    @changed.workflow(name="synchronize", version=version)
     async def other(account: Account, region: str) -> None: ...
 
     await deploy(cluster, changed)

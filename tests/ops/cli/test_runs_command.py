@@ -117,7 +117,7 @@ def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
     ]
     shown = run("show", target, "buy/13")
     assert "parked, and waits for you: the body raised KeyError" in shown
-    assert "cannot continue it: it has not changed" in shown
+    assert "cannot continue it yet, for the same reason" in shown
     assert "undo charge:\n    coterie runs cancel" in shown
 
     Path("mended").touch()

@@ -31,6 +31,7 @@ __all__ = [
     "count_error",
     "describe_error",
     "exception_of",
+    "is_secret_name",
     "logged_as",
     "mark_logged",
     "mask_secrets",
@@ -99,6 +100,11 @@ def redact(text: str, limit: int = 100_000) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
+def is_secret_name(name: object) -> bool:
+    """Return whether a key or a field has a name such as `password` or `reset_token`."""
+    return _SECRET_NAME.search(str(name)) is not None
+
+
 def mask_secrets(value: object) -> object:
     """Return a copy of plain data without the values of keys such as `password` or `reset_token`."""
     if isinstance(value, list | tuple):
@@ -107,7 +113,7 @@ def mask_secrets(value: object) -> object:
         return value
     masked: dict[object, object] = {}
     for name, item in value.items():
-        if _SECRET_NAME.search(str(name)):
+        if is_secret_name(name):
             masked[name] = "(secret)"
         else:
             masked[name] = mask_secrets(item)

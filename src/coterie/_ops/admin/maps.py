@@ -13,7 +13,7 @@ from coterie._core.maps import StrongMap
 from coterie._core.maps.binding import binding_of
 from coterie._core.maps.kinds import Map, maps_of
 
-from .masking import MASK
+from .masking import refuse_mask
 from .registry import Cli, Columns, action, find_declared, query
 from .values import Json, Limit, json_of, shown
 
@@ -130,11 +130,7 @@ async def put_entry(
         coterie maps put examples/shop.py stock new 1 --expect 0     # only if it is absent
     """
     found = find_any_map(runtime, name) if expect is None and ttl_s is None else find_map(runtime, name)
-    if MASK in value:
-        raise InvalidArgument(
-            f"the value contains {MASK}, which would replace a secret that is hidden from display",
-            hint="write the real value there",
-        )
+    refuse_mask(value)
     try:
         new = codec_for(found.type).decode_json(value)
     except InvalidArgument as error:

@@ -10,11 +10,12 @@ from coterie._core.errors import Conflict, CorruptData, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.replay.compatibility import Replayed
 from coterie._core.runs.client import Runs, StillEnding
+from coterie._core.runs.journal import read_detail
 from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.stalls import has_stalled_step, read_stalls
 from coterie._core.runs.state import RunRecord, Status
 from coterie._core.tasks.block import definitions_of
-from coterie._core.tasks.recovery import StoredReply, check_retry
+from coterie._core.tasks.recovery import ParentIsParked, StoredReply, check_retry
 from coterie._core.tasks.task import TaskDefinition
 from coterie._core.telemetry.logs import redact
 
@@ -68,12 +69,14 @@ async def recommended_action(runtime: Runtime, **options: Unpack[FilterOptions])
     return None
 
 
-async def _retry_refusal(runs: Runs, run: RunRecord, *, accept_changes: bool = False) -> Conflict | None:
+async def _retry_refusal(
+    runs: Runs, run: RunRecord, *, restart: bool = False, accept_changes: bool = False
+) -> Conflict | None:
     """Return why `retry` would refuse a run, or None if it would not."""
     if run.status not in {Status.FAILED, Status.CANCELLED, Status.PARKED}:
         return None
     try:
-        await check_retry(runs, run.path, accept_changes=accept_changes)
+        await check_retry(runs, run.path, restart=restart, accept_changes=accept_changes)
     except StillEnding:  # This passes in a moment, so it is no reason to fork.
         return None
     except Conflict as error:
@@ -85,9 +88,13 @@ async def _alternatives_to_retry(runs: Runs, run: RunRecord, refusal: Conflict) 
     if isinstance(refusal, StoredReply):
         effect = "call the service again, and repeat the other effects of the failed step"
         return [RunAction("retry", effect, option="restart")]
+    if isinstance(refusal, ParentIsParked):
+        return []
     if await _retry_refusal(runs, run, accept_changes=True) is None:
         effect = "if the change of the code is harmless, accept it and continue"
         return [RunAction("retry", effect, option="accept_changes")]
+    if await _retry_refusal(runs, run, restart=True) is None:
+        return [RunAction("retry", "start the failed step over, which repeats its effects", option="restart")]
     if run.has_ended and run.request.chunk is None:  # A chunk of a batch cannot be forked either.
         return [RunAction("fork", "start a new run from the beginning, which repeats all effects")]
     return []
@@ -138,6 +145,9 @@ async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
     if run.progress.pivot or is_terminating or (runs.nodes and not has_node):
         return [terminate]
     undo = ", ".join(inspected.replayed.undo)
+    needs_undo = any(read_detail(record.detail).needs_undo for record in inspected.records.values())
+    if needs_undo and inspected.replayed.problem and not undo:
+        undo = "the steps that the code of its node still matches"
     then = f"undo {undo}" if undo else "end the run"
     # Any cancellation interrupts a task.
     has_body = not isinstance(definitions_of(runs.runtime.app).get(run.workflow), TaskDefinition)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -12,6 +13,7 @@ from coterie._core.errors import InvalidArgument, NotFound
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.replay.commands import Recorded, StepCall
 from coterie._core.replay.compatibility import replay
+from coterie._core.replay.definition import WorkflowDefinition
 from coterie._core.runs.answers import read_answers
 from coterie._core.runs.client import Runs
 from coterie._core.runs.columns import visible_arguments
@@ -126,6 +128,7 @@ def _logs_url(template: str, run: RunRecord, now: float) -> str | None:
 def _traceback(inspected: Inspection) -> str | None:
     outcome = inspected.run.outcome
     candidates = [outcome.traceback, outcome.cause.traceback if outcome.cause else ""]
+    candidates += [step.traceback or "" for step in inspected.steps if step.position in outcome.failed_calls]
     for step in reversed(inspected.steps):
         candidates.append(step.traceback or "")
         candidates += [attempt.traceback for attempt in step.failed_attempts]
@@ -165,46 +168,63 @@ def _story(inspected: Inspection, summary: RunSummary, now: float) -> str:
     return f"sleeps until {moment(run.wait.wake_at)}, for another {span(run.wait.wake_at - now)}."
 
 
+class _Values(NamedTuple):
+    """The values of a run as plain data, and the secrets in all of them. Those of steps are by position."""
+
+    arguments: object
+    result: object
+    step_arguments: dict[str, object]
+    step_results: dict[str, object]
+    secrets: Secrets
+
+
+async def _read_values(runtime: Runtime, path: str) -> _Values:
+    run, records = await read_history(runs_of(runtime), path)
+    definitions = definitions_of(runtime.app)
+    secrets = Secrets()
+    # If the run's version is gone, another one may still tell which fields are secret.
+    versions: list[WorkflowDefinition[..., Any]]
+    versions = [each for each in definitions.values() if each.base == run.name]
+    if run.workflow in definitions:
+        versions = [definitions[run.workflow].of(run)]
+    for each in versions:
+        secrets.collect_stored(each.arguments, run.request.arguments)
+        if run.status is Status.DONE:
+            secrets.collect_stored(each.result, run.outcome.result)
+    calls: dict[str, Recorded] = {}
+    if replay(definitions, runtime.app._errors, run, records, calls=calls).problem:
+        for codec in _known_codecs(versions, calls):
+            secrets.collect_fields(codec)
+    steps = {position: call for position, call in calls.items() if isinstance(call, StepCall)}
+    return _Values(
+        arguments=secrets.collect(visible_arguments(run.request.arguments)),
+        result=plain_stored(run.outcome.result, None, secrets) if run.status is Status.DONE else None,
+        step_arguments=_step_arguments(steps, records, secrets),
+        step_results=_step_results(runtime, steps, records, secrets),
+        secrets=secrets,
+    )
+
+
+def _known_codecs(versions: list[WorkflowDefinition[..., Any]], calls: Mapping[str, Recorded]) -> set[object]:
+    codecs: set[object] = {call.result for call in calls.values() if isinstance(call, StepCall)}
+    return codecs | {each.arguments for each in versions} | {each.result for each in versions}
+
+
 @query("runs show", data=True)
 async def run_values(runtime: Runtime, run: str) -> RunValues:
     """Return the arguments of a run, its result, and its answers to queries."""
-    runs = runs_of(runtime)
-    record, _ = await read_history(runs, run)
-    secrets = _secrets_of(runtime, record)
-    answers = await read_answers(runs, run)
-    for name, declared in runtime.app.declared(Query).items():
-        if name in answers:
-            secrets.collect_stored(declared._codec, answers[name])
-    values = (
-        secrets.collect(visible_arguments(record.request.arguments)),
-        plain_stored(record.outcome.result) if record.status is Status.DONE else None,
-        {name: plain_stored(value) for name, value in answers.items()},
-    )
-    return RunValues(*(shown(runtime, masked_json(each, secrets)) for each in values))
-
-
-def _secrets_of(runtime: Runtime, run: RunRecord) -> Secrets:
-    """Return the secrets in a run's arguments and in its result."""
-    secrets = Secrets()
-    declared = definitions_of(runtime.app).get(run.workflow)
-    if declared is not None:
-        definition = declared.of(run)
-        secrets.collect_stored(definition.arguments, run.request.arguments)
-        if run.status is Status.DONE:
-            secrets.collect_stored(definition.result, run.outcome.result)
-    return secrets
+    values = await _read_values(runtime, run)
+    codecs = {name: each._codec for name, each in runtime.app.declared(Query).items()}
+    stored = await read_answers(runs_of(runtime), run)
+    answers = {name: plain_stored(each, codecs.get(name), values.secrets) for name, each in stored.items()}
+    texts = (masked_json(each, values.secrets) for each in (values.arguments, values.result, answers))
+    return RunValues(*(shown(runtime, text) for text in texts))
 
 
 @query("runs show", data=True)
 async def step_values(runtime: Runtime, run: str) -> dict[str, StepValues]:
     """Return the arguments and the result of each step of a workflow, by `TimelineStep.position`."""
-    record, records = await read_history(runs_of(runtime), run)
-    calls: dict[str, Recorded] = {}
-    replay(definitions_of(runtime.app), runtime.app._errors, record, records, calls=calls)
-    steps = {position: call for position, call in calls.items() if isinstance(call, StepCall)}
-    secrets = _secrets_of(runtime, record)
-    arguments = _step_arguments(steps, records, secrets)
-    results = _step_results(runtime, steps, records, secrets)
+    _, _, arguments, results, secrets = await _read_values(runtime, run)
     room = _MAX_STEP_VALUES
 
     def text_of(values: Mapping[str, object], position: str) -> str | None:
@@ -245,8 +265,7 @@ def _step_results(
         if not record.result or detail.cause or detail.on_retry is OnRetry.EXECUTE or position == TASK_STEP:
             continue
         codec = steps[position].result if position in steps else codecs.get(record.name)
-        secrets.collect_stored(codec, record.result)
-        results[position] = plain_stored(record.result)
+        results[position] = plain_stored(record.result, codec, secrets)
     return results
 
 
@@ -267,14 +286,14 @@ async def run_output(runtime: Runtime, run: str) -> dict[str, str]:
 
 
 def _output_text(encoded: list[bytes], codec: object) -> str:
-    secrets = Secrets()
     parts = []
     for item in encoded[-_MAX_OUTPUT:]:
-        secrets.collect_stored(codec, item)
-        value = plain_stored(item)
-        parts.append(
-            str(masked(value, secrets)) if isinstance(value, str) else masked_json(value, secrets) + "\n"
-        )
+        secrets = Secrets()
+        value = plain_stored(item, codec, secrets)
+        if isinstance(value, str):
+            parts.append(str(masked(value, secrets)))
+        else:
+            parts.append(masked_json(value, secrets) + "\n")
     text = "".join(parts)
     if max(len(text), len(encoded)) > _MAX_OUTPUT:
         return "…" + text[-_MAX_OUTPUT:]

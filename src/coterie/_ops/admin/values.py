@@ -40,9 +40,10 @@ def masked_json(plain: object, secrets: Secrets) -> str:
     return msgspec.json.encode(masked(plain, secrets)).decode()
 
 
-def plain_stored(encoded: bytes) -> object:
-    """Decode a stored value without its type."""
-    return Secrets().collect(msgspec.msgpack.decode(encoded))
+def plain_stored(encoded: bytes, codec: object, secrets: Secrets) -> object:
+    """Return a stored value as plain data, and collect its secrets. `codec` is None if it is not known."""
+    secrets.collect_stored(codec, encoded)
+    return secrets.collect(msgspec.msgpack.decode(encoded))
 
 
 def shown(runtime: Runtime, text: str) -> str | None:

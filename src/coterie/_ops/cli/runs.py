@@ -294,8 +294,8 @@ def _summary_lines(program: CliProgram, run: RunDetail) -> Iterator[str]:
     """Yield a run's current state, and the actions that an operator can take, with their commands."""
     yield click.style(visible(run.run), bold=True) + f" {visible(run.story)}"
     if run.problem and not run.ended:
-        told = "it has not changed" if run.problem == run.note else visible(run.problem)
-        yield click.style(f"The program here cannot continue it: {told}", fg="yellow")
+        told = " yet, for the same reason." if run.problem == run.note else f": {visible(run.problem)}"
+        yield click.style(f"The program here cannot continue it{told}", fg="yellow")
     if run.retry_refusal:
         yield click.style(f"A retry would be refused: {visible(run.retry_refusal)}", fg="yellow")
     for each in run.choices:
