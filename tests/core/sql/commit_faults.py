@@ -130,7 +130,7 @@ class Nodes:
 
     def _new_writes(self, data: bytes) -> list[bytes]:
         """Return the writes in `data`. While two relays overlap, both delete a batch, which counts once."""
-        batch = re.search(rb"DELETE FROM coterie_outbox WHERE id IN \([\d, ]+\)", data)
+        batch = re.search(rb"DELETE FROM coterie_outbox WHERE id \D+[\d, ]+", data)
         if batch is not None:
             if batch[0] in self._deleted_batches:
                 return []

@@ -321,7 +321,7 @@ async def test_reusing_the_id_of_an_uncommitted_run_holds_up_no_other_run(shop: 
     assert await stored_ids(shop) == {uncommitted.id, "other", direct.id}
 
 
-@on_one_driver
+@on_each_driver
 async def test_the_relay_does_not_scan_a_backlog_for_each_batch_after_a_quiet_time(shop: Sender) -> None:
     rows = 3000
     shop.sql("ALTER TABLE coterie_outbox SET (autovacuum_enabled = off)")

@@ -6,6 +6,7 @@ import asyncio
 import decimal
 import importlib.util
 import logging
+import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -168,4 +169,4 @@ async def test_a_task_behaves_the_same_however_it_is_started(
 async def test_a_worker_logs_as_its_node_does(shop: Shop, capfd: pytest.CaptureFixture[str]) -> None:
     async with shop.running():
         await shop.run("direct", "tea")
-    assert " WARNING ways: working principal=user:ada" in capfd.readouterr().err
+    assert re.search(r" WARNING ways: working run=process/\w+ principal=user:ada", capfd.readouterr().err)

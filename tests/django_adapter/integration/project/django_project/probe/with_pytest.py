@@ -106,11 +106,13 @@ def test_the_signals_of_django_are_sent(cluster):
 
 def test_only_registered_tasks_run(cluster):
     result = jobs.add.enqueue("unknown")
-    with patch.dict(backend._registered, clear=True), pytest.raises(Exception, match="still work"):
-        cluster.run_until_idle(0.5)
+    run = backend.django_task.handle(result.id).sync
+    with patch.dict(backend._registered, clear=True):
+        cluster.run_until_idle()
+    assert "has not imported a task" in run.status().error
     assert words() == []
-    cluster.run_until_idle()
-    assert backend.django_task.handle(result.id).sync.result()
+    run.retry()
+    assert run.result()
 
 
 def test_without_a_cluster_nothing_reaches_the_engine(db):
