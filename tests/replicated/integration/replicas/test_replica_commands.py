@@ -67,8 +67,8 @@ class Shell:
 
     def refusal(self, code: int) -> str:
         """Return what a node prints that does not start."""
-        line = [sys.executable, "-m", "coterie", "run", str(self.program), "--http=off", "--until-eof"]
-        done = subprocess.run(line, input="", capture_output=True, text=True, check=False)
+        line = [sys.executable, "-m", "coterie", "run", str(self.program), "--http=off"]
+        done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=120)
         assert done.returncode == code, done.stderr
         return " ".join(done.stderr.split())
 
