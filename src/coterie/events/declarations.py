@@ -231,5 +231,6 @@ class Join(View):
 
 
 def _subscribe(app: App, subscription: Subscription[Any]) -> None:
+    app._errors.check_retried(subscription.retry.only)
     app.use(TopicBlock)
     app.declare("subscription", subscription)

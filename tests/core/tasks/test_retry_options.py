@@ -15,7 +15,14 @@ from virtual import deploy, simulate, until, virtual
 
 from coterie import App, Retry, SchedulePolicy, step
 from coterie._core.no_effect import warn_of_option
-from coterie.errors import CoterieError, InvalidConfiguration, Overloaded, RemoteError, Unavailable
+from coterie.errors import (
+    CoterieError,
+    FinalError,
+    InvalidConfiguration,
+    Overloaded,
+    RemoteError,
+    Unavailable,
+)
 from coterie.events import Topic
 from coterie.services import Policy, idempotent
 from coterie.services.resilience import QueueConfig, RetryBudgetConfig
@@ -163,6 +170,9 @@ def subscribe(variant: str = "subscribe", **options: Any) -> None:
         (lambda: Retry(never=(OSError(),)), "never must be a tuple of exception classes"),
         (lambda: Retry(only=(int,)), "only must be a tuple of exception classes"),
         (lambda: Retry(only=(BrokenPipeError,), never=(OSError,)), "BrokenPipeError in only= has no effect"),
+        (lambda: Retry(attempts=1, only=(OSError,)), "only= of Retry has no effect with attempts=1"),
+        (lambda: Retry(attempts=1, never=(OSError,)), "never= of Retry has no effect with attempts=1"),
+        (lambda: Retry(only=(FinalError,)), "FinalError in only= has no effect"),
         (lambda: Retry(never=(Overloaded,)), "always retried"),
         (lambda: Retry(attempts=1001), "between 1 and 1000"),
         (lambda: Retry(longest_s=DAY_S + 1), "86,400 seconds"),
@@ -193,6 +203,30 @@ async def test_a_step_and_a_batch_refuse_a_backoff_above_an_hour() -> None:
             await task.map([1])
         with pytest.raises(CoterieError, match="at most an hour"):
             await flow()
+
+
+@virtual
+async def test_a_declared_error_cannot_be_selected() -> None:
+    app = App("declaring")
+
+    @app.error
+    class SoldOutError(Exception):
+        pass
+
+    retry = Retry(only=(SoldOutError,))
+    refusal = "SoldOutError in only= has no effect"
+
+    @app.workflow
+    async def flow() -> None:
+        await step(nothing, retry=retry)
+
+    with pytest.raises(InvalidConfiguration, match=refusal):
+        app.task(retry=retry)(nothing)
+    async with Cluster(app, nodes=1):
+        with pytest.raises(CoterieError, match=refusal):
+            await flow()
+    with pytest.raises(InvalidConfiguration, match=refusal):
+        Topic(app, "numbers", int).subscribe(group="sum", retry=retry)(handle)
 
 
 def schedule_a_task(**options: Any) -> None:
