@@ -129,7 +129,8 @@ async def test_a_metric_has_the_age_of_the_oldest_row(urls: Urls, monkeypatch: p
             await call("commit")
     async with shop.running() as cluster:
         await until(lambda: 3600 <= age_s() < 7200, every_s=0.01)
-        shop.sql("UPDATE coterie_outbox SET token = 'f00d'")  # As release 0.4 writes it.
+        # As release 0.4 writes it. On the loop, this would wait for a relay that cannot commit.
+        await asyncio.to_thread(shop.sql, "UPDATE coterie_outbox SET token = 'f00d'")
         await until(lambda: age_s() == 0, every_s=0.01)
 
 

@@ -117,7 +117,7 @@ class TablesBinding:
                 sql.execute(statement, source=self.source)
             with ExitStack() as stack:
                 if by_index and dialect is Dialect.POSTGRESQL:
-                    stack.enter_context(sql.atomic("READ COMMITTED"))  # This also ends autocommit mode.
+                    stack.enter_context(sql.atomic("READ COMMITTED"))
                     sql.execute(_USE_INDEXES)
                 rows = [tuple(row) for row in sql.execute(select, source=self.source).rows]
             server = next((row[1] for row in rows if row[0] is None), None)

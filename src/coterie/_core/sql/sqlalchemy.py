@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import re
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import lru_cache, partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
@@ -154,9 +154,9 @@ class _Connection:
         connection = self._connection
         dialect = self._connection.dialect
         if not connection.in_transaction():
-            if statement.startswith(_AUTOCOMMITTED) and Dialect.called(dialect.name) is not Dialect.SQLITE:
-                connection.execution_options(isolation_level="AUTOCOMMIT")
-            with connection.begin():
+            is_sqlite = Dialect.called(dialect.name) is Dialect.SQLITE
+            autocommits = statement.startswith(_AUTOCOMMITTED) and not is_sqlite
+            with _autocommit(connection) if autocommits else nullcontext(), connection.begin():
                 return self.execute(statement, **parameters)
         if dialect.driver == "aiomysql":  # aiomysql 0.3 cannot send bytes when used with PyMySQL 1.2.
             for name, value in parameters.items():
@@ -215,6 +215,15 @@ class _OwnConnection(_Connection):
 
     def discard(self) -> None:
         self._connection.invalidate()
+
+
+@contextmanager
+def _autocommit(connection: sa.Connection) -> Generator[None, None, None]:
+    """Put a connection in autocommit mode for a block. After an error, its pool restores the mode."""
+    before = connection.get_execution_options().get("isolation_level") or connection.default_isolation_level
+    connection.execution_options(isolation_level="AUTOCOMMIT")
+    yield
+    connection.execution_options(isolation_level=before)
 
 
 def _is_autocommit(dialect: sa.Dialect, driver: Any) -> bool:
