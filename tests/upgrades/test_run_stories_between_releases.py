@@ -69,3 +69,46 @@ async def test_the_old_release_continues_what_the_new_one_has_recorded(tmp_path:
     with old.node():
         await until(lambda: [new.show(run)["status"] for run in runs] == ["done", "cancelled"])
     assert sorted(new.notes()) == ["publish", "release", "reserve", "reserve"]
+
+
+PACKER = """
+import asyncio
+from coterie import App, Retry, gather, step
+from notes import note
+
+app = App("packer")
+
+@app.task(retry=Retry(attempts=1))
+async def label() -> None:
+    raise KeyError("postcode")
+
+async def wrap() -> None:
+    await asyncio.sleep(1)
+    await note("wrap")
+
+async def unwrap() -> None:
+    await note("unwrap")
+
+async def wrap_twice() -> None:
+    await step(wrap, undo=unwrap)
+    await step(wrap, undo=unwrap)
+
+@app.workflow(failed="park")
+async def pack() -> None:
+    await gather(step(label), wrap_twice())
+
+if __name__ == "__main__":
+    pack.options(id="1").sync.start()
+"""
+
+
+async def test_the_old_release_undoes_a_step_that_finished_after_the_failure(tmp_path: Path) -> None:
+    new = Program(tmp_path / "packer.py", PACKER, old=False, COTERIE_HTTP="off")
+    with new.node():
+        new.start_work()
+        await until(lambda: new.show("pack/1")["status"] == "parked")
+    old = Program(tmp_path / "packer.py", PACKER.replace('(failed="park")', ""), old=True, COTERIE_HTTP="off")
+    old.coterie("runs cancel", "pack/1")
+    with old.node():
+        await until(lambda: old.show("pack/1")["status"] == "cancelled")
+    assert old.notes() == ["wrap", "wrap", "unwrap", "unwrap"]
