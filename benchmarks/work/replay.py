@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from tempfile import TemporaryDirectory
 
 from coterie import App, receive, step
-from coterie._ops.admin.run_details import run_output, run_values, show_run, step_values
+from coterie._ops.admin.run_details import run_output, run_values, show_run
 from coterie.testing import Cluster
 
 from .._harness import Row, figure, loop_factory, main
@@ -78,7 +78,7 @@ async def measure_show(engine: str) -> float:
         while not await handle.query(is_imported):  # noqa: ASYNC110 - the run is in the engine
             await asyncio.sleep(0.1)
         began = time.process_time()
-        for query in (show_run, run_values, run_output, step_values):
+        for query in (show_run, run_values, run_output):
             await query(cluster.nodes[0].runtime, "import_customers/shown")
         return 1000 * (time.process_time() - began)
 

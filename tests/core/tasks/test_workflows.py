@@ -171,7 +171,7 @@ async def guardian() -> None:
 @on_cluster(app, nodes=2)
 async def test_a_child_is_parked_and_cancelled_with_its_parent() -> None:
     run = await guardian.start()
-    with pytest.raises(Parked, match=r"the run child/.* is parked: .*KeyError.* retry this run"):
+    with pytest.raises(Parked, match=r"the run child/.* is parked: .*KeyError"):
         await run.result()
     assert told == ["parent", "child"], "nothing is undone while the child can go on"
     go_on.append(True)

@@ -20,7 +20,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._ops.admin.maps import put_entry, scan_map
 from coterie._ops.admin.run_advice import recommended_action
 from coterie._ops.admin.run_changes import fork_runs
-from coterie._ops.admin.run_details import run_output, run_values, show_run, step_values
+from coterie._ops.admin.run_details import run_output, run_values, show_run
 from coterie._ops.admin.runs import list_runs, runs_of
 from coterie.errors import InvalidArgument, Parked, RemoteError
 from coterie.testing import Cluster
@@ -61,7 +61,7 @@ def runtime_of(cluster: Cluster) -> Runtime:
 
 async def story(cluster: Cluster, run: str) -> list[tuple[str, object, object]]:
     """Return the name, the arguments and the result of each step."""
-    values = await step_values(runtime_of(cluster), run)
+    values = (await run_values(runtime_of(cluster), run)).steps
     rows = []
     for each in (await show_run(runtime_of(cluster), run)).steps:
         texts = msgspec.structs.astuple(values[each.position]) if each.position in values else (None, None)
@@ -224,7 +224,6 @@ async def all_displayed(runtime: Runtime) -> str:
     answers: list[Any] = [
         await list_runs(runtime, with_arguments=True),
         await run_values(runtime, run),
-        await step_values(runtime, run),
         await run_output(runtime, run),
         await scan_map(runtime, "accounts"),
     ]
@@ -270,7 +269,7 @@ async def careless(login: Login, form: Form, api_key: str) -> str:
 @on_cluster(app)
 async def test_a_secret_stays_masked_wherever_the_run_passes_it(cluster: Cluster) -> None:
     await careless.options(id="1").run(Login("ada", "in-a-tuple"), Form(pw="aliased"), "renamed")
-    answers = [await query(runtime_of(cluster), "careless/1") for query in (run_values, step_values)]
+    answers = await run_values(runtime_of(cluster), "careless/1")
     displayed = msgspec.json.encode(answers).decode()
     assert "Bearer (secret)" in displayed
     assert [each for each in (PIN, "in-a-tuple", "aliased", "renamed") if each in displayed] == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -9,7 +10,7 @@ from ..effects import StepRecord
 from ..runs.journal import CANCEL, TIMER, UNDO, StepDetail, read_detail
 from .body import Body
 
-__all__ = ["RetryPoint", "find_retry_point"]
+__all__ = ["RetryPoint", "find_retry_point", "undos_since"]
 
 _CLEANED_UP = "has run steps after its failure, as in an `except` block, and they may have undone others"
 _READ_THE_CLOCK = "has called now() after a step failed, so a retry may repeat later steps with another time"
@@ -23,11 +24,14 @@ class RetryPoint(NamedTuple):
 
     def is_safe(self, records: Mapping[str, StepRecord]) -> bool:
         """Return whether a retry could continue here: there is no risk, and nothing was undone since."""
-        if self.risk or not self.failed:
-            return False
-        failed_at = min(read_detail(records[position].detail).number for position in self.failed)
-        undos = (record for position, record in records.items() if position.endswith(UNDO))
-        return all(read_detail(record.detail).number < failed_at for record in undos)
+        return not self.risk and bool(self.failed) and not undos_since(records, self.failed)
+
+
+def undos_since(records: Mapping[str, StepRecord], failed: Collection[str]) -> list[StepRecord]:
+    """Return the undos since the first failed call. An earlier one, as for a loser of `first`, is history."""
+    failed_at = min((read_detail(records[position].detail).number for position in failed), default=math.inf)
+    undos = (record for position, record in records.items() if position.endswith(UNDO))
+    return [record for record in undos if read_detail(record.detail).number >= failed_at]
 
 
 def find_retry_point(body: Body, records: Mapping[str, StepRecord]) -> RetryPoint:

@@ -44,7 +44,7 @@ async def cancel(runs: Runs, path: str, step: Step = PLAIN, *, interrupt: bool =
         if run.progress.pivot:
             raise Conflict(
                 f"the run {path} cannot be cancelled after its pivot {run.progress.pivot!r}",
-                hint="the run must complete: if it is parked, fix the cause and retry it",
+                hint="the run must complete; if it is parked, `coterie runs show` says how it can continue",
             )
         if interrupt:
             return transitions.interrupt(run, now=runs.clock.time(), cause=cause)

@@ -17,7 +17,7 @@ from .causes import FailedAttempt
 from .client import Runs
 from .state import RunRecord, Status, encode
 
-__all__ = ["Delay", "backoff_keys", "end_backoffs", "put_delay", "read_delay", "read_failed_attempts"]
+__all__ = ["Delay", "DelayedStep", "backoff_keys", "end_backoffs", "put_delay", "read_delays"]
 
 
 class Delay(NamedTuple):
@@ -30,9 +30,16 @@ class Delay(NamedTuple):
     """False only in the entries of release 0.4 for a blocked replay."""
 
 
+class DelayedStep(NamedTuple):
+    """A step that is not making progress. Release 0.4 records no failed attempts."""
+
+    position: str
+    delay: Delay
+    failed_attempts: tuple[FailedAttempt, ...]
+
+
 _read = record_decoder(Delay, "the delay of a step")
 _read_attempts = record_decoder(tuple[FailedAttempt, ...], "the failed attempts of a step")
-_MAX_READ = 200
 
 
 def _prefix(runs: Runs, run: RunRecord) -> str:
@@ -48,24 +55,17 @@ def put_delay(
     return Put(_prefix(runs, run) + position, encode(StepRecord("delay", encode(attempts), encode(delay))))
 
 
-async def read_failed_attempts(runs: Runs, run: RunRecord) -> dict[str, tuple[FailedAttempt, ...]]:
-    """Return the failed attempts of up to 200 steps that are waiting out a backoff, by position."""
+async def read_delays(runs: Runs, run: RunRecord, *, limit: int) -> list[DelayedStep]:
+    """Return up to `limit` steps of a run that are waiting out a backoff."""
     if run.status is not Status.RUNNING:
-        return {}
+        return []
     prefix = _prefix(runs, run)
-    page = await runs.store.scan(prefix, limit=_MAX_READ)
-    stored = {entry.key.removeprefix(prefix): read_record(entry.value).result for entry in page.entries}
-    return {position: _read_attempts(attempts) for position, attempts in stored.items() if attempts}
-
-
-async def read_delay(runs: Runs, run: RunRecord) -> Delay | None:
-    """Return the delay of one of a run's steps, if there is any."""
-    if run.status is not Status.RUNNING:
-        return None
-    page = await runs.store.scan(_prefix(runs, run), limit=1)
-    if not page.entries:
-        return None
-    return _read(read_record(page.entries[0].value).detail)
+    delayed = []
+    for entry in (await runs.store.scan(prefix, limit=limit)).entries:
+        record = read_record(entry.value)
+        attempts = _read_attempts(record.result) if record.result else ()
+        delayed.append(DelayedStep(entry.key.removeprefix(prefix), _read(record.detail), attempts))
+    return delayed
 
 
 async def backoff_keys(runs: Runs, run: RunRecord) -> list[str]:

@@ -20,6 +20,7 @@ from .state import RunRecord, Status, encode
 __all__ = [
     "RunHistory",
     "StoredJournal",
+    "has_undone_itself",
     "last_step_at",
     "load_journal",
     "load_journal_from",
@@ -58,8 +59,13 @@ async def was_undone(runs: Runs, run: RunRecord) -> bool:
         return False
     if run.status is Status.CANCELLED:
         return not run.outcome.retry_risk
-    stored = await runs.get(run.path)  # The caller's copy may lack the journal.
-    if stored is None or stored.run.status is not Status.FAILED:
+    return await has_undone_itself(runs, run.path)  # The caller's copy may lack the journal.
+
+
+async def has_undone_itself(runs: Runs, path: str) -> bool:
+    """Return whether a run has failed, and has undone all its effects."""
+    stored = await runs.get(path)
+    if stored is None or stored.run.has_effects or stored.run.status is not Status.FAILED:
         return False
     positions = list(ordered_records((await load_journal(runs, stored.run)).records))
     return bool(positions) and positions[-1].endswith(UNDO)

@@ -142,8 +142,11 @@ async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
     terminate = RunAction("terminate", "give up, and undo nothing more")
     has_node = any(run.workflow in node.workflows for node in runs.nodes)
     is_terminating = run.status is Status.WAITING and run.outcome.error
-    if run.progress.pivot or is_terminating or (runs.nodes and not has_node):
+    if run.progress.pivot or is_terminating:
         return [terminate]
+    if runs.nodes and not has_node:
+        cancel = RunAction("cancel", "have it cancelled as soon as a node has its code")
+        return [terminate] if run.is_being_undone else [terminate, cancel]
     undo = ", ".join(inspected.replayed.undo)
     needs_undo = any(read_detail(record.detail).needs_undo for record in inspected.records.values())
     if needs_undo and inspected.replayed.problem and not undo:

@@ -37,7 +37,7 @@ from .text import moment, span
 from .timeline import Inspection, TimelineStep, inspect_run, read_attempts
 from .values import masked_json, plain_stored, shown
 
-__all__ = ["RunDetail", "RunValues", "StepValues", "run_output", "run_values", "show_run", "step_values"]
+__all__ = ["RunDetail", "RunValues", "StepValues", "run_output", "run_values", "show_run"]
 
 _MAX_OUTPUT = 8000
 """How many characters of an output are shown."""
@@ -66,20 +66,22 @@ class RunDetail(RunSummary, frozen=True, kw_only=True):
     """The link to the run's log lines, if the setting of that name is given."""
 
 
-class RunValues(msgspec.Struct, frozen=True):
-    """The values of a run as JSON. A value that is too large to show is None: see `values.shown`."""
-
-    arguments: str | None
-    result: str | None
-    queries: str | None
-
-
 class StepValues(msgspec.Struct, frozen=True):
     """The values of a step as JSON, or None if it has none. The result of a signal is its value."""
 
     arguments: str | None
     """By parameter name. They are not stored, so they are known only as far as the code still matches."""
     result: str | None
+
+
+class RunValues(msgspec.Struct, frozen=True):
+    """The values of a run as JSON. A value that is too large to show is None: see `values.shown`."""
+
+    arguments: str | None
+    result: str | None
+    queries: str | None
+    steps: dict[str, StepValues]
+    """By `TimelineStep.position`."""
 
 
 @query("runs show")
@@ -137,7 +139,8 @@ def _traceback(inspected: Inspection) -> str | None:
 
 def _story(inspected: Inspection, summary: RunSummary, now: float) -> str:
     """Return a sentence about a run's state."""
-    run, _, replayed, steps, delay = inspected
+    run, _, replayed, steps, _ = inspected
+    delay = inspected.delay
     note = summary.note or ""
     if summary.wait is not None:
         return note
@@ -212,26 +215,28 @@ def _known_codecs(versions: list[WorkflowDefinition[..., Any]], calls: Mapping[s
 
 @query("runs show", data=True)
 async def run_values(runtime: Runtime, run: str) -> RunValues:
-    """Return the arguments of a run, its result, and its answers to queries."""
+    """Return the arguments of a run, its result, its answers to queries, and the values of its steps."""
     values = await _read_values(runtime, run)
     codecs = {name: each._codec for name, each in runtime.app.declared(Query).items()}
     stored = await read_answers(runs_of(runtime), run)
     answers = {name: plain_stored(each, codecs.get(name), values.secrets) for name, each in stored.items()}
-    texts = (masked_json(each, values.secrets) for each in (values.arguments, values.result, answers))
-    return RunValues(*(shown(runtime, text) for text in texts))
+    return RunValues(
+        arguments=shown(runtime, masked_json(values.arguments, values.secrets)),
+        result=shown(runtime, masked_json(values.result, values.secrets)),
+        queries=shown(runtime, masked_json(answers, values.secrets)),
+        steps=_step_values(runtime, values),
+    )
 
 
-@query("runs show", data=True)
-async def step_values(runtime: Runtime, run: str) -> dict[str, StepValues]:
-    """Return the arguments and the result of each step of a workflow, by `TimelineStep.position`."""
-    _, _, arguments, results, secrets = await _read_values(runtime, run)
+def _step_values(runtime: Runtime, values: _Values) -> dict[str, StepValues]:
+    _, _, arguments, results, secrets = values
     room = _MAX_STEP_VALUES
 
-    def text_of(values: Mapping[str, object], position: str) -> str | None:
+    def text_of(by_position: Mapping[str, object], position: str) -> str | None:
         nonlocal room
-        if position not in values:
+        if position not in by_position:
             return None
-        text = shown(runtime, masked_json(values[position], secrets))
+        text = shown(runtime, masked_json(by_position[position], secrets))
         if text is None or (runtime.node and len(text) > room):
             return _TOO_LARGE
         room -= len(text)

@@ -12,7 +12,7 @@ from coterie._core.effects import StepRecord, read_record
 from coterie._core.replay.compatibility import Replayed, replay
 from coterie._core.runs.causes import FailedAttempt
 from coterie._core.runs.client import Runs
-from coterie._core.runs.delays import Delay, read_delay, read_failed_attempts
+from coterie._core.runs.delays import Delay, DelayedStep, read_delays
 from coterie._core.runs.history import read_history
 from coterie._core.runs.journal import CANCEL, CHILD, TASK_STEP, UNDO, OnRetry, read_detail, step_numbers
 from coterie._core.runs.remote_waits import describe_wait
@@ -24,7 +24,7 @@ from coterie._core.telemetry.logs import redact
 __all__ = ["Inspection", "TimelineStep", "inspect_run", "read_attempts", "steps_of"]
 
 _MAX_READS = 200
-"""The most steps for which a child, or a run of another app, is read."""
+"""The most steps for which a delay, a child, or a run of another app, is read."""
 _CONCURRENCY = 50
 _MAX_TRACEBACKS = 20
 """How many of the latest failed steps show their traceback."""
@@ -46,7 +46,7 @@ class TimelineStep(msgspec.Struct, kw_only=True):
     error: str | None = None
     traceback: str | None = None
     position: str = ""
-    """Identifies the step in `step_values`."""
+    """Identifies the step in `RunValues.steps`."""
     child: str | None = None
     """The run that the step has started."""
     child_status: Status | None = None
@@ -62,7 +62,12 @@ class Inspection(NamedTuple):
     records: Mapping[str, StepRecord]
     replayed: Replayed
     steps: list[TimelineStep]
-    delay: Delay | None
+    delayed: list[DelayedStep]
+
+    @property
+    def delay(self) -> Delay | None:
+        """The delay of one of the steps, if there is any."""
+        return self.delayed[0].delay if self.delayed else None
 
 
 async def inspect_run(runs: Runs, path: str) -> Inspection:
@@ -71,7 +76,7 @@ async def inspect_run(runs: Runs, path: str) -> Inspection:
     run, records = await read_history(runs, path)
     replayed = replay(definitions_of(app), app._errors, run, records)
     steps = steps_of(run, records, replayed, runs.clock.time(), await _remote_runs(runs, run, records))
-    return Inspection(run, records, replayed, steps, await read_delay(runs, run))
+    return Inspection(run, records, replayed, steps, await read_delays(runs, run, limit=_MAX_READS))
 
 
 async def _remote_runs(runs: Runs, run: RunRecord, records: Mapping[str, StepRecord]) -> dict[str, str]:
@@ -86,13 +91,13 @@ async def _remote_runs(runs: Runs, run: RunRecord, records: Mapping[str, StepRec
 async def read_attempts(runs: Runs, inspected: Inspection) -> None:
     """Add the children, the failed attempts and the tracebacks to the steps of a run."""
     run = inspected.run
-    backing_off = await read_failed_attempts(runs, run)
+    backing_off = {each.position: each.failed_attempts for each in inspected.delayed if each.failed_attempts}
     for step in inspected.steps:
         step.failed_attempts = backing_off.get(step.position, step.failed_attempts)
         if step.position == TASK_STEP:
             step.failed_attempts = run.progress.failed_attempts
             step.attempts = run.progress.attempts
-        elif step.position in backing_off and step.failed_attempts:
+        elif step.position in backing_off:
             step.attempts = step.failed_attempts[-1].number + 1
         if (record := inspected.records.get(step.position)) is not None:
             step.child = linked_child(runs.keys, run, step.position, record)

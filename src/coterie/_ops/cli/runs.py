@@ -28,7 +28,6 @@ from ..admin.run_details import (
     run_output,
     run_values,
     show_run,
-    step_values,
 )
 from ..admin.runs import (
     After,
@@ -252,12 +251,13 @@ def show(program: CliProgram, run: str) -> None:
         coterie runs show shop:app checkout/order-7 --json
     """
 
-    async def read(runtime: Runtime) -> tuple[RunDetail, RunValues, dict[str, str], dict[str, StepValues]]:
+    async def read(runtime: Runtime) -> tuple[RunDetail, RunValues, dict[str, str]]:
         detail = await show_run(runtime, run)
         outputs = await run_output(runtime, run)
-        return detail, await run_values(runtime, run), outputs, await step_values(runtime, run)
+        return detail, await run_values(runtime, run), outputs
 
-    found, texts, outputs, of_steps = program.run(read)
+    found, texts, outputs = program.run(read)
+    of_steps = texts.steps
     values = _decoded(texts) | {"outputs": outputs}
     if program.json:
         nothing = StepValues(arguments=None, result=None)
@@ -287,7 +287,9 @@ def show(program: CliProgram, run: str) -> None:
 
 
 def _decoded(texts: RunValues | StepValues) -> dict[str, object]:
-    return {name: None if text is None else json.loads(text) for name, text in asdict(texts).items()}
+    fields = asdict(texts)
+    fields.pop("steps", None)
+    return {name: None if text is None else json.loads(text) for name, text in fields.items()}
 
 
 def _summary_lines(program: CliProgram, run: RunDetail) -> Iterator[str]:
