@@ -98,7 +98,7 @@ class ChildStep(StepKind):
             )
         child = await _wait_for_child(step, path)
         if child.status is Status.PARKED:
-            raise MustPark(f"the child run {path} is parked. Fix the cause, and retry this run")
+            raise MustPark(f"the child run {path} is parked")
         return child.has_effects
 
 
