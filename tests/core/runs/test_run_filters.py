@@ -22,7 +22,7 @@ from coterie._core.ports.store import ABSENT
 from coterie._core.ports.wire import to_failure
 from coterie._core.runs import transitions
 from coterie._core.runs.causes import Cause
-from coterie._core.runs.state import Routing, RunRecord, RunRequest
+from coterie._core.runs.state import Parent, Routing, RunRecord, RunRequest
 from coterie._ops.admin.runs import run_chart, run_errors, suggest_filter
 from coterie.errors import InvalidArgument
 
@@ -52,6 +52,7 @@ class Run:
     user: str
     value: object
     error: Exception
+    is_child: bool = False
 
     @property
     def time(self) -> float:
@@ -76,6 +77,7 @@ class Run:
             "since": lambda: self.time >= wanted.timestamp(),
             "until": lambda: self.time < wanted.timestamp(),
             "search": lambda: wanted in f"{self.task}/{self.id}",
+            "top_level": lambda: not self.is_child,
         }
         return tests[name]()
 
@@ -93,6 +95,7 @@ class Run:
             digest=b"",
             created=self.created,
             attributes={"user": self.user},
+            parent=Parent("order/1", "") if self.is_child else None,
         )
         workflow = f"{self.task}@{self.version}".removesuffix("@1")
         run = transitions.create(workflow, self.id, request, Routing(queue=self.queue), begins_at=0)
@@ -128,6 +131,7 @@ def generate_run(random: Random, number: int) -> Run:
         user=random.choice(TEXTS),
         value=VALUES[number % len(VALUES)],
         error=random.choice([OSError, ValueError])(f"no {random.choice(TEXTS)}"),
+        is_child=random.choice([False, True]),
     )
 
 
@@ -149,6 +153,7 @@ CONDITIONS: dict[str, list[Any]] = {
     "since": [datetime.fromtimestamp(time, UTC) for time in TIMES],
     "until": [datetime.fromtimestamp(time, UTC) for time in TIMES],
     "search": [*TEXTS, "send/1", "shop", "a/"],
+    "top_level": [True],
 }
 
 
@@ -276,3 +281,17 @@ async def test_a_filter_that_makes_no_sense_is_refused() -> None:
     for cursor in ("a", "ä", "AAAA", "'; --"):
         with pytest.raises(InvalidArgument, match="invalid cursor"):
             await app.runs().find(after=cursor)
+
+
+@pytest.mark.slow
+async def test_top_level_runs_are_found_across_long_times_with_only_children(engine_url: str) -> None:
+    def run(age_s: int, *, is_child: bool) -> Run:
+        return Run("send", 1, f"{age_s}-{is_child}", "done", "", 1e9 - age_s, "ada", 0, OSError(), is_child)
+
+    ages = [3**power for power in range(1, 18)]
+    async with app.connect(engine_url):
+        await store([run(age_s, is_child=False) for age_s in ages[::2]])
+        await store([run(age_s - 1, is_child=True) for age_s in ages])
+        for limit in (1, 2, 100):
+            found = await app.runs(top_level=True).find(limit=limit)
+            assert [each.id for each in found] == [f"{age_s}-False" for age_s in ages[::2]][:limit]

@@ -72,6 +72,7 @@ def columns_of(app: str, run: RunRecord) -> RunColumns:
         attempts=run.progress.attempts,
         attributes=dict(run.request.attributes) or None,
         arguments=arguments_as_json(run.request.arguments),
+        has_parent=None if run.is_top_level else True,
     )
     if run.times_out_at:
         columns.due_at = min(run.times_out_at, run.wait.wake_at or LATEST)

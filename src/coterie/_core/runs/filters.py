@@ -57,6 +57,8 @@ class RunFilter(TypedDict, total=False):
     """The opposite of `since`."""
     search: str
     """A part of the run's id or task."""
+    top_level: bool
+    """If true, leave out the children of workflows, and the chunks of batches."""
 
 
 class Cursor(NamedTuple):
@@ -105,6 +107,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     since: float = -math.inf
     until: float = math.inf
     search: str = ""
+    top_level: bool = False
     after: Cursor = Cursor(math.inf, "")
 
     @property
@@ -123,6 +126,8 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
         if run.status not in self.statuses:
             return False
         if not self.since <= (run.outcome.ended or run.request.created) < self.until:
+            return False
+        if self.top_level and not run.is_top_level:
             return False
         if self.queue and self.queue != served_as(run.routing.queue):
             return False
@@ -212,6 +217,7 @@ def parse_filter(given: RunFilter, *, now: float, after: str = "") -> Filter:
         since=_parse_time(given.get("since"), now, default=-math.inf),
         until=_parse_time(given.get("until"), now, default=math.inf),
         search=_checked_text("search", given.get("search", "")),
+        top_level=_checked_flag("top_level", given.get("top_level", False)),
         after=Cursor.decode(after),
     )
 
@@ -220,6 +226,12 @@ def _checked_text(name: str, text: object) -> str:
     if not isinstance(text, str) or "\0" in text or text != text.encode(errors="replace").decode():
         raise InvalidArgument(f"{name} in a filter must be text, got {text!r:.60}")
     return text
+
+
+def _checked_flag(name: str, flag: object) -> bool:
+    if not isinstance(flag, bool):
+        raise InvalidArgument(f"{name} in a filter must be True or False, got {flag!r:.60}")
+    return flag
 
 
 def _parse_statuses(given: object) -> tuple[Status, ...]:

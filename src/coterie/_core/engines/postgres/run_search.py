@@ -57,9 +57,9 @@ WHERE app = $1 AND status = $2 GROUP BY task
 
 
 class Search:
-    """The statements for one filter. They all take `values`."""
+    """The statements for one filter, and for the rows with at least `min_created`. They all take `values`."""
 
-    def __init__(self, wanted: RowFilter) -> None:
+    def __init__(self, wanted: RowFilter, min_created: float = -math.inf) -> None:
         self.values: list[object] = [wanted.app, list(wanted.statuses)]
         self._wanted = wanted
         self._conditions = ["created IS NOT NULL"]
@@ -83,10 +83,14 @@ class Search:
             self._add("attributes @> {}::text::jsonb", msgspec.json.encode(dict(wanted.attributes)).decode())
         if wanted.search:
             self._add("strpos(task || '/' || id, {}) > 0", wanted.search)
-        self._add_times()
+        if wanted.top_level:
+            self._add("has_parent IS NULL")
+        self._add_times(min_created)
 
-    def _add_times(self) -> None:
+    def _add_times(self, min_created: float) -> None:
         wanted = self._wanted
+        if min_created != -math.inf:
+            self._add("created >= {}", min_created)
         if wanted.since != -math.inf:
             self._add("coalesce(ended, created) >= {}", wanted.since)
         if wanted.until != math.inf:

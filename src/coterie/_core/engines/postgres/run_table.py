@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -36,7 +37,7 @@ from .database import AdHocQuery, PostgresDatabase
 from .operations import ClaimOperation
 from .poller import Poller
 from .run_search import COUNT_UP_TO, LATEST, SAMPLE, Search
-from .scripts import in_schema
+from .scripts import HAS_PARENT_REVISION, in_schema
 from .store import PostgresStore
 
 __all__ = ["ALLOWED_CONNECTIONS", "PostgresRunTable"]
@@ -76,6 +77,7 @@ _TALLY = """
 SELECT coalesce(sum(inputs), 0), coalesce(sum(failed_inputs), 0) FROM coterie.run_rows
 WHERE app = $1 AND batch = $2
 """
+_PERIODS_S = (5, 60, 900, 4 * 3600, 2 * 86400, math.inf)
 _OPEN_TRANSACTIONS = """
 SELECT virtualxid FROM pg_locks JOIN pg_stat_activity USING (pid)
 WHERE locktype = 'virtualxid' AND datname = current_database() AND usename IS NOT NULL
@@ -200,17 +202,38 @@ class PostgresRunTable:
         return int(count)
 
     async def find(self, wanted: RowFilter, *, limit: int) -> list[RunRow]:
-        search = Search(wanted)
+        wanted = await self._supported(wanted)
+        if wanted.top_level:
+            return await self._find_top_level(wanted, limit)
+        return await self._find(Search(wanted), limit)
+
+    async def _find_top_level(self, wanted: RowFilter, limit: int) -> list[RunRow]:
+        """Search ever longer periods, since no index skips the rows of a task that has only children."""
+        for newest in await self._find(Search(wanted._replace(top_level=False)), 1):
+            for period_s in _PERIODS_S:
+                rows = await self._find(Search(wanted, newest.created - period_s), limit)
+                if len(rows) == limit or period_s == math.inf:
+                    return rows
+        return []
+
+    async def _find(self, search: Search, limit: int) -> list[RunRow]:
         return [RunRow(*row) for row in await self._search(search.find(limit), *search.values)]
 
+    async def _supported(self, wanted: RowFilter) -> RowFilter:
+        """Leave out the condition whose column is missing until the schema has been migrated."""
+        if not wanted.top_level:
+            return wanted
+        [[revision]] = await self._database.query("SELECT routines FROM coterie.meta")
+        return wanted._replace(top_level=revision >= HAS_PARENT_REVISION)
+
     async def count(self, wanted: RowFilter, *, by_queue: bool = False) -> list[tuple[str, str, int]]:
-        search = Search(wanted)
+        search = Search(await self._supported(wanted))
         if by_queue:
             return await self._search(search.count_by_queue(), *search.values)
         return await self._search(search.count(), *search.values)
 
     async def count_by_time(self, wanted: RowFilter, step_s: int) -> list[tuple[int, str, int]]:
-        search = Search(wanted)
+        search = Search(await self._supported(wanted))
         return await self._search(search.count_by_time(step_s), *search.values)
 
     async def count_roughly(self, app: str, status: str, *, exact_below: int) -> dict[str, int]:
@@ -222,7 +245,7 @@ class PostgresRunTable:
         return counts
 
     async def errors(self, wanted: RowFilter) -> list[ErrorGroup]:
-        search = Search(wanted)
+        search = Search(await self._supported(wanted))
         return [ErrorGroup(*row) for row in await self._search(search.errors(), *search.values)]
 
     async def latest(self, app: str, status: str, *, per_task: int) -> list[RunRow]:

@@ -20,3 +20,5 @@ CREATE TABLE IF NOT EXISTS coterie.full_keys (
   PRIMARY KEY (holder, ready, rank, queue_key)
 ) WITH (vacuum_index_cleanup = on, autovacuum_vacuum_scale_factor = 0.005);
 CREATE INDEX IF NOT EXISTS full_keys_turn ON coterie.full_keys (app, queue, slots, ready, rank, queue_key);
+
+ALTER TABLE coterie.run_rows ADD COLUMN IF NOT EXISTS has_parent boolean;

@@ -19,7 +19,7 @@ CREATE TABLE coterie.meta (
   format int NOT NULL,
   routines int NOT NULL DEFAULT 0
 );
-INSERT INTO coterie.meta VALUES (true, 10, 5);
+INSERT INTO coterie.meta VALUES (true, 10, 6);
 
 
 -- Sessions: the recorded response of each batch of writes. See record_answer in routines/common.sql.
@@ -224,3 +224,6 @@ CREATE VIEW coterie.runs AS
     to_timestamp(began) AS began_at, to_timestamp(ended) AS ended_at,
     attempts, error_type, error_message, attributes, arguments
   FROM (SELECT * FROM coterie.run_rows WHERE created IS NOT NULL) AS run_rows;
+
+-- Later columns come after the view, whose `*` would otherwise make a new schema differ from a migrated one.
+ALTER TABLE coterie.run_rows ADD COLUMN has_parent boolean;

@@ -235,12 +235,12 @@ BEGIN
         INSERT INTO coterie.run_rows (key, record, version, lease,
           app, task, task_version, id, status, sort_at, created, began, ended, wake_at, due_at, deadline,
           ready, queue, rank, queue_key, has_slot, lender, owner, attempts, error_type, error_message,
-          attributes, arguments, batch, inputs, failed_inputs)
+          attributes, arguments, batch, inputs, failed_inputs, has_parent)
         SELECT w.key, w.value, w.version, w.lease,
           r.app, r.task, r.task_version, r.id, r.status, r.sort_at, r.created, r.began, r.ended, r.wake_at,
           r.due_at, r.deadline, r.ready, r.queue, r.rank, r.queue_key, r.has_slot, r.lender, r.owner,
           r.attempts, r.error_type, r.error_message, r.attributes, r.arguments, r.batch, r.inputs,
-          r.failed_inputs
+          r.failed_inputs, r.has_parent
         FROM writes w, jsonb_populate_record(NULL::coterie.run_rows, nullif(w.columns, '')::jsonb) r
         WHERE w.value IS NOT NULL AND w.columns <> ''
         ON CONFLICT (key) DO UPDATE SET
@@ -254,7 +254,7 @@ BEGIN
           attempts = excluded.attempts, error_type = excluded.error_type,
           error_message = excluded.error_message, attributes = excluded.attributes,
           arguments = excluded.arguments, batch = excluded.batch, inputs = excluded.inputs,
-          failed_inputs = excluded.failed_inputs
+          failed_inputs = excluded.failed_inputs, has_parent = excluded.has_parent
       ), logged AS (
         INSERT INTO coterie.changes (version, key, value)
         SELECT version, key, value FROM writes
