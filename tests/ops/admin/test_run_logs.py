@@ -5,16 +5,20 @@ from __future__ import annotations
 import io
 import json
 import logging
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from commands import coterie
 from virtual import virtual
 
-from coterie import App, LogFormatter, LogHandler, Retry, deadline, step
+from coterie import App, LogFormatter, LogHandler, Node, NodeConfig, Retry, deadline, step
+from coterie._ops.admin.run_details import show_run
+from coterie.errors import InvalidConfiguration
 from coterie.testing import Cluster
 
 log = logging.getLogger("billing")
@@ -115,6 +119,26 @@ def test_a_run_links_to_its_logs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert since < run["started"] < until
     (line,) = [each for each in coterie(*show, cwd=tmp_path).stdout.splitlines() if each.startswith("logs ")]
     assert line.endswith(rest)
+
+
+async def test_a_run_links_to_its_trace(spans: Callable[[], Sequence[Any]], tmp_path: Path) -> None:
+    traced = App("traced")
+
+    @traced.task
+    async def bill() -> None: ...
+
+    template = "https://traces.example/{trace}?a={}"
+    node = Node(traced, NodeConfig(engine=f"sqlite:///{tmp_path}/engine.db", http="off", trace_url=template))
+    await node.start()
+    try:
+        await bill.options(id="1").run()
+        shown = await show_run(node.runtime, "bill/1")
+    finally:
+        await node.close()
+    [trace_id] = {f"{span.context.trace_id:032x}" for span in spans()}
+    assert shown.trace_url == f"https://traces.example/{trace_id}?a={{}}"
+    with pytest.raises(InvalidConfiguration, match="trace_url must begin with http"):
+        NodeConfig(trace_url="javascript:alert({trace})")
 
 
 @pytest.mark.parametrize(

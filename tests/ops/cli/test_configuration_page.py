@@ -86,7 +86,7 @@ def test_each_setting_can_be_given_in_each_place(tmp_path: Path) -> None:
         "zone": "east", "advertise": "host", "shutdown_delay_s": 1.0,
         "log_level": "info",
         "log_format": "json",
-        "logs_url": "https://logs/{run}",
+        "logs_url": "https://logs/{run}", "trace_url": "https://traces/{trace}",
     }  # fmt: skip
     assert set(values) == set(OPTIONS)
     assert not any(getattr(NodeConfig(), name) == value for name, value in values.items())

@@ -116,7 +116,7 @@ def _record_of_task(run: RunRecord, result: bytes) -> StepRecord:
         run.outcome.ended,
         cause=run.outcome.cause,
         attempts=run.progress.attempts,
-        took_s=run.outcome.ended - run.progress.began,
+        took_s=run.outcome.ended - max(run.progress.began, run.request.created),  # A fork inherits `began`.
         number=1,
     )
     return StepRecord(run.name, result, encode(detail))

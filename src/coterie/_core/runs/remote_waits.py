@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
+from urllib.parse import urlencode
 
 from ..codec import record_decoder
 from ..effects import StepRecord, read_record
@@ -10,10 +12,36 @@ from .client import Runs
 from .state import RunRecord, encode
 from .writer import RunWriter
 
-__all__ = ["REMOTE_SUFFIX", "RemoteWait", "delete_wait", "describe_wait", "read_wait", "store_wait"]
+__all__ = [
+    "REMOTE_SUFFIX",
+    "OtherApps",
+    "RemoteWait",
+    "delete_wait",
+    "describe_remote_run",
+    "describe_wait",
+    "read_wait",
+    "store_wait",
+]
 
 REMOTE_SUFFIX = "-remote/"
 """The suffix of the entry's key. The slash excludes it from replay."""
+_DESCRIPTION = re.compile(r"the run (?P<path>\S+) of the app '(?P<app>[^']+)'")
+
+
+def describe_remote_run(app: str, path: str) -> str:
+    """Name a run of another app. Journals have only this text, so `OtherApps` has to parse it."""
+    return f"the run {path} of the app {app!r}"
+
+
+class OtherApps(dict[str, str]):
+    """The base URLs of the apps that this one calls, by name."""
+
+    def link_to(self, description: str) -> str | None:
+        """Return the page of a remote run in its app's console, in the form that release 0.4 knows too."""
+        found = _DESCRIPTION.fullmatch(description)
+        if found is None or found["app"] not in self:
+            return None
+        return f"{self[found['app']].rstrip('/')}/console/#workflows?{urlencode({'run': found['path']})}"
 
 
 class RemoteWait(NamedTuple):

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import msgspec
 
-from ..effects import StepRecord
-from ..runs.journal import read_detail
+from ..effects import StepRecord, read_record
+from ..runs.client import Runs
+from ..runs.history import load_journal
+from ..runs.journal import CHILD, StepDetail, ordered_records, read_detail
 from ..runs.keys import RunKeys
 from ..runs.state import RunRecord, path_of
+from ..storage.reading import pages
 from .running_step import salted
 
-__all__ = ["link_to_child", "linked_child"]
+__all__ = ["is_awaited_child", "link_to_child", "linked_child", "read_children"]
 
 
 def link_to_child(step_name: str, child_name: str, chosen_id: str | None) -> str:
@@ -34,3 +37,19 @@ def linked_child(keys: RunKeys, run: RunRecord, position: str, record: StepRecor
         return None
     step_key = salted(keys.journal(run.path, run.progress.generation) + position, run)
     return path_of(name or record.name, chosen_id or step_key)
+
+
+def is_awaited_child(detail: StepDetail) -> bool:
+    """Return whether a step has waited for the run that it started, and so is that run's parent."""
+    return "/" in detail.child
+
+
+async def read_children(runs: Runs, run: RunRecord) -> list[str]:
+    """Return the paths of a run's children: the finished ones in their order, and then the open ones."""
+    paths = []
+    for position, record in ordered_records((await load_journal(runs, run)).records).items():
+        if is_awaited_child(read_detail(record.detail)):
+            paths.append(linked_child(runs.keys, run, position, record))
+    async for entries in pages(runs.store, runs.keys.journal(run.path, run.progress.generation)):
+        paths += [read_record(entry.value).name for entry in entries if entry.key.endswith(CHILD)]
+    return [path for path in dict.fromkeys(paths) if path]

@@ -31,6 +31,7 @@ __all__ = [
     "child_span",
     "current_carrier",
     "forwarded_metadata",
+    "ids_in",
     "is_tracing",
     "resumed",
     "resumed_span",
@@ -118,7 +119,11 @@ def trace_ids() -> TraceIds:
         if (span := trace.get_current_span().get_span_context()).is_valid:
             return TraceIds(f"{span.trace_id:032x}", f"{span.span_id:016x}")
     call = CURRENT.get(None)
-    carrier = call.metadata.context if call and call.metadata else None
+    return ids_in(call.metadata.context if call and call.metadata else None)
+
+
+def ids_in(carrier: Carrier | None) -> TraceIds:
+    """Return the ids of the span that a stored or received context continues."""
     found = _TRACEPARENT.fullmatch(carrier.get("traceparent", "")) if carrier else None
     return TraceIds(*found.groups()) if found else TraceIds()
 

@@ -21,7 +21,7 @@ from coterie._core.codec.descriptions import UNSET_KEY, is_model
 from coterie._core.errors import CoterieError, InvalidArgument
 from coterie._core.telemetry.logs import is_secret_name, mask_secrets
 
-__all__ = ["Secrets", "masked", "refuse_mask"]
+__all__ = ["Secrets", "holds_secret", "masked", "refuse_mask"]
 
 MASK = "(secret)"
 _URL_PASSWORD = re.compile(r"(://[^/@:\s]*:)[^/@\s]+@")
@@ -57,7 +57,7 @@ class Secrets:
         """Add the names of the secret fields in the type of a `Codec`."""
         if isinstance(codec, Codec):
             for part in parts(codec.info, in_models=True):
-                self.fields.update(each.encode_name for each in fields_of(part) if _holds_secret(each.type))
+                self.fields.update(each.encode_name for each in fields_of(part) if holds_secret(each.type))
 
     def _plain(self, value: Any) -> object:
         if value is None or type(value) in {str, int, float, bool}:
@@ -140,7 +140,8 @@ def _is_secret(cls: object) -> bool:
     return hasattr(cls, "get_secret_value")
 
 
-def _holds_secret(info: msgspec.inspect.Type) -> bool:
+def holds_secret(info: msgspec.inspect.Type) -> bool:
+    """Return whether a type is, or contains, one such as `SecretStr`."""
     return any(_is_secret(getattr(part, "cls", None)) for part in parts(info))
 
 

@@ -15,7 +15,7 @@ from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.stalls import has_stalled_step, read_stalls
 from coterie._core.runs.state import RunRecord, Status
 from coterie._core.tasks.block import definitions_of
-from coterie._core.tasks.recovery import ParentIsParked, StoredReply, check_retry
+from coterie._core.tasks.recovery import ParentIsParked, StoredReply, check_retry, has_acceptable_changes
 from coterie._core.tasks.task import TaskDefinition
 from coterie._core.telemetry.logs import redact
 
@@ -23,7 +23,7 @@ from .registry import query
 from .runs import FilterOptions, filter_in, runs_of
 from .timeline import Inspection, inspect_run
 
-__all__ = ["Advice", "RunAction", "actions_for", "open_calls", "recommended_action"]
+__all__ = ["Advice", "RunAction", "actions_for", "open_calls", "recommended_action", "undone_by_cancel"]
 
 
 class RunAction(msgspec.Struct, frozen=True):
@@ -34,6 +34,11 @@ class RunAction(msgspec.Struct, frozen=True):
     signal: str = ""
     option: str = ""
     """The flag that the action needs, if any: `restart`, `accept_changes` or `interrupt`."""
+
+
+_ACCEPT_CHANGES = RunAction(
+    "retry", "if the change of the code is harmless, accept it and continue", option="accept_changes"
+)
 
 
 class Advice(NamedTuple):
@@ -91,8 +96,7 @@ async def _alternatives_to_retry(runs: Runs, run: RunRecord, refusal: Conflict) 
     if isinstance(refusal, ParentIsParked):
         return []
     if await _retry_refusal(runs, run, accept_changes=True) is None:
-        effect = "if the change of the code is harmless, accept it and continue"
-        return [RunAction("retry", effect, option="accept_changes")]
+        return [_ACCEPT_CHANGES]
     if await _retry_refusal(runs, run, restart=True) is None:
         return [RunAction("retry", "start the failed step over, which repeats its effects", option="restart")]
     if run.has_ended and run.request.chunk is None:  # A chunk of a batch cannot be forked either.
@@ -105,7 +109,10 @@ async def _ways_forward(runs: Runs, inspected: Inspection) -> list[RunAction]:
     run = inspected.run
     delay = inspected.delay
     actions = []
-    if run.status in {Status.PARKED, Status.FAILED}:
+    may_differ = run.status is Status.PARKED and inspected.replayed.problem
+    if may_differ and await has_acceptable_changes(runs, run.path):  # A plain retry would park it again.
+        actions.append(_ACCEPT_CHANGES)
+    elif run.status in {Status.PARKED, Status.FAILED}:
         point = _retry_point(inspected) if run.status is Status.PARKED else ""
         actions.append(_retry_action(runs, run, f"fix the cause, then retry it{point}"))
     elif run.status is Status.RETRYING or (delay is not None and delay.is_backoff):
@@ -118,6 +125,12 @@ async def _ways_forward(runs: Runs, inspected: Inspection) -> list[RunAction]:
         signals = [name.removeprefix("signal ") for name in names if name.startswith("signal ")]
         actions += [RunAction("signal", f"send it the signal {name!r}, in JSON", name) for name in signals]
     return actions
+
+
+def undone_by_cancel(inspected: Inspection) -> list[str]:
+    """Return the steps that a cancellation would undo, in that order. An open child undoes its own steps."""
+    children = {each.step: None for each in inspected.steps if each.is_open and each.child}
+    return [*(f"the steps of the child {name}" for name in children), *inspected.replayed.undo]
 
 
 def open_calls(replayed: Replayed) -> str:
@@ -147,7 +160,7 @@ async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
     if runs.nodes and not has_node:
         cancel = RunAction("cancel", "have it cancelled as soon as a node has its code")
         return [terminate] if run.is_being_undone else [terminate, cancel]
-    undo = ", ".join(inspected.replayed.undo)
+    undo = ", ".join(undone_by_cancel(inspected))
     needs_undo = any(read_detail(record.detail).needs_undo for record in inspected.records.values())
     if needs_undo and inspected.replayed.problem and not undo:
         undo = "the steps that the code of its node still matches"

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from coterie._core.codec import text_digest
 from coterie._core.effects import StepRecord
 from coterie._core.errors import InvalidArgument, NotFound
 from coterie._core.kernel.runtime import Runtime
@@ -26,15 +27,16 @@ from coterie._core.tasks.outputs import Output
 from coterie._core.tasks.queries import Query
 from coterie._core.tasks.signals import Signal
 from coterie._core.tasks.steps import named_arguments
-from coterie._core.telemetry.log_links import link_to_logs
+from coterie._core.telemetry.links import link_to_logs, link_to_trace
 from coterie._core.telemetry.logs import redact
+from coterie._core.telemetry.tracing import ids_in
 
 from .masking import Secrets, masked
 from .registry import query
-from .run_advice import RunAction, actions_for, open_calls
+from .run_advice import RunAction, actions_for, open_calls, undone_by_cancel
 from .runs import RunSummary, notes_of, runs_of, summarize
 from .text import moment, span
-from .timeline import Inspection, TimelineStep, inspect_run, read_attempts
+from .timeline import Inspection, TimelineStep, find_stopped_step, inspect_run, read_attempts
 from .values import masked_json, plain_stored, shown
 
 __all__ = ["RunDetail", "RunValues", "StepValues", "run_output", "run_values", "show_run"]
@@ -62,8 +64,13 @@ class RunDetail(RunSummary, frozen=True, kw_only=True):
     """The end of the traceback of the error that has stopped the run, or else of the last failed attempt."""
     would_undo: list[str]
     steps: list[TimelineStep]
+    stopped_at: str | None
+    """The position of the step at which the run has failed, is parked or is retrying."""
     logs_url: str | None
     """The link to the run's log lines, if the setting of that name is given."""
+    trace_id: str | None
+    trace_url: str | None
+    """The link to the run's trace, if it has one and the setting of that name is given."""
 
 
 class StepValues(msgspec.Struct, frozen=True):
@@ -98,6 +105,8 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
     await read_attempts(runs, inspected)
     summary = await summarize(runs, record, (await notes_of(runs, [record]))[record.path])
     advice = await actions_for(runs, inspected)
+    stopped = find_stopped_step(inspected)
+    trace_id = ids_in(record.request.context).trace_id or None
     return RunDetail(
         **msgspec.structs.asdict(summary),
         story=_story(inspected, summary, runs.clock.time()),
@@ -105,10 +114,25 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
         retry_refusal=advice.retry_refusal,
         problem=redact(inspected.replayed.problem) or None,
         traceback=_traceback(inspected),
-        would_undo=list(inspected.replayed.undo),
+        would_undo=undone_by_cancel(inspected),
         steps=inspected.steps,
+        stopped_at=None if stopped is None else stopped.position,
         logs_url=_logs_url(runtime.config.logs_url, record, runs.clock.time()),
+        trace_id=trace_id,
+        trace_url=(trace_id and link_to_trace(runtime.config.trace_url, trace_id)) or None,
     )
+
+
+@query("runs show")
+async def run_revision(runtime: Runtime, run: str) -> str:
+    """Return a text that changes with a run's record, and with the nodes, which may have other code.
+
+    This is one read. The console repeats it, and replays the run only when it has changed.
+    """
+    runs = runs_of(runtime)
+    stored = await runs.get(run)
+    nodes = text_digest(" ".join(sorted(node.id for node in runs.nodes)))
+    return f"{0 if stored is None else stored.version}-{nodes}"
 
 
 async def _path_meant(runs: Runs, given: str) -> str | None:

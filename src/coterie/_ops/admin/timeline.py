@@ -15,13 +15,21 @@ from coterie._core.runs.client import Runs
 from coterie._core.runs.delays import Delay, DelayedStep, read_delays
 from coterie._core.runs.history import read_history
 from coterie._core.runs.journal import CANCEL, CHILD, TASK_STEP, UNDO, OnRetry, read_detail, step_numbers
-from coterie._core.runs.remote_waits import describe_wait
+from coterie._core.runs.remote_waits import OtherApps, describe_wait
 from coterie._core.runs.state import RunRecord, Status
 from coterie._core.tasks.block import definitions_of
 from coterie._core.tasks.child_links import linked_child
 from coterie._core.telemetry.logs import redact
 
-__all__ = ["Inspection", "TimelineStep", "inspect_run", "read_attempts", "steps_of"]
+__all__ = [
+    "Inspection",
+    "TimelineStep",
+    "find_stopped_step",
+    "has_failed_run",
+    "inspect_run",
+    "read_attempts",
+    "steps_of",
+]
 
 _MAX_READS = 200
 """The most steps for which a delay, a child, or a run of another app, is read."""
@@ -52,7 +60,16 @@ class TimelineStep(msgspec.Struct, kw_only=True):
     child_status: Status | None = None
     """None if that run has expired, or if the run has more than 200 children and this is an early one."""
     remote_run: str | None = None
-    """The run of another app that the step waits or has waited for, with its state."""
+    """The run of another app that the step waits or has waited for."""
+    remote_url: str | None = None
+    """The page of that run in its app's console."""
+    has_undo: bool = False
+    """Whether the step would be undone if the run were."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the step has no outcome yet."""
+        return self.state in {"in progress", "waits", "next"}
 
 
 class Inspection(NamedTuple):
@@ -89,18 +106,17 @@ async def _remote_runs(runs: Runs, run: RunRecord, records: Mapping[str, StepRec
 
 
 async def read_attempts(runs: Runs, inspected: Inspection) -> None:
-    """Add the children, the failed attempts and the tracebacks to the steps of a run."""
+    """Add the links, the failed attempts and the tracebacks to the steps of a run."""
     run = inspected.run
-    backing_off = {each.position: each.failed_attempts for each in inspected.delayed if each.failed_attempts}
+    _add_backoffs(inspected)
     for step in inspected.steps:
-        step.failed_attempts = backing_off.get(step.position, step.failed_attempts)
         if step.position == TASK_STEP:
             step.failed_attempts = run.progress.failed_attempts
             step.attempts = run.progress.attempts
-        elif step.position in backing_off:
-            step.attempts = step.failed_attempts[-1].number + 1
         if (record := inspected.records.get(step.position)) is not None:
             step.child = linked_child(runs.keys, run, step.position, record)
+        if step.remote_run is not None:
+            step.remote_url = runs.runtime.app.state(OtherApps).link_to(step.remote_run)
     for step in [step for step in inspected.steps if step.state == "failed"][-_MAX_TRACEBACKS:]:
         cause = read_detail(inspected.records[step.position].detail).cause
         step.traceback = redact(cause.traceback) if cause and cause.traceback else None
@@ -108,6 +124,48 @@ async def read_attempts(runs: Runs, inspected: Inspection) -> None:
     linked = linked[-_MAX_READS:]
     for first in range(0, len(linked), _CONCURRENCY):
         await asyncio.gather(*(_read_child(runs, run, step) for step in linked[first : first + _CONCURRENCY]))
+
+
+def _add_backoffs(inspected: Inspection) -> None:
+    """Add the failed attempts of the steps in backoff. An undo stores them at the position of its step."""
+    open_steps = {step.position: step for step in inspected.steps if step.is_open}
+    undo = next((step for step in open_steps.values() if step.step.startswith("undo ")), None)
+    for position, _, failed_attempts in inspected.delayed:
+        step = open_steps.get(position, undo)
+        if step is not None and failed_attempts:
+            step.failed_attempts = failed_attempts
+            step.attempts = failed_attempts[-1].number + 1
+
+
+def find_stopped_step(inspected: Inspection) -> TimelineStep | None:
+    """Return the step at which a run has failed, is parked or is retrying. None if the body is at fault."""
+    run = inspected.run
+    if run.status not in {Status.FAILED, Status.PARKED, Status.RETRYING}:
+        return None
+    for step in inspected.steps:
+        if step.position == TASK_STEP or (step.is_open and step.child_status is Status.PARKED):
+            return step
+        if step.is_open and run.outcome.error.startswith(f"the step {step.step!r} "):
+            return step
+    failed = [step for step in inspected.steps if step.state == "failed"]
+    return next(
+        (
+            step
+            for step in failed[::-1]
+            if has_failed_run(run, step.position, inspected.records[step.position])
+        ),
+        None,
+    )
+
+
+def has_failed_run(run: RunRecord, position: str, record: StepRecord) -> bool:
+    """Return whether the error in a step's record is why its run has failed or is parked."""
+    cause = read_detail(record.detail).cause
+    if cause is None:
+        return False
+    if run.status is Status.FAILED and run.outcome.cause is not None:
+        return cause.is_same_error(run.outcome.cause)
+    return position in run.outcome.failed_calls
 
 
 def _may_have_open_child(inspected: Inspection, step: TimelineStep) -> bool:
@@ -128,6 +186,10 @@ async def _read_child(runs: Runs, parent: RunRecord, step: TimelineStep) -> None
     if child.request.parent is not None:  # The step itself makes only one attempt, which waits for the child.
         step.attempts = child.progress.attempts
         step.failed_attempts = child.progress.failed_attempts
+    if step.state == "next" and not child.has_ended:
+        step.state = "waits"
+        step.began = child.request.created
+        step.took_s = max(0.0, runs.clock.time() - step.began)
 
 
 def steps_of(
@@ -192,6 +254,7 @@ def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
     step.began = detail.at - detail.took_s
     step.took_s = detail.took_s
     step.position = position
+    step.has_undo = detail.needs_undo and not position.endswith(UNDO)
     step.failed_attempts = detail.failed_attempts
     step.remote_run = detail.remote_run or None
     if detail.interrupted:

@@ -274,8 +274,9 @@ def show(program: CliProgram, run: str) -> None:
         shown = visible(value)
         cut = "…" if len(shown) > _MAX_SHOWN else ""
         echo(click.style(f"{name:14}", dim=True) + shown[:_MAX_SHOWN] + cut)
-    if found.logs_url:  # A link must not be cut.
-        echo(click.style(f"{'logs':14}", dim=True) + found.logs_url)
+    for name, link in {"logs": found.logs_url, "trace": found.trace_url or found.trace_id}.items():
+        if link:  # A link must not be cut.
+            echo(click.style(f"{name:14}", dim=True) + link)
     if found.steps:
         echo("")
         for line in lines(found.steps, shutil.get_terminal_size().columns, of_steps):

@@ -63,6 +63,8 @@ _TYPES = {".html": b"text/html", ".css": b"text/css", ".js": b"text/javascript",
 _FROM_PROXIES = (b"forwarded", b"x-forwarded-", b"x-real-ip", b"via")
 _VALUES = ("value", "arguments")
 """The arguments that may contain secrets, and so are masked in the audit log, unless they are a filter."""
+_REVISION = b"coterie-revision"
+"""A header for a query that is not polled. It then shares no result that was read before that revision."""
 _NODE_TIMEOUT_S = 0.6
 _QUERY_TIMEOUT_S = 15.0
 _FRESH_S = 1.0
@@ -72,6 +74,7 @@ _HEAVY = frozenset(
         "batches",
         "count_runs",
         "doctor",
+        "list_children",
         "list_queues",
         "list_runs",
         "run_chart",
@@ -165,7 +168,7 @@ class Console:
                 may_act=self._access.admits(exchange, "manage", "the cluster"),
             )
         else:
-            result = await self._query(endpoint, arguments, who)
+            result = await self._query(endpoint, arguments, who, exchange.headers.get(_REVISION, b""))
         exchange.guard.answered()
         await exchange.respond(200, JSON, msgspec.json.encode(result))
 
@@ -230,9 +233,11 @@ class Console:
             raise
         return {"message": endpoint.report(arguments, result), "result": result}
 
-    async def _query(self, endpoint: Endpoint, arguments: dict[str, object], who: str) -> object:
+    async def _query(
+        self, endpoint: Endpoint, arguments: dict[str, object], who: str, revision: bytes
+    ) -> object:
         query = functools.partial(endpoint.function, self._runtime, **arguments)
-        result = await self._read(endpoint, arguments, who, query)
+        result = await self._read(endpoint, arguments, who, query, revision)
         if endpoint.function.__name__ == "nodes" and not all(node.answers for node in result):
             self._kept.pop(_key("doctor", {}), None)  # The cached diagnosis misses the silent node.
         return result
@@ -243,6 +248,7 @@ class Console:
         arguments: dict[str, object],
         who: str,
         read: Callable[[], Awaitable[object]],
+        revision: bytes = b"",
     ) -> Any:
         """Call `read`, sharing one execution among all callers that ask at about the same time."""
         loop = asyncio.get_running_loop()
@@ -253,6 +259,7 @@ class Console:
             if len(self._reads) >= _MAX_READS:
                 self._reads.clear()
             self._reads[who, key] = loop.time() + _AUDIT_READS_S
+        key += hashlib.sha256(revision).digest() if revision else b""
         if key in self._kept and loop.time() < self._kept[key].until:
             return self._kept[key].result
         if key not in self._shared:

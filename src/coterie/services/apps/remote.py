@@ -24,6 +24,7 @@ from coterie._core.kernel.remote_methods import describe_with
 from coterie._core.replay.commands import Arguments, Coro
 from coterie._core.replay.definition import WorkflowDefinition
 from coterie._core.runs.causes import Cause
+from coterie._core.runs.remote_waits import describe_remote_run
 from coterie._core.runs.watching import in_time
 from coterie._core.tasks.running_step import RunningStep, StepKind, mark_without_effect
 from coterie.errors import CoterieError, DeadlineExceeded, InvalidArgument, NotFound, RemoteError
@@ -58,7 +59,7 @@ class _Provided(NamedTuple, Generic[R]):
     """The type of the arguments that are sent."""
 
     def describe(self, id_: str) -> str:
-        return f"the run {self.definition.name}/{id_} of the app {self.provider!r}"
+        return describe_remote_run(self.provider, f"{self.definition.name}/{id_}")
 
     def arguments(self, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Check the arguments of a call, and leave out those for which the provider's defaults apply."""

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable
 
 from coterie._core.kernel.runtime import Runtime
+from coterie._core.runs.remote_waits import OtherApps
 from coterie.errors import InvalidConfiguration
 
 from ..settings import ServiceSettings
@@ -55,6 +56,7 @@ class Transports:
                 f"the app {provider.app!r} is not part of this test",
                 hint=f"pass it, or a fake App({provider.app!r}), to Cluster(...) or Simulation(...)",
             )
+        runtime.app.state(OtherApps)[provider.app] = settings.url
         return HttpClient(
             provider.app, settings, TokenSource(provider, settings, runtime.ports.clock.monotonic)
         )

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
@@ -15,6 +15,8 @@ from coterie._core.codec.values import type_name
 from coterie._core.errors import most_similar
 from coterie._core.kernel.declarations import Declarations
 from coterie._core.kernel.runtime import Runtime
+from coterie._ops.admin.forms import FormField, form_of
+from coterie._ops.admin.masking import refuse_mask
 from coterie._ops.admin.metrics import activities_by_node
 from coterie._ops.admin.registry import Columns, action, query
 from coterie.errors import InvalidArgument
@@ -22,7 +24,6 @@ from coterie.errors import InvalidArgument
 from ..block import BREAKERS
 from ..calling.clients import ClientSpec, make_client
 from ..catalog import services_of
-from ..http.schemas import Schemas
 from ..spec import MethodSpec, ServiceSpec
 from ..telemetry.statistics import PEER_CALLS
 
@@ -43,14 +44,14 @@ _STREAM_ITEMS = 20
 
 
 class MethodInfo(msgspec.Struct, frozen=True):
-    """A method such as `Shop.buy`, with the JSON Schema of its arguments."""
+    """A method such as `Shop.buy`, with the form for its arguments."""
 
     method: str
     signature: str
     doc: str
     streaming: bool
     idempotent: bool
-    schema: dict[str, Any]
+    form: FormField
 
 
 class CallResult(msgspec.Struct, frozen=True):
@@ -105,7 +106,7 @@ async def methods(runtime: Runtime) -> list[MethodInfo]:
             spec.doc,
             spec.streaming,
             spec.idempotent,
-            _schema_of(spec.arguments_json.type),
+            form_of(spec.arguments_json),
         )
         for name, spec in sorted(methods_of(runtime.app).items())
     ]
@@ -139,6 +140,7 @@ async def call(runtime: Runtime, method: str, arguments: str = "{}") -> CallResu
     app = runtime.app
     clock = runtime.ports.clock
     spec = find_method(app, method)
+    refuse_mask(arguments)
     began = clock.monotonic()
     values = []
     limit = asyncio.timeout(_STREAM_S if spec.streaming else None)
@@ -214,9 +216,3 @@ async def topology(
                 service = activity.labels["service"]
                 found.append(PeerCalls(caller, callee, service, red.per_s, red.errors_per_s, red.mean_s))
     return sorted(found, key=lambda each: -each.per_s)
-
-
-def _schema_of(tp: object) -> dict[str, Any]:
-    """Return the JSON Schema of a type. Each `$ref` points into its own `components`."""
-    schemas = Schemas([tp])
-    return schemas.of(tp) | {"components": {"schemas": schemas.components}}
