@@ -204,7 +204,7 @@ def test_the_admin_shows_a_failure_and_retries_it_under_djangos_permissions(tmp_
             root.get_by_role("link", name="library.tasks.shelve/").click()
             root.get_by_role("button", name="Cancel").click()
             expect(root.get_by_text("is being cancelled")).to_be_visible()
-            wait_until(lambda: root.reload() and root.locator("#status").inner_text() == "cancelled")
+            wait_until(lambda: root.reload() and root.locator("#status").inner_text().strip() == "Cancelled")
             expect(root.get_by_text("was cancelled, so it cannot be retried")).to_be_visible()
             root.get_by_role("button", name="Fork").click()
             expect(root.get_by_text("A new run has started")).to_be_visible()

@@ -44,6 +44,11 @@ for order in range(300):
     charge.delay(order)
 charge.apply_async([300], queue="gpu")
 """
+LEND = """
+from library.tasks import lend
+
+lend.options(id="1").sync.start("Emma")
+"""
 RUNS = "/admin/coterie/run/"
 
 
@@ -141,6 +146,33 @@ def test_an_outage_is_retried_without_the_declined_cards(tmp_path: Path) -> None
         assert count(page, "status=failed") == count(page, "error=:402") == 12
         page.goto("/admin/coterie/schedule/")
         expect(page.locator("#content")).to_contain_text("Celery beat")
+
+
+@pytest.mark.slow
+def test_a_run_shows_its_steps_and_only_some_users_see_their_values(tmp_path: Path) -> None:
+    site = Site(tmp_path, LOANS="0", COTERIE_LOGS_URL="https://logs.example/?q={run}")
+    site.manage("migrate")
+    with served(site) as url, chromium() as browser, site.started(*WORKER):
+        site.manage("shell", "-c", INCIDENT + LEND)
+        page = open_runs(browser, url, "root")
+        wait_until(lambda: count(page, "status=failed,done") == 2)
+        page.get_by_label("Children").select_option("hidden")
+        page.get_by_role("button", name="Search").click()
+        expect(page.locator("#result_list .state")).to_have_text(["Failed"])
+        screenshot(page, "admin-top-level")
+        page.get_by_role("link", name="lend/1").click()
+        expect(page.locator("#logs")).to_have_attribute("href", "https://logs.example/?q=lend%2F1")
+        looked_up, stamped = page.locator("#steps tbody tr").all()
+        expect(looked_up).to_contain_text(re.compile(r'Done.*"shelf of Emma".*<b>busy</b>', re.DOTALL))
+        expect(stamped).to_contain_text(re.compile(r"Failed.*\(secret\).*KeyError: 'ink'", re.DOTALL))
+        screenshot(page, "admin-steps")
+        hidden = open_runs(browser, url, "clerk").request.get(page.url).text()
+        assert "look_up" in hidden
+        assert "Emma" not in hidden
+        page.get_by_role("link", name="Open the child").click()
+        expect(page.locator("#result")).to_have_text('"shelf of Emma"')
+        page.get_by_role("link", name="lend/1").click()
+        expect(page.locator("#status")).to_have_text("Failed")
 
 
 def count(page: Page, query: str) -> int:

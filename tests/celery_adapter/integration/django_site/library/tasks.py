@@ -9,6 +9,7 @@ from celery import shared_task, signals
 from django.contrib.auth.models import Group
 from django.db import transaction
 
+from coterie import Retry, current_run, step
 from coterie.django import app, db
 
 
@@ -127,3 +128,19 @@ def report_to_sentry(**_):
             auto_enabling_integrations=False,
             send_client_reports=False,
         )
+
+
+@app.task(retry=Retry(attempts=2, base_s=0.01))
+async def look_up(title: str) -> str:
+    if current_run().attempt == 1:
+        raise ConnectionError("<b>busy</b>")
+    return f"shelf of {title}"
+
+
+async def stamp(shelf: str, password: str) -> None:
+    raise KeyError("ink")
+
+
+@app.workflow
+async def lend(title: str) -> None:
+    await step(stamp, await step(look_up, title), "hunter2", retry=Retry(attempts=1))
