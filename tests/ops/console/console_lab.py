@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -16,20 +17,24 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 from requirements import program
 
 PATIENCE_S = 120
+AXE = Path(sys.prefix, "share/node_modules/axe-core/axe.min.js")
+MARKUP = "<img src=x onerror=alert(1)>'$(false)"
 VIEWS = (
-    "overview",
-    "workflows",
+    "runs",
+    "queues",
+    "schedules",
+    "workers",
+    "actors",
     "topics",
+    "maps",
     "services",
     "state",
-    "maps",
-    "actors",
-    "schedules",
     "errors",
+    "health",
 )
 
 
@@ -44,6 +49,7 @@ def wait_until(condition: Callable[[], Any]) -> Any:
 @dataclass
 class Shop:
     folder: Path
+    app: str
 
     def starts(self, node: str) -> list[dict[str, Any]]:
         """Return what the supervisor printed each time that `node` became ready."""
@@ -54,8 +60,8 @@ class Shop:
         """Return all that the supervisor has printed, with the logs of the nodes."""
         return "".join((self.folder / name).read_text() for name in ("events", "errors"))
 
-    def url(self, node: str = "shop-1") -> str:
-        return wait_until(lambda: self.starts(node))[-1]["http"]
+    def url(self, node: str = "") -> str:
+        return wait_until(lambda: self.starts(node or f"{self.app}-1"))[-1]["http"]
 
     def call(self, method: str, node: str = "shop-1", **arguments: Any) -> Any:
         url = f"{self.url(node)}/Shop/{method}"
@@ -88,9 +94,11 @@ class Shop:
 
 @contextmanager
 def running_shop(
-    folder: Path, nodes: int, *options: str, program: str = "troubled_shop.py"
+    folder: Path, nodes: int, *options: str, program: str = "troubled_shop.py", app: str = "shop"
 ) -> Iterator[Shop]:
-    shutil.copy(Path(__file__).with_name(program), folder / "shop.py")
+    folder.mkdir(exist_ok=True)
+    if not (folder / "shop.py").exists():  # A test may have changed it.
+        shutil.copy(Path(__file__).with_name(program), folder / "shop.py")
     command = [
         sys.executable,
         "-m",
@@ -101,7 +109,7 @@ def running_shop(
         "--json",
         "--http=127.0.0.1:0",
         f"--nodes={nodes}",
-        "--drain-s=20",  # Some tasks take an hour.
+        "--drain-s=2",  # Some tasks take an hour.
         *options,
     ]
     with (
@@ -110,9 +118,9 @@ def running_shop(
         subprocess.Popen(command, cwd=folder, stdout=events, stderr=errors) as up,
     ):
         try:
-            shop = Shop(folder)
+            shop = Shop(folder, app)
             for number in range(nodes):
-                shop.url(f"shop-{number + 1}")
+                shop.url(f"{app}-{number + 1}")
             yield shop
         finally:
             up.terminate()
@@ -136,3 +144,67 @@ def screenshot(page: Page, name: str) -> None:
 def wait_loaded(page: Page) -> None:
     expect(page.locator(".view h1")).to_be_visible()
     expect(page.locator("[aria-busy]")).to_have_count(0)
+
+
+@contextmanager
+def strict_page(browser: Browser, url: str) -> Iterator[Page]:
+    """A page of the console at `url`. Fails if a script throws or breaks the content security policy."""
+    errors: list[object] = []
+    with browser.new_context(base_url=f"{url}/console/", reduced_motion="reduce") as context:
+        context.set_default_timeout(1000 * PATIENCE_S)
+        page = context.new_page()
+        page.on("pageerror", lambda error: errors.append(error.stack))
+        page.on("console", lambda line: "Content Security Policy" in line.text and errors.append(line.text))
+        yield page
+    assert not errors
+
+
+def check_accessible(page: Page) -> None:
+    """Fail if axe finds anything, if the page is wider than its window, or if it shows an error."""
+    wait_loaded(page)
+    if not page.evaluate("'axe' in window"):
+        page.evaluate(AXE.read_text())
+    found = page.evaluate("axe.run({resultTypes: ['violations']}).then((result) => result.violations)")
+    assert not found, (page.url, [(each["id"], each["nodes"][0]["html"]) for each in found])
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), page.url
+    expect(page.get_by_role("alert")).to_have_count(0)
+
+
+def button(within: Page | Locator, label: str) -> Locator:
+    return within.get_by_role("button", name=label, exact=True)
+
+
+def panel(page: Page, title: str) -> Locator:
+    return page.get_by_role("region", name=title, exact=True)
+
+
+def row(within: Page | Locator, text: str | re.Pattern[str]) -> Locator:
+    return within.get_by_role("row").filter(has_text=text)
+
+
+def fact(within: Page | Locator, label: str) -> Locator:
+    """Return the value that has this label."""
+    return within.locator(f"dt:text-is('{label}') + dd")
+
+
+def status(page: Page) -> Locator:
+    """Return the status on the page of a run."""
+    return page.locator(".run-header .badge")
+
+
+def set_filter(page: Page, text: str) -> None:
+    box = page.get_by_role("searchbox", name="Filter")
+    box.fill(text)
+    box.press("Enter")
+
+
+def act(within: Page | Locator, label: str, **fields: str) -> None:
+    """Press a button, fill in its dialog and confirm it."""
+    opener = button(within, label)
+    opener.click()
+    dialog = opener.page.get_by_role("dialog")
+    expect(dialog.locator(".command")).to_contain_text("coterie")
+    for name, value in fields.items():
+        dialog.get_by_label(re.compile(f"^{name}")).fill(value)
+    button(dialog, label).click()
+    expect(dialog).to_be_hidden()

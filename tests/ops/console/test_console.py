@@ -6,20 +6,34 @@ import json
 import os
 import re
 import signal
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from console_lab import PATIENCE_S, VIEWS, Shop, chromium, running_shop, screenshot, wait_loaded, wait_until
-from playwright.sync_api import Browser, Locator, Page, Route, expect
+from console_lab import (
+    MARKUP,
+    VIEWS,
+    Shop,
+    act,
+    button,
+    check_accessible,
+    chromium,
+    fact,
+    panel,
+    row,
+    running_shop,
+    screenshot,
+    set_filter,
+    status,
+    strict_page,
+    wait_loaded,
+    wait_until,
+)
+from playwright.sync_api import Browser, Page, Route, expect
 
 import coterie
 
 pytestmark = pytest.mark.servers("browser")
-
-AXE = Path(sys.prefix, "share/node_modules/axe-core/axe.min.js")
-MARKUP = "<img src=x onerror=alert(1)>'$(false)"
 
 
 @pytest.fixture(scope="module")
@@ -36,27 +50,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
 
 @pytest.fixture
 def page(browser: Browser, shop: Shop) -> Iterator[Page]:
-    """A page that fails its test if a script throws or breaks the content security policy."""
-    errors: list[object] = []
-    with browser.new_context(base_url=f"{shop.url()}/console/", reduced_motion="reduce") as context:
-        context.set_default_timeout(1000 * PATIENCE_S)
-        page = context.new_page()
-        page.on("pageerror", lambda error: errors.append(error.stack))
-        page.on("console", lambda line: "Content Security Policy" in line.text and errors.append(line.text))
+    with strict_page(browser, shop.url()) as page:
         yield page
-    assert not errors
-
-
-def button(within: Page | Locator, label: str) -> Locator:
-    return within.get_by_role("button", name=label, exact=True)
-
-
-def panel(page: Page, title: str) -> Locator:
-    return page.get_by_role("region", name=title, exact=True)
-
-
-def row(within: Page | Locator, text: str | re.Pattern[str]) -> Locator:
-    return within.get_by_role("row").filter(has_text=text)
 
 
 def visit(page: Page, view: str) -> None:
@@ -65,78 +60,71 @@ def visit(page: Page, view: str) -> None:
     wait_loaded(page)
 
 
-def act(within: Locator, label: str, **fields: str) -> None:
-    button(within, label).click()
-    dialog = within.page.get_by_role("dialog")
-    expect(dialog.locator(".command")).to_contain_text("coterie")
-    for name, value in fields.items():
-        dialog.get_by_label(re.compile(f"^{name}")).fill(value)
-    button(dialog, label).click()
-    expect(dialog).to_be_hidden()
-
-
 def test_a_stuck_workflow_is_found_and_retried(page: Page, shop: Shop) -> None:
-    page.goto("#overview")
+    page.goto("#health")
     shop.buy("stuck", sku="cup")
     finding = page.get_by_role("listitem").filter(has_text="coterie runs show shop.py")
-    expect(finding).to_contain_text("Needs you")
+    expect(finding).to_contain_text("Problem")
     expect(page).to_have_title(re.compile(r"\(\d+\)"))
     finding.get_by_role("link").click()
     page.get_by_role("link", name="checkout/stuck").click()
     page.reload()  # The address is all that the page needs.
-    run = panel(page, "checkout/stuck")
-    expect(run).to_contain_text("mail.example does not answer")
-    expect(run.locator(".waterfall .label")).to_contain_text(["reserve", "charge", "send_invoice"])
+    expect(fact(page, "Error")).to_have_text("ConnectionError: mail.example does not answer")
+    expect(page.locator(".waterfall .pick")).to_have_text(
+        ["reserve, Done", "charge, Done", "send_invoice, Parked"]
+    )
+    expect(panel(page, "Chosen step")).to_contain_text("raise ConnectionError")
     shop.call("repair", order="stuck")
     assert not shop.call("shipped", order="stuck")
-    act(run, "Retry", Reason="the mail server is back")
-    expect(run.locator("header")).to_contain_text("Done")
+    act(page, "Retry from step 3", Reason="the mail server is back")
+    expect(status(page)).to_have_text("Done")
     wait_until(lambda: shop.call("shipped", order="stuck"))
     wait_until(lambda: "the mail server is back" in shop.printed())
-    act(run, "Fork")
-    page.goto("#workflows?search=stuck.")
-    expect(row(page, "checkout/stuck.")).to_be_visible()
+    act(page, "Fork")
+    expect(page.locator("h1")).to_have_text("checkout/stuck.announce")
 
 
 def test_a_run_is_cancelled_forked_and_signalled(page: Page, shop: Shop) -> None:
-    def status() -> str:
+    def stored_status() -> str:
         return json.loads(shop.shell("coterie runs show shop.py checkout/costly --json"))["status"]
 
     shop.buy("costly", sku="samovar")
-    page.goto("#workflows?run=checkout/costly")
-    run = panel(page, "checkout/costly")
-    expect(button(run, "Signal")).to_be_visible()
-    act(run, "Cancel run")
-    expect(run.locator("header")).to_contain_text("Cancelled")
-    assert (status(), shop.call("available", sku="samovar")) == ("cancelled", 999)
-    expect(run).to_contain_text("was cancelled, so it cannot be retried")
-    expect(button(run, "Retry")).to_have_count(0)
-    act(run, "Fork")
-    page.goto("#workflows?run=checkout/costly.fork")
-    run = panel(page, "checkout/costly.fork")
+    page.goto("#workflows?run=checkout/costly")  # As alerts have it since release 0.4.
+    expect(button(page, "Send signal")).to_be_visible()
+    act(page, "Cancel run")
+    expect(status(page)).to_have_text("Cancelled")
+    assert (stored_status(), shop.call("available", sku="samovar")) == ("cancelled", 999)
+    expect(fact(page, "Retry refused")).to_contain_text("was cancelled, so it cannot be retried")
+    expect(page.get_by_role("button", name="Retry")).to_have_count(0)
+    act(page, "Fork")
+    expect(page.locator("h1")).to_have_text("checkout/costly.fork")
     wait_until(lambda: shop.call("available", sku="samovar") == 998)  # The first step has run again.
-    act(run, "Signal", Value="true")
+    button(page, "Send signal").click()
+    page.get_by_role("dialog").get_by_role("combobox", name="value").select_option("true")
+    button(page, "Send").click()
     wait_until(lambda: shop.call("shipped", order="costly"))
+    page.locator(".pick", has_text="approved, Done").click()
+    expect(panel(page, "Chosen step").locator("pre")).to_have_text("true")
 
 
 def test_a_bulk_action_changes_only_the_selected_runs(page: Page, shop: Shop) -> None:
     orders = ["bulk-1", "bulk-2", "bulk-3"]
     for order in orders:
         shop.buy(order, sku="cup")
-    page.goto("#workflows?status=parked&search=bulk")
-    expect(page.get_by_role("checkbox")).to_have_count(3)
+    page.goto("#runs?status=parked&search=bulk")
+    expect(page.locator("tbody tr")).to_have_count(3)
     for order in orders:
         shop.call("repair", order=order)
-    button(page, "Select 3 runs").click()
+    page.get_by_label("Select this page").check()
     page.get_by_label("Select checkout/bulk-2").uncheck()
     act(panel(page, "Runs"), "Retry")
     wait_until(lambda: [shop.call("shipped", order=order) for order in orders] == [True, False, True])
-    expect(page.get_by_role("checkbox")).to_have_count(1)
+    expect(page.locator("tbody tr")).to_have_count(1)
 
 
 def test_a_dead_letter_is_replayed_and_its_markup_stays_text(page: Page, shop: Shop) -> None:
     shop.buy("lost", postcode=MARKUP)
-    page.goto("#overview")
+    page.goto("#health")
     page.get_by_role("listitem").filter(has_text="dead letter").get_by_role("link").click()
     page.get_by_role("link", name="lost").click()
     letter = panel(page, "Event lost")
@@ -159,8 +147,8 @@ def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
     [restarted] = wait_until(lambda: shop.starts("shop-3")[len(before) :])
     with pytest.raises(ProcessLookupError):
         os.kill(before[-1]["pid"], 0)
-    page.get_by_role("link", name="Overview").click()
-    expect(page.locator(".headline p")).to_have_text(re.compile(r"^3 nodes are serving"))
+    page.get_by_role("link", name="Health").click()
+    expect(fact(page, "Nodes serving")).to_have_text("3 of 3")
     page.get_by_role("link", name="Services").click()
     page.locator(".topology a", has_text="shop-3").click()
     expect(panel(page, "Who calls whom")).to_contain_text(f"process {restarted['pid']}")
@@ -186,12 +174,12 @@ def test_a_job_is_paused_and_resumed(page: Page, shop: Shop) -> None:
 
 def test_a_call_keeps_every_digit_and_its_command_does_the_same(page: Page, shop: Shop) -> None:
     page.goto("#services?method=Shop.restock")
-    form = panel(page, "Call Shop.restock")
-    form.get_by_role("textbox", name="sku").fill(MARKUP)
-    form.get_by_role("textbox", name="quantity").fill(str(2**60 + 1))
-    act(form, "Call")
-    expect(form.locator("pre")).to_have_text(str(2**60 + 1))
-    form.get_by_role("textbox", name="quantity").fill("7")
+    method = panel(page, "Shop.restock")
+    act(method, "Call", sku=MARKUP, quantity=str(2**60 + 1))
+    expect(method.locator("pre").last).to_have_text(str(2**60 + 1))
+    button(method, "Call").click()
+    form = page.get_by_role("dialog")
+    form.get_by_role("textbox", name="quantity").fill("7")  # The form has kept the other value.
     expect(form.locator(".command")).to_contain_text(": 7}")
     shop.shell(form.locator(".command code").inner_text())
     assert shop.call("available", sku=MARKUP) == 7
@@ -230,7 +218,7 @@ def test_an_action_whose_answer_is_lost_is_reported_and_not_repeated(page: Page,
 
 
 def test_the_keyboard_alone_runs_a_job(page: Page, shop: Shop) -> None:
-    page.goto("#overview")
+    page.goto("#health")
     wait_loaded(page)
     expect(page.locator("nav a")).to_have_count(len(VIEWS))  # This program has something for each.
     page.keyboard.press(str(VIEWS.index("schedules") + 1))
@@ -247,15 +235,14 @@ def test_updates_keep_typed_text_focus_and_selection(page: Page, shop: Shop) -> 
         shop.buy(order)
         expect(row(page, order)).to_be_visible()
 
-    page.goto("#workflows?status=done")
+    page.goto("#runs?status=done&search=live")
     search = page.get_by_role("searchbox")
-    search.press_sequentially("lie")
+    search.press("End")
+    search.press_sequentially(" tak")
     search.press("ArrowLeft")
-    with page.expect_response("**/list_runs"):
-        shop.buy("lie")
-    expect(row(page, "checkout/lie")).to_be_visible()
-    page.keyboard.type("v")
-    expect(search).to_have_value("live")
+    update("live-0")
+    page.keyboard.type("s")
+    expect(search).to_have_value("status:done live task")
     update("live-1")
     page.keyboard.press("Escape")
     page.keyboard.type("jx")
@@ -292,7 +279,7 @@ def test_a_tab_keeps_only_what_it_shows(page: Page) -> None:
             re.findall(r"\d+", found["description"])[0]
         )
 
-    page.goto("#workflows?search=nothing")
+    page.goto("#runs?search=nothing")
     wait_loaded(page)
     nodes, requests = size_after(range(3))
     later_nodes, later_requests = size_after(range(3, 43))
@@ -304,29 +291,22 @@ def test_a_tab_keeps_only_what_it_shows(page: Page) -> None:
 def test_every_view_is_accessible_and_fits_the_screen(
     page: Page, shop: Shop, width: int, scheme: str
 ) -> None:
-    def check() -> None:
-        wait_loaded(page)
-        found = page.evaluate("axe.run({resultTypes: ['violations']}).then((result) => result.violations)")
-        assert not [(page.url, each["id"], each["nodes"][0]["html"]) for each in found]
-        assert page.evaluate("document.documentElement.scrollWidth") <= width, page.url
-        expect(page.get_by_role("alert")).to_have_count(0)
-
     shop.call("visit", user="ada")
     shop.buy("parked", sku="cup")
     shop.buy("dead", postcode="AT-6900")
     page.set_viewport_size({"width": width, "height": 800})
     page.emulate_media(color_scheme=scheme)
-    page.goto("#overview")
+    page.goto("#health")
     expect(page.get_by_role("listitem").filter(has_text="dead letter")).to_be_visible()
-    page.evaluate(AXE.read_text())
     for view in VIEWS:
         visit(page, view)
-        page.locator(".pick").first.click()
-        check()
+        if view != "queues":
+            page.locator(".pick").first.click()
+        check_accessible(page)
     visit(page, "schedules")
     for opener in (button(page, "Pause").first, page.get_by_role("button", name="Find")):
         opener.click()
-        check()
+        check_accessible(page)
         page.keyboard.press("Escape")
 
 
@@ -342,36 +322,38 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         requested: set[str] = set()
         page.on("request", lambda request: requested.add(request.url.rpartition("/")[2]))
         page.goto(f"{office.url()}/console/")
-        expect(page.locator("h1")).to_have_text("2 things need you. 4 runs have failed in the last hour.")
-        expect(page.locator("nav a")).to_have_text(["Overview2 to look at", "Tasks2 to look at", "Errors"])
-        heavy = row(panel(page, "Queues"), "heavy")
-        expect(heavy.locator("td")).to_contain_text(["heavy", "3", "2 of 2"])
-        expect(row(panel(page, "Queues"), "mail")).to_contain_text("4 per node")
-        page.evaluate(AXE.read_text())
-        assert not page.evaluate("axe.run().then((result) => result.violations)")
-        failures = row(panel(page, "Failed in the last hour"), "send_invoice")
+        menu = ["Runs2 problems", "Queues", "Workers", "Errors", "Health2 problems"]
+        expect(page.locator("nav a")).to_have_text(menu)
+        page.get_by_role("link", name="Health").click()
+        expect(fact(page, "Runs failed in the last hour")).to_have_text("4")
+        fact(page, "Runs failed in the last hour").get_by_role("link").click()
+        failures = panel(page, "Error groups").get_by_role("listitem").filter(has_text="send_invoice")
         expect(failures).to_contain_text("ConnectionError: the mail server does not answer")
         (tmp_path / "mended").touch()
         button(failures, "Retry 3").click()
         button(page.get_by_role("dialog"), "Retry 3 runs").click()
         wait_until(lambda: "send_invoice/order-8" in runs("done"))
         assert [path.partition("/")[0] for path in runs("failed")] == ["monthly_report"]
+        page.get_by_role("link", name="Queues").click()
+        heavy = row(panel(page, "All queues"), "heavy")
+        expect(heavy.locator("td")).to_contain_text(["heavy", "3", "2 of 2"])
+        expect(row(panel(page, "All queues"), "mail")).to_contain_text("4 per node")
         heavy.get_by_role("link", name="3").click()
-        expect(page.get_by_role("checkbox")).to_have_count(3)
-        act(row(page, 'path="uploads/prices-4.csv"'), "Cancel")
+        expect(page.locator("tbody tr")).to_have_count(3)
+        row(page, 'path="uploads/prices-4.csv"').get_by_role("checkbox").check()
+        act(page, "Cancel runs")
         assert wait_until(lambda: runs("cancelled")) == {"import_file/prices-4"}
         office.shell("""python -c 'import shop; shop.monthly_report.sync.map(["2026-02-01"], id="q1")'""")
-        batch = row(panel(page, "Batches"), "monthly_report/q1")
-        expect(batch.locator("td")).to_contain_text(["monthly_report/q1", "done", "0", "1"])
+        expect(panel(page, "Batches")).to_contain_text("monthly_report/q1Done · 0 of 1 done · 1 failed")
         importing = min(runs("running"))
-        page.goto(f"{office.url()}/console/#workflows?run={importing}")
+        page.goto(f"{office.url()}/console/#runs?run={importing}")
         reported = f"https://files.example/uploads/{importing.partition('/')[2]}.csv"
         expect(page.get_by_role("link", name=reported)).to_have_attribute("href", reported)
         output = page.locator("pre", has_text="row 0")
         rows = output.inner_text().count("row")
         expect(output).to_contain_text(f"row {rows + 1}")
 
-        page.get_by_role("link", name="Overview").click()
+        page.get_by_role("link", name="Health").click()
         charts = ["Runs/s", "Failed", "Median", "p99", "Loop lag"]
         expect(page.locator(".rates span.remark")).to_have_text(charts)
         page.keyboard.press("Control+k")
@@ -390,19 +372,18 @@ def test_an_operator_works_through_an_incident(page: Page, tmp_path: Path) -> No
     with running_shop(tmp_path, 1, program="incident.py") as shop:
         shop.shell(f"python shop.py {orders}")
         page.set_viewport_size({"width": 1280, "height": 1000})
-        page.goto(f"{shop.url()}/console/#workflows")
-        expect(page.locator("h1")).to_contain_text(f"{orders * 9 // 10:,} have failed")
-        errors = panel(page, "Errors")
-        expect(errors.get_by_role("link")).to_have_text(
+        page.goto(f"{shop.url()}/console/#runs")
+        expect(page.get_by_role("link", name=f"Failed {orders * 9 // 10:,}")).to_be_visible()
+        errors = panel(page, "Error groups")
+        expect(errors.locator(".error")).to_contain_text(
             ["ConnectionError", "KeyError", "ValueError", "OSError"]
         )
-        expect(button(page, "Select all runs")).to_be_visible()
         expect(button(page, "Delete all")).to_have_count(0)
         screenshot(page, "console-figures")
         find_one_customer(page, orders)
         retry_one_group(page, shop, orders * 7 // 10)
         expect(errors).to_be_hidden()
-        page.get_by_role("link", name="Clear the filter").click()
+        set_filter(page, "")
         errors.get_by_role("link", name="ValueError").click()
         button(page, "Delete all").click()
         expect(page.get_by_role("dialog")).to_contain_text("frees its id")
@@ -417,17 +398,16 @@ def test_an_outage_is_retried_without_the_declined_cards(page: Page, tmp_path: P
     with running_shop(tmp_path, 1, "--queues=default", program="payments.py") as shop:
         shop.shell("python shop.py")
         page.set_viewport_size({"width": 1280, "height": 1200})
-        page.goto(f"{shop.url()}/console/#workflows")
-        chart = panel(page, "Done and failed")
+        page.goto(f"{shop.url()}/console/#runs")
+        chart = panel(page, "Ended")
         expect(chart).to_contain_text("261 failed")
-        expect(panel(page, "Errors").get_by_role("button")).to_have_text(["Retry 249", "Retry 12"])
-        expect(panel(page, "Workers")).to_contain_text("shop-1")
-        expect(panel(page, "Missing workers")).to_contain_text("The queue gpu has no worker")
+        expect(panel(page, "Error groups").get_by_role("button")).to_have_text(["Retry 249", "Retry 12"])
+        expect(page.locator(".notice")).to_contain_text("No workerQueue gpu, 1 queued")
         screenshot(page, "console-outage")
-        page.get_by_label("Error", exact=True).press_sequentially("503\n")
-        page.get_by_role("link", name="error “: 503”").click()
+        set_filter(page, "error:503")
+        page.get_by_role("link", name='error:": 503"').click()
         expect(chart).to_contain_text("249 failed")
-        page.get_by_role("link", name="Clear the filter").click()
+        set_filter(page, "")
         expect(chart).to_contain_text("261 failed")
         (tmp_path / "mended").touch()
         button(page, "Retry 249").click()
@@ -438,23 +418,22 @@ def test_an_outage_is_retried_without_the_declined_cards(page: Page, tmp_path: P
 
 def find_one_customer(page: Page, orders: int) -> None:
     runs = panel(page, "Runs")
-    newest = runs.locator(".pick").first.inner_text()
-    button(runs, "Older").click()
+    newest = runs.locator(".pick").first.get_attribute("title")
+    runs.get_by_role("link", name="Older").click()
+    expect(runs.get_by_role("link", name="Newest")).to_be_visible()
     expect(runs.get_by_role("link", name=newest, exact=True)).to_have_count(0)
-    button(runs, "Newer").click()
-    expect(runs.locator(".pick").first).to_have_text(newest)
-    runs.get_by_label("Argument").press_sequentially("customer=42\n")
+    runs.get_by_role("link", name="Newest").click()
+    expect(runs.locator(".pick").first).to_have_attribute("title", newest)
+    set_filter(page, "customer=42")
     page.reload()
-    expect(runs).to_contain_text(f"{orders // 100} runs match")
+    expect(page.get_by_role("link", name=f"All {orders // 100}", exact=True)).to_be_visible()
     runs.get_by_role("link", name="send_invoice/order-42", exact=True).click()
-    expect(panel(page, "send_invoice/order-42")).to_contain_text(
-        re.compile(r"Attempts1Last error\S*Connection")
-    )
+    expect(fact(page, "Error")).to_contain_text("ConnectionError")
     screenshot(page, "console-customer")
     page.goto(page.url.partition("?")[0] + "?run=sync_stock/night")
-    expect(panel(page, "sync_stock/night").locator("dt")).to_contain_text(["Last error", "Next attempt"])
-    act(panel(page, "sync_stock/night"), "Cancel run")
-    page.get_by_role("link", name="Close").click()
+    expect(fact(page, "Next attempt")).to_be_visible()
+    act(page, "Cancel run")
+    page.locator("nav").get_by_role("link", name="Runs").click()
 
 
 def retry_one_group(page: Page, shop: Shop, size: int) -> None:
@@ -470,7 +449,7 @@ def retry_one_group(page: Page, shop: Shop, size: int) -> None:
 
     (shop.folder / "mended").touch()
     page.route("**/retry_runs", lose_second_answer)
-    panel(page, "Errors").get_by_role("link", name="ConnectionError").click()
+    panel(page, "Error groups").get_by_role("link", name="ConnectionError").click()
     button(page, "Retry all").click()
     dialog = page.get_by_role("dialog")
     button(dialog, f"Retry {size:,} runs").click()
@@ -492,13 +471,13 @@ def control_a_queue(page: Page, shop: Shop) -> None:
         _, queue = shop.ask("list_queues")["queues"]
         return queue["paused"], queue["changed"]
 
-    page.get_by_role("link", name="Overview").click()
-    mail = row(panel(page, "Queues"), "mail")
+    page.get_by_role("link", name="Queues").click()
+    mail = row(panel(page, "All queues"), "mail")
     act(mail, "Pause")
     act(mail, "Set limits", **{"Runs at once": "2"})
     expect(mail).to_contain_text("2 at once (in the code: 100)")
     assert stored() == (True, {"concurrency": 2})
-    act(panel(page, "Queues"), "Pause all")
+    act(panel(page, "All queues"), "Pause all")
     expect(page.locator(".banner")).to_contain_text("All runs and schedules are paused")
     screenshot(page, "console-paused")
     act(page.locator(".banner"), "Resume all")
@@ -517,14 +496,14 @@ def test_the_services_page_shows_who_calls_whom(page: Page, shop: Shop) -> None:
 def test_a_page_that_cannot_be_loaded_does_not_break_the_others(page: Page) -> None:
     page.route("**/actors.page.js", lambda route: route.abort())
     page.goto("#actors")
-    expect(page.locator("h1")).to_have_text("This page could not be loaded.")
+    expect(page.locator("h1")).to_have_text("This page could not be loaded")
     visit(page, "topics")
 
 
 def test_bad_links_are_explained(page: Page) -> None:
     page.goto("#nowhere")
-    expect(page.locator("h1")).to_have_text("There is no such page.")
-    page.goto("#workflows?run=checkout/none")
+    expect(page.locator("h1")).to_have_text("There is no such page")
+    page.goto("#runs?run=checkout/none")
     expect(page.get_by_role("alert")).to_contain_text("none")
 
 
@@ -539,12 +518,12 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         page.goto(shop.shell("coterie security login shop.py ada --role coterie-observer").strip())
         button(page, "Log in with this link").click()
         page.get_by_role("link", name="console").first.click()
-        expect(page.locator("nav")).to_contain_text("Read-only access")
+        expect(page.locator(".bottom")).to_contain_text("Read-only access")
+        check_no_values(page, shop)
         for view in (*VIEWS, "topics"):
             visit(page, view)
             expect(page.locator("[data-action], [role=alert]")).to_have_count(0)
-            expect(page.get_by_label("Argument")).to_have_count(0)
-        expect(page.locator("h1")).to_contain_text("No dead letters")
+        expect(fact(page, "Dead letters")).to_have_text("0")
         pid = shop.starts("shop-1")[-1]["pid"]
         os.kill(pid, signal.SIGSTOP)
         try:
@@ -555,6 +534,19 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         expect(page.locator(".banner")).to_be_hidden()
 
 
+def check_no_values(page: Page, shop: Shop) -> None:
+    """An observer sees a run and its steps, and the node sends no value to the page."""
+    order = '{"order": {"id": "seen", "sku": "samovar", "postcode": "personal"}}'
+    shop.shell(f"coterie runs start shop.py checkout '{order}' --id seen")
+    answers = []
+    page.on("requestfinished", answers.append)
+    page.get_by_role("link", name="checkout/seen").click()
+    expect(fact(page, "Waits for")).to_have_text("Signal approved")
+    expect(page.locator("main").get_by_role("button")).to_have_text(["Copy"])
+    assert not [each.url for each in answers if "personal" in each.response().text()]
+    assert not [each.url for each in answers if not each.response().ok]
+
+
 def test_an_unreachable_copy_is_shown_until_its_node_answers(page: Page, shop: Shop) -> None:
     page.goto("#maps")
     cut_off = row(panel(page, "Copies of postcodes"), "shop-2")
@@ -562,7 +554,8 @@ def test_an_unreachable_copy_is_shown_until_its_node_answers(page: Page, shop: S
         expect(cut_off).to_contain_text("Unreachable")
         shop.call("move", user="bob", postcode="75001")
     expect(cut_off).to_contain_text("Up")
-    expect(page.locator("h1")).to_have_text("All copies agree with the engine.")
+    expect(fact(page, "Nodes with a problem")).to_have_text("0")
+    expect(page.get_by_text("All copies agree with the engine.")).to_be_visible()
 
 
 def test_an_actor_is_found_and_its_reminder_is_cancelled(page: Page, shop: Shop) -> None:

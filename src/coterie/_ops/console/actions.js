@@ -7,13 +7,19 @@ import { find, h, redraw } from "./dom.js";
 import { live, refresh } from "./live.js";
 import { about } from "./session.js";
 import { announce } from "./toast.js";
-import { button, command, loaded, problem, prose, remark, row, withValue } from "./widgets.js";
+import { button, command, footer, loaded, problem, prose, remark, withValue } from "./widgets.js";
 
 /** @import { Action, Api } from "coterie-api" */
+/**
+ * @typedef {object} Editor
+ * @property {() => import("./dom.js").Content} draw
+ * @property {(options: { masked: boolean }) => object} args The command is displayed with masked secrets.
+ */
 /**
  * @template {Action} Name
  * @typedef {object} Options
  * @property {Partial<Record<keyof Api[Name]["args"], string>>} [fields] Labels of arguments to edit.
+ * @property {Editor} [editor] Edits arguments in place of `fields`.
  * @property {(result: Api[Name]["result"]["result"]) => void} [done]
  * @property {string} [effect] What `offer` shows in place of the general consequence.
  * @property {string} [title] Replaces the dialog's general question.
@@ -28,7 +34,8 @@ import { button, command, loaded, problem, prose, remark, row, withValue } from 
  */
 export function actionButton(label, name, args, options = {}) {
   const props = { key: label, class: options.primary && "primary", "data-action": true };
-  return about().may_act && button(label, () => confirm(label, name, args, options), props);
+  const open = () => confirm(label, name, args, options);
+  return about().may_act && button(label, open, props);
 }
 
 /**
@@ -55,9 +62,9 @@ export function preview(name, args, smooth = false) {
 export function reasonField() {
   return h(
     "label",
-    {},
-    "Reason, for the log",
-    h("input", { name: "reason", maxlength: 200, autocomplete: "off" }),
+    { key: "reason" },
+    "Reason",
+    h("input", { name: "reason", maxlength: 200, autocomplete: "off", placeholder: "For the audit log" }),
   );
 }
 
@@ -69,8 +76,19 @@ function failure(error) {
   ];
 }
 
-/** @param {string} label @param {Action} name @param {any} initial @param {Options<any>} options */
-function confirm(label, name, initial, { fields = {}, done, title, consequence }) {
+/** An action on runs reports refusals in its result. For a single run, that is an error. @param {string[] | undefined} paths @param {any} result */
+function checkNotRefused(paths, result) {
+  const refusal = paths?.length === 1 && result.refused[paths[0]];
+  if (refusal)
+    throw new ApiError(409, { detail: refusal.message, hint: refusal.hint, outcome: refusal.outcome });
+}
+
+/**
+ * Open the dialog of an action. It stays open, with all that was typed, until the action has succeeded.
+ * @template {Action} Name
+ * @param {string} label @param {Name} name @param {any} initial @param {Options<Name>} options
+ */
+export function confirm(label, name, initial, { fields = {}, editor, done, title, consequence }) {
   let args = initial;
   let busy = false;
   /** @type {ApiError | undefined} */
@@ -79,11 +97,13 @@ function confirm(label, name, initial, { fields = {}, done, title, consequence }
   /** @param {SubmitEvent & { target: HTMLFormElement }} event */
   async function onsubmit(event) {
     event.preventDefault();
-    if (busy) return;
+    if (busy || !isOpen(draw)) return;
     [busy, error] = [true, undefined];
     redraw();
     try {
-      const { message, result } = await request(name, { ...args, reason: event.target.reason.value });
+      const given = { ...args, ...editor?.args({ masked: false }), reason: event.target.reason.value };
+      const { message, result } = await request(name, given);
+      checkNotRefused(given.paths, result);
       announce(message);
       done?.(result);
       if (isOpen(draw)) {
@@ -97,6 +117,7 @@ function confirm(label, name, initial, { fields = {}, done, title, consequence }
     busy = false;
     refresh();
     redraw();
+    if (error) find("dialog footer")?.scrollIntoView({ block: "nearest" });
   }
 
   /** @param {[string, string | undefined]} field */
@@ -123,17 +144,22 @@ function confirm(label, name, initial, { fields = {}, done, title, consequence }
   }
 
   function draw() {
-    const answer = preview(name, args, args !== initial);
+    const answer = preview(
+      name,
+      { ...args, ...editor?.args({ masked: true }) },
+      !!editor || args !== initial,
+    );
     return h(
       "form",
       { onsubmit },
       h("h2", { id: "dialog-title" }, title ?? answer.data?.title ?? label),
-      loaded(answer, (general) => h("p", {}, prose(consequence ?? general.consequence))),
+      loaded(answer, (general) => remark(prose(consequence ?? general.consequence))),
+      editor?.draw(),
       Object.entries(fields).map(input),
       reasonField(),
       answer.data && command(answer.data.command),
       error && failure(error),
-      row(
+      footer(
         button("Close", closeDialog),
         h("button.primary", { disabled: !answer.data, "aria-disabled": busy }, busy ? "Working…" : label),
       ),

@@ -20,14 +20,16 @@ export class ApiError extends Error {
  * Send one request, and never repeat it. Throws only `ApiError`.
  * @template {keyof Api} Name
  * @param {Name} name @param {Api[Name]["args"]} args @param {AbortSignal} [cancel]
+ * @param {string} [revision] See `Options` in `live.js`.
  * @returns {Promise<Api[Name]["result"]>}
  */
-export async function request(name, args, cancel) {
+export async function request(name, args, cancel, revision) {
   // `about` is the heartbeat. It does no work, so a paused node is noticed soon.
   const timeout = AbortSignal.timeout(name === "about" ? 5000 : 120_000);
   const signal = cancel ? AbortSignal.any([cancel, timeout]) : timeout;
   const headers = {
     "content-type": "application/json",
+    ...(revision && { "coterie-revision": revision }),
     ...(credentials.token && { authorization: `Bearer ${credentials.token}` }),
   };
   let response, body;

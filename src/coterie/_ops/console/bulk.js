@@ -8,7 +8,18 @@ import { count, number } from "./format.js";
 import { refresh } from "./live.js";
 import { about } from "./session.js";
 import { announce } from "./toast.js";
-import { button, command, facts, loaded, meter, problem, prose, remark, row, withValue } from "./widgets.js";
+import {
+  button,
+  command,
+  facts,
+  footer,
+  loaded,
+  meter,
+  problem,
+  prose,
+  remark,
+  withValue,
+} from "./widgets.js";
 
 /** @import { ForkRunsArguments } from "coterie-api" */
 
@@ -23,7 +34,7 @@ const VERBS = /** @type {const} */ ({
   Cancel: { name: "cancel_runs", done: "Cancelled" },
   Delete: { name: "delete_runs", done: "Deleted" },
 });
-export const FORK_FIELDS = { from_step: "From step: its number or name, or empty for the beginning" };
+export const FORK_FIELDS = { from_step: "From step (empty for the first)" };
 
 /** @param {string} label @param {keyof typeof VERBS} verb @param {ForkRunsArguments} selection */
 export function bulkButton(label, verb, selection) {
@@ -135,7 +146,7 @@ class BulkAction {
       h("h2", { id: "dialog-title" }, title, this.state === "asking" && "?"),
       this.state === "asking" ? this.question(answer) : this.progress(),
       this.state !== "finished" && answer.data && command(answer.data.command),
-      row(this.buttons(title)),
+      footer(this.buttons(title)),
     );
   };
 

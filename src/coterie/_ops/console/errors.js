@@ -2,7 +2,8 @@
 
 import { actionButton } from "./actions.js";
 import { h } from "./dom.js";
-import { count, moment, number, sum } from "./format.js";
+import { moment, number, sum } from "./format.js";
+import { highlightTraceback } from "./highlight.js";
 import { live } from "./live.js";
 import { address, param } from "./route.js";
 import { cli } from "./session.js";
@@ -11,7 +12,7 @@ import {
   code,
   facts,
   footer,
-  headline,
+  heading,
   loaded,
   missingNodes,
   padded,
@@ -28,15 +29,13 @@ export function errors() {
     const total = sum(groups, (group) => group.count);
     const fields = { levels: "Levels, such as info,coterie.workflows=debug", for_s: "Seconds" };
     return [
-      headline(
-        total
-          ? `${count(groups.length, "kind")} of error occurred in the last hour.`
-          : "No errors in the last hour.",
-        total > 0 && `The nodes logged ${count(total, "error")}. Pick one to see its traceback. `,
-        dropped > 0 && `${number(dropped)} more did not fit in memory.`,
-      ),
+      heading("Errors", {
+        "Logged in the last hour": number(total),
+        Groups: groups.length,
+        "Not kept": dropped > 0 && number(dropped),
+      }),
       panel(
-        "Errors, grouped",
+        "Logged errors",
         {
           note: actionButton(
             "Change log level",
@@ -55,7 +54,7 @@ export function errors() {
 }
 
 /** @param {ErrorGroup[]} groups */
-export function errorTable(groups) {
+function errorTable(groups) {
   return table(
     groups,
     { key: ({ id }) => id, current: param("id"), empty: "The nodes have logged no errors." },
@@ -82,7 +81,7 @@ function detail({ type, logger, message, first, last, nodes, traces, traceback }
           .join(", "),
         Traces: traces.length > 0 && row(traces.map((id) => code(id))),
       }),
-      traceback && block(traceback),
+      traceback && block(highlightTraceback(traceback)),
     ),
   );
 }

@@ -1,7 +1,6 @@
 // What `coterie doctor` finds, with a way from each finding to its remedy.
 
 import { h } from "./dom.js";
-import { count } from "./format.js";
 import { live } from "./live.js";
 import { addedPages } from "./pages.js";
 import { address, currentView } from "./route.js";
@@ -12,7 +11,7 @@ import { badge, prose, remark, row } from "./widgets.js";
 
 /** @type {Record<string, import("./pages.js").Area & { view: string }>} */
 const AREAS = {
-  workflows: { view: "workflows", label: "See the run", parameter: "run" },
+  workflows: { view: "runs", label: "See the run", parameter: "run" },
   locks: { view: "state", label: "See the locks" },
   state: { view: "state", label: "See the maps" },
   schedules: { view: "schedules", label: "See the schedule", parameter: "schedule" },
@@ -26,23 +25,12 @@ function linkOf({ area }) {
 }
 
 /** Other views need it only for the numbers in the menu. */
-export const diagnosis = () => live("doctor", {}, { everyS: currentView() === "overview" ? 3 : 10 });
+export const diagnosis = () =>
+  live("doctor", {}, { everyS: currentView() === "health" ? 3 : 10, later: true });
 /** @param {Finding} finding */
-export const needsYou = (finding) => finding.urgency !== "healing";
+export const isUrgent = (finding) => finding.urgency !== "healing";
 /** @param {Finding} finding */
-export const viewOf = (finding) => linkOf(finding).view ?? "overview";
-
-/** Answer "must I do something?". @param {Finding[]} findings */
-export function verdict(findings) {
-  const urgent = findings.filter(needsYou).length;
-  const healing = findings.length - urgent;
-  const first = urgent
-    ? `${count(urgent, "thing needs", "things need")} you.`
-    : "Nothing needs your attention.";
-  return healing
-    ? `${first} ${count(healing, "problem should resolve itself", "problems should resolve themselves")}.`
-    : first;
-}
+export const viewOf = (finding) => linkOf(finding).view ?? "health";
 
 /** @param {Finding[]} findings */
 export function findingList(findings) {
@@ -66,14 +54,14 @@ function runsOf({ check, subjects }) {
 function item(finding) {
   const { check, subjects, summary, consequence } = finding;
   const { view, label, parameter } = linkOf(finding);
-  const urgent = needsYou(finding);
+  const urgent = isUrgent(finding);
   const [title, cause] = clauses(summary);
   const runs = runsOf(finding);
   const target = runs ?? { status: "", ...(parameter && { [parameter]: subjects[0] }) };
   return h(
     "li.finding",
-    { key: `${check} ${subjects[0]}`, class: urgent && "urgent" },
-    urgent ? badge("need", "Needs you") : badge("heal", "Healing"),
+    { key: `${check} ${subjects[0]}` },
+    urgent ? badge("warning", "Problem") : badge("retrying", "Recovering"),
     h(
       "div.stack",
       {},

@@ -42,6 +42,19 @@ export function moment(time) {
   return (day === DAY.format() ? "" : `${day} `) + TIME.format(time * 1000);
 }
 
+/** Return the time of day with milliseconds. @param {number} time */
+export function exactMoment(time) {
+  return `${moment(time)}.${String(Math.floor(1000 * time) % 1000).padStart(3, "0")}`;
+}
+
+/** Split the path of a run into its task and its id, of which a generated one is shortened. @param {string} path */
+export function nameOfRun(path) {
+  const [task, quoted = ""] = path.split("/");
+  const id = quoted.replace(/%(2F|25)/g, decodeURIComponent);
+  const isGenerated = /^(?=.*\d)(?:[0-9A-Za-z]{22,}|[0-9a-f-]{36})$/.test(id);
+  return { task, id, shortId: isGenerated ? `…${id.slice(-6)}` : id, isGenerated };
+}
+
 /** Return "a, b, c and 4 more". @param {string[]} names */
 export function list(names) {
   return LIST.format(names.length > 4 ? [...names.slice(0, 3), `${names.length - 3} more`] : names);
@@ -67,7 +80,7 @@ export function quote(word) {
 
 /** Parse JSON. Integers too large for a double become `BigInt`s, so no digit changes. @param {string} text */
 export function parseJson(text) {
-  if (!/\d{16}/.test(text)) return JSON.parse(text);
+  if (!/(?<![.\d])\d{16}/.test(text)) return JSON.parse(text);
   return JSON.parse(text, (_, value, { source = "" } = {}) =>
     /^-?\d+$/.test(source) && !Number.isSafeInteger(value) ? BigInt(source) : value,
   );

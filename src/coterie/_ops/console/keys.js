@@ -69,9 +69,9 @@ function findAll(selector) {
 /** @param {number} step */
 function moveFocus(step) {
   const links = findAll(".pick");
-  links[
-    Math.max(0, links.findIndex((link) => link.closest("tr, li")?.matches(":focus-within")) + step)
-  ]?.focus();
+  const focused = links.findIndex((link) => link.closest("tr, li")?.matches(":focus-within"));
+  const current = links.findIndex((link) => link.closest("[aria-current]"));
+  links[focused < 0 ? Math.max(0, current) : Math.max(0, focused + step)]?.focus();
 }
 
 export function openHelp() {
@@ -101,15 +101,15 @@ export function openHelp() {
 function paletteOptions(text) {
   /** @param {string} label @param {string} href */
   const jump = (label, href) => ({ label, run: () => location.assign(href) });
-  const actions = findAll("main [data-action]").map((element) => {
+  const actions = findAll("[data-action]").map((element) => {
     const subject = element.closest("tr, li, section")?.querySelector("td, h2")?.textContent;
-    return { label: `${element.textContent}: ${subject}`, run: () => element.click() };
+    return { label: [element.textContent, subject].filter(Boolean).join(": "), run: () => element.click() };
   });
   // Also the views that the menu lacks: code can take a lock that is not declared.
   const known = [...views().map(({ title, name }) => jump(title, address(name))), ...actions];
   const words = text.toLowerCase().split(" ");
   const options = known.filter(({ label }) => words.every((word) => label.toLowerCase().includes(word)));
-  const runs = menu().find(({ name }) => name === "workflows");
+  const runs = menu().find(({ name }) => name === "runs");
   if (text && runs)
     options.push(
       jump(`Search ${runs.title.toLowerCase()} for ${text}`, address(runs.name, { search: text })),

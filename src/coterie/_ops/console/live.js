@@ -9,8 +9,10 @@ import { toJson } from "./format.js";
 /** @template T @typedef {{ data?: T, error?: ApiError }} Answer */
 /**
  * @typedef {object} Options
- * @property {number} [everyS] The time between an answer and the next request.
+ * @property {number | ((data: any) => number)} [everyS] The time between an answer and the next request.
  * @property {boolean} [once] The answer does not change, so do not poll.
+ * @property {string} [revision] Ask again when this changes. It comes from a query that is cheap to poll.
+ * @property {boolean} [later] It may be slow, so it waits until the page has shown its other answers.
  * @property {boolean} [smooth] When the arguments change, keep the old answer until the new one arrives.
  * @property {string} [holdWhile] No updates while this selector matches, so that rows do not dodge the mouse.
  */
@@ -19,6 +21,7 @@ const MAX_PAUSE_MS = 30_000;
 /** A mouse that rests on a list for longer no longer holds it. */
 const HOLD_MS = 5000;
 const TYPING_MS = 120;
+const PAINT_MS = 100;
 /** @type {Map<string, Query>} */
 let queries = new Map();
 /** @type {Map<string, Query>} */
@@ -32,7 +35,11 @@ export const updates = { frozen: false };
 class Query {
   /** @type {Answer<any>} */
   answer = {};
+  hasStarted = false;
   #timer = 0;
+  /** The revision that the answer is for, or null while a request is in progress. @type {string | undefined | null} */
+  #revision = null;
+  #pauseEndsAt = 0;
   #abort = new AbortController();
 
   /** @param {keyof Api} name @param {any} args @param {Options} options */
@@ -44,7 +51,9 @@ class Query {
 
   start(delayMs = 0) {
     this.stop();
+    this.hasStarted = true;
     this.#abort = new AbortController();
+    this.#revision = null;
     if (delayMs) this.#timer = setTimeout(() => this.#fetch(), delayMs);
     else this.#fetch();
   }
@@ -54,10 +63,19 @@ class Query {
     this.#abort.abort();
   }
 
+  /** @param {Options} options */
+  update(options) {
+    const isRevised = options.revision !== this.options.revision;
+    this.options = options;
+    if (isRevised && this.#revision !== null) this.#schedule();
+  }
+
   async #fetch() {
     const { signal } = this.#abort;
+    const { revision } = this.options;
     const began = performance.now();
-    const answer = await request(this.name, this.args, signal).then(
+    this.#revision = null;
+    const answer = await request(this.name, this.args, signal, revision).then(
       (data) => ({ data }),
       (error) => ({
         data: [400, 401, 403, 404, 422].includes(error.status) ? undefined : this.answer.data,
@@ -66,13 +84,24 @@ class Query {
     );
     if (signal.aborted) return;
     this.answer = answer;
-    dispatchEvent(new Event("answer"));
-    if (this.options.once && !this.answer.error) return;
+    this.#revision = revision;
     const status = this.answer.error?.status;
     // A cluster that answers slowly is asked less often, but a lost connection is tried again soon.
     let pauseMs = status === 0 ? 0 : 4 * (performance.now() - began);
     if (status === 401 || status === 403) pauseMs = MAX_PAUSE_MS; // Every refusal is logged.
-    this.#poll(Math.max(1000 * (this.options.everyS ?? 2), Math.min(pauseMs, MAX_PAUSE_MS)));
+    this.#pauseEndsAt = performance.now() + Math.min(pauseMs, MAX_PAUSE_MS);
+    this.#schedule();
+    dispatchEvent(new Event("answer"));
+  }
+
+  #schedule() {
+    const { revision, once, everyS = 2 } = this.options;
+    const { data, error } = this.answer;
+    const intervalS = typeof everyS === "number" ? everyS : error ? 2 : everyS(data);
+    const pauseMs = this.#pauseEndsAt - performance.now();
+    clearTimeout(this.#timer);
+    if (revision !== this.#revision) this.#poll(pauseMs);
+    else if (!once || error) this.#poll(Math.max(1000 * intervalS, pauseMs));
   }
 
   /** @param {number} delayMs */
@@ -99,9 +128,9 @@ export function live(name, args, options = {}) {
     query = new Query(name, args, options);
     const similar = options.smooth && [...previous.values()].find((each) => each.name === name);
     if (similar) query.answer = similar.answer;
-    query.start(similar ? TYPING_MS : 0);
   }
-  query.options = options;
+  if (!query.hasStarted && !options.later) query.start(query.answer.data ? TYPING_MS : 0);
+  query.update(options);
   queries.set(key, query);
   return query.answer;
 }
@@ -115,6 +144,9 @@ export function trackQueries(draw) {
     for (const [key, query] of previous) if (!queries.has(key)) query.stop();
     previous.clear();
   }
+  const all = [...queries.values()];
+  const isLoading = all.some(({ options, answer }) => !options.later && !answer.error && !("data" in answer));
+  if (!isLoading) for (const query of all) if (!query.hasStarted) query.start(PAINT_MS);
 }
 
 /** Repeat all queries now, because something has changed. */

@@ -1,20 +1,24 @@
 // The frame around the views, and the events that draw the page.
 
 import { dialog } from "./dialog.js";
-import { find, h, patch, redraw } from "./dom.js";
-import { diagnosis, needsYou, viewOf } from "./findings.js";
+import { find, h, patch } from "./dom.js";
+import { diagnosis, isUrgent, viewOf } from "./findings.js";
 import { moment } from "./format.js";
 import { isDark, onKey, openHelp, openPalette, toggleFreeze, toggleTheme } from "./keys.js";
 import { live, refresh, trackQueries, updates } from "./live.js";
 import { loadPages } from "./pages.js";
 import { pauseBanner } from "./queues.js";
-import { address, currentView } from "./route.js";
-import { about, loginPage } from "./session.js";
-import { menu, views } from "./views.js";
-import { button, headline, link, loaded } from "./widgets.js";
+import { address, currentView, param } from "./route.js";
+import { startButton } from "./run_forms.js";
+import { about, hasRuns, loginPage } from "./session.js";
+import { firstView, menu, views } from "./views.js";
+import { button, emptyPage, icon, link, loaded, tag } from "./widgets.js";
 
-let menuOpen = false;
-let shownView = currentView();
+const TIME_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
+
+/** What tells one page from another. The scroll position and the focus belong to it. */
+const pageKey = () => `${currentView()} ${param("run")} ${param("after")}`;
+let shownPage = pageKey();
 let scheduled = false;
 
 function page() {
@@ -28,20 +32,25 @@ function page() {
       h("h1", {}, "Connecting to the node"),
       loaded(answer, () => null),
     );
-  const urgent = diagnosis().data?.findings.filter(needsYou).map(viewOf) ?? [];
+  if (!currentView()) {
+    history.replaceState(null, "", address(firstView()));
+    shownPage = pageKey();
+  }
   const view = views().find(({ name }) => name === currentView());
-  document.title = `${urgent.length ? `(${urgent.length}) ` : ""}${view?.title ?? "Not found"} · ${data.app} · Coterie`;
+  const urgent = diagnosis().data?.findings.filter(isUrgent).map(viewOf) ?? [];
+  const title = param("run") || (view?.title ?? "Not found");
+  document.title = `${urgent.length ? `(${urgent.length}) ` : ""}${title} · ${data.app} · Coterie`;
   const lost = `${data.node}, which serves this page, does not answer. What you see is from ${moment(data.time)}. Reconnecting…`;
   return [
-    topBar(),
-    navigation(urgent),
+    topBar(urgent, !!error),
     h(
       "main",
       { key: "views", tabindex: -1, class: !error && !updates.frozen && "live" },
       error && h("p.banner", { role: "alert" }, lost),
       pauseBanner(),
-      h("div.view", { key: currentView() }, content(view)),
+      h("div.view", { key: `${currentView()} ${param("run")}` }, content(view)),
     ),
+    bottomLine(),
     dialog(),
   ];
 }
@@ -49,60 +58,68 @@ function page() {
 /** @param {ReturnType<typeof views>[number] | undefined} view */
 function content(view) {
   try {
-    return view?.draw() ?? headline("There is no such page.", link("#overview", "Go to the overview"));
+    return view?.draw() ?? emptyPage("There is no such page", link("#", "Go to the first page"));
   } catch (error) {
     reportError(error);
-    return headline("This view cannot be displayed.", `If Coterie was upgraded, reload the page. ${error}`);
+    return emptyPage("This page cannot be displayed", `If Coterie was upgraded, reload it. ${error}`);
   }
 }
 
-function topBar() {
+/** @param {string[]} urgent The view of each urgent finding. @param {boolean} isOffline */
+function topBar(urgent, isOffline) {
+  /** @param {string} name @param {string} label @param {() => void} onclick */
+  const iconButton = (name, label, onclick) =>
+    button(icon(name), onclick, { key: label, class: "quiet", "aria-label": label, title: label });
+  const [state, word] = isOffline
+    ? ["failed", "Offline"]
+    : updates.frozen
+      ? ["paused", "Frozen"]
+      : ["live", "Live"];
   return h(
     "header.top",
     {},
     button("Skip to the content", () => find("main")?.focus(), { class: "skip" }),
-    h("b", {}, "Coterie"),
-    h("span.app", {}, about().app),
-    h("span.faint.wide", {}, `${updates.frozen ? "Frozen at" : "Updated"} ${moment(about().time)}`),
-    button("Freeze", toggleFreeze, { "aria-pressed": updates.frozen }),
-    button(["Find", h("kbd.wide", {}, "Ctrl K")], openPalette),
-    button(isDark() ? "Light" : "Dark", toggleTheme),
-    button("Keys", openHelp, { class: "wide" }),
+    h("div.brand", {}, icon("logo"), h("b", {}, "Coterie"), tag(about().app)),
+    navigation(urgent),
+    h(
+      "div.tools",
+      {},
+      button([icon(state), word], toggleFreeze, { class: "quiet", title: "Freeze or resume updates" }),
+      iconButton("search", "Find (Ctrl K)", openPalette),
+      iconButton("theme", isDark() ? "Light theme" : "Dark theme", toggleTheme),
+      hasRuns() && startButton(),
+    ),
   );
 }
 
-/** @param {string[]} urgent The view of each finding that needs a person. */
+/** @param {string[]} urgent */
 function navigation(urgent) {
-  const { node, version, principal, may_act } = about();
   const links = menu().map(({ name, title }) => {
-    const n = urgent.filter((view) => name === "overview" || view === name).length;
+    const n = urgent.filter((view) => name === "health" || view === name).length;
     return h(
       "a",
       { href: address(name), "aria-current": name === currentView() ? "page" : null },
       title,
-      n > 0 && h("b.need", {}, n, h("span.unseen", {}, " to look at")),
+      n > 0 && h("b.count", {}, n, h("span.unseen", {}, n === 1 ? " problem" : " problems")),
     );
   });
-  function toggle() {
-    menuOpen = !menuOpen;
-    redraw();
-  }
-  const lines = [
+  return h("nav", { "aria-label": "Views" }, links);
+}
+
+function bottomLine() {
+  const { node, version, principal, may_act, time } = about();
+  const items = [
     principal && link("../login", principal),
     !may_act && "Read-only access",
+    `${updates.frozen ? "Frozen at" : "Updated"} ${moment(time)} (${TIME_ZONE})`,
     `Served by ${node}`,
     `Coterie ${version}`,
   ];
   return h(
-    "nav",
-    { "aria-label": "Views" },
-    links,
-    button("More", toggle, { class: "more", "aria-expanded": menuOpen }),
-    h(
-      "p.faint.wide",
-      {},
-      lines.map((line) => line && [line, h("br")]),
-    ),
+    "footer.bottom",
+    {},
+    items.map((item) => item && h("span", {}, item)),
+    button("Keys", openHelp, { class: "quiet" }),
   );
 }
 
@@ -111,6 +128,7 @@ function draw() {
   trackQueries(() => patch(/** @type {HTMLElement} */ (find("#page")), page()));
   if (!focused?.isConnected) find("main")?.focus({ preventScroll: true });
   /** @type {HTMLDialogElement | null} */ (find("dialog:not([open])"))?.showModal();
+  dispatchEvent(new Event("drawn"));
 }
 
 /** Draw answers that arrive together only once. */
@@ -125,10 +143,9 @@ function drawSoon() {
 }
 
 function navigate() {
-  menuOpen = false;
   draw();
-  if (shownView !== currentView()) {
-    shownView = currentView();
+  if (shownPage !== pageKey()) {
+    shownPage = pageKey();
     scrollTo(0, 0);
     find("main")?.focus({ preventScroll: true });
   } else {

@@ -4,8 +4,7 @@ import { capitalize, compareNames, count, list, moment, number, percent } from "
 import { live } from "./live.js";
 import { cursor } from "./rates.js";
 import { param } from "./route.js";
-import { RUNNABLES } from "./run.js";
-import { about, cli, declares } from "./session.js";
+import { about, cli, hasRuns } from "./session.js";
 import { badge, facts, footer, loaded, padded, panel, pick, table } from "./widgets.js";
 
 /** @import { NodeSummary, Top } from "coterie-api" */
@@ -42,10 +41,10 @@ export function loadAtCursor() {
   return (at ? live("top", { at }, { smooth: true, once: true }) : live("top", {})).data;
 }
 
-export function nodesPanel() {
+export function nodesPanel(columns = 7) {
   return panel(
     "Nodes",
-    { columns: 7, detail: !!param("node"), note: cursor() > 0 && `load at ${moment(cursor())}` },
+    { columns, detail: !!param("node"), note: cursor() > 0 && `load at ${moment(cursor())}` },
     withNodes((nodes) => [
       nodeTable(nodes, loadAtCursor()),
       nodes.filter(({ name }) => name === param("node")).map(nodeFacts),
@@ -62,7 +61,7 @@ export function stateOf(node) {
   return node.state === "gone" ? "gone" : "no answer";
 }
 /** @param {NodeSummary} node */
-const nodeBadge = (node) => badge(isHealthy(node) ? "ok" : "pause", capitalize(stateOf(node)));
+const nodeBadge = (node) => badge(isHealthy(node) ? "done" : "warning", capitalize(stateOf(node)));
 /** @param {NodeSummary} node @param {Top} [top] */
 export const loadOf = (node, top) => top?.nodes.find(({ name }) => name === node.name);
 
@@ -84,7 +83,7 @@ function nodeTable(nodes, top) {
     nodes.some(({ zone }) => zone) && ["Zone", (node) => node.zone || "–", "wide"],
     ["State", nodeBadge],
     nodes.some((node) => node.leases.length) && ["Leases", leases, "wrap wide"],
-    declares(...RUNNABLES) && [
+    hasRuns() && [
       "Runs",
       ({ load }) => load && number(load.totals.workflow?.pending ?? 0),
       kind ? "numeric wide" : "numeric",

@@ -1,7 +1,7 @@
 // The pages that extensions add. Each is a script called `*.page.js` that exports a `Page` as `page`.
 
 import { redraw } from "./dom.js";
-import { headline } from "./widgets.js";
+import { emptyPage } from "./widgets.js";
 
 /**
  * How a finding of the doctor links to a page.
@@ -47,7 +47,7 @@ async function load(script) {
     return {
       name,
       title: name,
-      draw: () => headline("This page could not be loaded.", `Try to reload. ${error}`),
+      draw: () => emptyPage("This page could not be loaded", `Try to reload. ${error}`),
     };
   }
 }

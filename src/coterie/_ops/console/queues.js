@@ -2,12 +2,13 @@
 
 import { actionButton } from "./actions.js";
 import { h } from "./dom.js";
-import { toRuns } from "./figures.js";
-import { duration, number } from "./format.js";
+import { tasksPanel, toRuns } from "./figures.js";
+import { duration, number, sum } from "./format.js";
 import { live } from "./live.js";
 import { address } from "./route.js";
 import { cli } from "./session.js";
-import { badge, faint, footer, link, loaded, meter, panel, table } from "./widgets.js";
+import { alarm, badge, faint, footer, heading, link, loaded, meter, panel, table } from "./widgets.js";
+import { missingWorkers } from "./workers.js";
 
 /** @import { Limits, QueueSummary } from "coterie-api" */
 
@@ -20,14 +21,15 @@ const LABELS = {
   per_s: "Starts per second",
 };
 
-const queueList = () => live("list_queues", {}, { everyS: 4 });
+const queueList = () => live("list_queues", {}, { everyS: 4, later: true });
 
 export function pauseBanner() {
   if (!queueList().data?.all_paused) return null;
   return h(
     "div.banner.row",
     { role: "status" },
-    badge("pause", h("b", {}, "All runs and schedules are paused.")),
+    badge("paused"),
+    h("b", {}, "All runs and schedules are paused."),
     "New runs wait.",
     actionButton(
       "Resume all",
@@ -38,7 +40,17 @@ export function pauseBanner() {
   );
 }
 
-export function queuesPanel() {
+export function queues() {
+  const all = queueList().data?.queues;
+  const figures = all && {
+    Queued: number(sum(all, ({ waiting }) => waiting)),
+    Running: number(sum(all, ({ running }) => running)),
+    Paused: alarm("paused", all.filter(({ paused }) => paused).length),
+  };
+  return [heading("Queues", figures), missingWorkers(), queuesPanel(), tasksPanel()];
+}
+
+function queuesPanel() {
   const answer = queueList();
   const pauseAll = actionButton(
     "Pause all",
@@ -47,20 +59,20 @@ export function queuesPanel() {
     { title: "Pause all runs and schedules?" },
   );
   return panel(
-    "Queues",
+    "All queues",
     { note: answer.data?.all_paused === false && pauseAll },
     loaded(answer, ({ queues, all_paused }) =>
       table(queues, { key: ({ queue }) => queue }, [
-        ["Queue", ({ queue }) => link(address("workflows", { queue }), queue), "wrap"],
-        ["State", ({ paused }) => (paused ? badge("pause", h("b", {}, "Paused")) : faint("Active"))],
-        ["Waiting", ({ queue, waiting }) => toRuns(number(waiting), { queue, status: "queued" }), "numeric"],
+        ["Queue", ({ queue }) => link(address("runs", { queue }), queue), "wrap"],
+        ["State", ({ paused }) => (paused ? badge("paused") : badge("running", "Active"))],
+        ["Queued", ({ queue, waiting }) => toRuns(number(waiting), { queue, status: "queued" }), "numeric"],
         ["Oldest", ({ oldest_s }) => duration(oldest_s), "numeric"],
         [
           "Running",
           (row) => [number(row.running), places(row) > 0 && ` of ${number(places(row))}`],
           "numeric",
         ],
-        ["Places taken", (row) => places(row) > 0 && meter(row.running, places(row)), "wide"],
+        ["Slots taken", (row) => places(row) > 0 && meter(row.running, places(row)), "wide"],
         ["Limits", limits, "wrap"],
         ["Actions", (row) => actions(row, all_paused), "controls"],
       ]),

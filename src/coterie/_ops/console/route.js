@@ -1,11 +1,16 @@
-// The address holds the view and what is open in it, so every picture has a link: `#workflows?run=o-7`.
+// The address holds the view and what is open in it, so every picture has a link: `#runs?run=pay/o-7`.
 
 import { redraw } from "./dom.js";
 
 /** @typedef {Record<string, string | number | null | undefined>} Params */
 
+/** The views of release 0.4, to which alerts may link. @type {Record<string, string>} */
+const FORMER_NAMES = { workflows: "runs", overview: "health" };
+
+/** Return the name of the view, or an empty string for the first one. */
 export function currentView() {
-  return location.hash.slice(1).split("?")[0] || "overview";
+  const [name] = location.hash.slice(1).split("?");
+  return Object.hasOwn(FORMER_NAMES, name) ? FORMER_NAMES[name] : name;
 }
 
 function params() {
@@ -34,3 +39,6 @@ export function setParams(changes) {
   history.replaceState(null, "", here(changes));
   redraw();
 }
+
+/** Return the address of a run's page. @param {string} run */
+export const runAddress = (run) => address("runs", { run });

@@ -1,203 +1,189 @@
-// One workflow run: what has happened, and what each action would do.
+// The page of one run: a debugger with its steps, their values, and the way forward.
 
-import { offer } from "./actions.js";
-import { FORK_FIELDS } from "./bulk.js";
 import { h } from "./dom.js";
-import { capitalize, duration, moment } from "./format.js";
+import { duration, moment, nameOfRun } from "./format.js";
+import { inspector, TOO_LARGE, tracebackPart, valuePart } from "./inspector.js";
 import { live } from "./live.js";
-import { here } from "./route.js";
-import { askForValues, cli, declares, showsValues } from "./session.js";
-import { waterfall } from "./waterfall.js";
+import { address, param } from "./route.js";
+import { actionButtons, situation } from "./run_actions.js";
+import { runLink } from "./run_table.js";
+import { cli, declares, showsValues } from "./session.js";
+import { chosenStep, stepsOf } from "./steps.js";
+import { waterfallPanel } from "./waterfall.js";
 import {
   badge,
   block,
+  code,
+  externalLink,
   facts,
-  faint,
   footer,
-  jsonBlock,
   link,
   loaded,
   padded,
   panel,
-  prose,
-  remark,
+  part,
   row,
+  tag,
 } from "./widgets.js";
 
-/** @import { RunDetail, Status } from "coterie-api" */
+/** @import { RunDetail, RunValues, StepValues } from "coterie-api" */
+/** @import { Step } from "./steps.js" */
 
-/** @type {Record<Status, import("./widgets.js").Icon>} */
-const ICONS = {
-  parked: "need",
-  running: "dot",
-  queued: "wait",
-  retrying: "wait",
-  waiting: "wait",
-  scheduled: "wait",
-  failed: "fail",
-  cancelled: "undo",
-  done: "ok",
-};
-export const STATUSES = /** @type {Status[]} */ (Object.keys(ICONS));
-/** @type {Record<string, import("./waterfall.js").Look>} */
-const LOOKS = {
-  failed: "failed",
-  cancelled: "waiting",
-  undone: "outside",
-  waited: "waiting",
-  waits: "waiting",
-};
-const LEGEND = {
-  work: "step",
-  outside: "undo",
-  failed: "failed",
-  waiting: "waiting",
-  parked: "waiting for you",
-};
-const MAX_STEPS = 200;
-
-/** The kinds of declarations that have runs. */
-export const RUNNABLES = ["task", "workflow"];
-
-/** What this program has runs of: "task", or "tasks and workflows". */
-export function runnables(ending = "", between = " or ") {
-  const kinds = RUNNABLES.filter((kind) => declares(kind));
-  return (kinds.length ? kinds : ["workflow"]).map((kind) => kind + ending).join(between);
-}
-
-/** @param {Status} status */
-export const runBadge = (status) => badge(ICONS[status], capitalize(status));
+/** The pause between the replays of a working run is one second for this many steps, and at least two. */
+const STEPS_PER_S = 100;
+/** How often the page of a run that has stopped looks at its children again. */
+const STOPPED_EVERY_S = 60;
+const MAX_LINE = 100;
 
 /** @param {string} path */
-export function runPanel(path) {
-  const answer = live("show_run", { run: path });
+export function runPage(path) {
+  // Reading a run replays it. So that is repeated only when the run has changed, or may have.
+  const { data: revision, error } = live("run_revision", { run: path });
+  if (revision === undefined) return [header(path), loaded({ error }, () => null)];
+  const answer = live("show_run", { run: path }, { revision, everyS: intervalS });
+  return [header(path, answer.data), loaded(answer, (run) => body(run, revision))];
+}
+
+/** How soon to read a run again anyway, since steps, backoffs and children change without its record. @param {RunDetail} run */
+function intervalS({ status, steps }) {
+  const isBusy = status === "running" || steps.some(({ state, child }) => state === "waits" && child);
+  return isBusy ? Math.max(2, steps.length / STEPS_PER_S) : STOPPED_EVERY_S;
+}
+
+/** @param {string} path @param {RunDetail} [run] */
+function header(path, run) {
+  const { task, id } = nameOfRun(path);
+  const trail = [
+    link("#runs", "Runs"),
+    run?.parent && runLink(run.parent),
+    link(address("runs", { task }), task),
+  ];
+  const crumbs = trail.filter(Boolean).map((each, index) => [index > 0 && " / ", each]);
+  return h(
+    "div.run-header",
+    {},
+    h("p.faint", {}, crumbs),
+    row(
+      h("h1", { title: path }, task, h("span.slash", {}, "/"), id),
+      run && badge(run.status),
+      run &&
+        h(
+          "div.row.end",
+          {},
+          run.logs_url && externalLink(run.logs_url, "Logs", { class: "button" }),
+          run.trace_url && externalLink(run.trace_url, "Trace", { class: "button" }),
+          actionButtons(run),
+        ),
+    ),
+  );
+}
+
+/** @param {RunDetail} run @param {string} revision */
+function body(run, revision) {
+  const answer = showsValues() ? readValues(run, revision) : undefined;
+  const values = answer?.data && {
+    ...answer.data,
+    arguments: answer.data.arguments ?? TOO_LARGE,
+    result: run.status === "done" ? (answer.data.result ?? TOO_LARGE) : null,
+  };
+  /** @param {Step} step @returns {StepValues | undefined} */
+  function valuesOf({ kind, position }) {
+    if (!values) return undefined;
+    if (kind === "Task") return { arguments: values.arguments, result: values.result };
+    return Object.hasOwn(values.steps, position) ? values.steps[position] : { arguments: null, result: null };
+  }
+  const steps = stepsOf(run);
+  const chosen = chosenStep(run, param("step"));
+  return [
+    situation(run),
+    h(
+      "div.run",
+      {},
+      waterfallPanel(steps, chosen, valuesOf),
+      h(
+        "div.stack.beside",
+        {},
+        bodyPanel(run),
+        chosen && inspector(chosen, valuesOf(chosen), answer && loaded(answer, () => null)),
+      ),
+      runPanel(run, values),
+    ),
+  ];
+}
+
+/** The traceback of an error that no step has raised. @param {RunDetail} run */
+function bodyPanel(run) {
+  const { traceback } = run;
+  if (!traceback || run.stopped_at !== null || stepsOf(run).some((step) => step.traceback === traceback))
+    return null;
+  return panel("Workflow body", { note: badge(run.status) }, tracebackPart(traceback));
+}
+
+/** Only a running run can report new answers without a change of its record. @param {RunDetail} run @param {string} revision */
+function readValues(run, revision) {
+  const finished = stepsOf(run).filter(({ isOpen }) => !isOpen).length;
+  const once = run.status !== "running" || !declares("query");
+  const options = {
+    revision: `${revision} ${run.steps.length} ${finished}`,
+    once,
+    everyS: 2 * intervalS(run),
+  };
+  return live("run_values", { run: run.run }, options);
+}
+
+/** @param {RunDetail} run @param {RunValues | undefined} values */
+function runPanel(run, values) {
+  const { attributes } = run;
+  const isTask = stepsOf(run)[0]?.kind === "Task";
+  const labels = Object.entries(attributes).map(([name, value]) => {
+    const attribute = `${name}=${value}`;
+    return link(address("runs", { attribute }), tag(attribute));
+  });
+  const told = {
+    [isTask ? "Task" : "Workflow"]: `${run.task} v${run.version}`,
+    Parent: run.parent && runLink(run.parent),
+    Started: moment(run.started),
+    Ended: run.ended && moment(run.ended),
+    "Queue time": run.waiting_s !== null && duration(run.waiting_s),
+    "Run time": run.running_s !== null && duration(run.running_s),
+    Queue: run.queue,
+    Node: run.node,
+    Generation: run.turn > 0 && run.turn + 1,
+    Interruptions: run.interruptions || null,
+    Trace: !run.trace_url && run.trace_id && code(run.trace_id),
+    Attributes: labels.length > 0 && row(labels),
+  };
   return panel(
-    path,
-    {
-      columns: 7,
-      detail: true,
-      note: row(answer.data && runBadge(answer.data.status), link(here({ run: "" }), "Close")),
-    },
-    loaded(answer, (run) => [
-      padded(
-        h("p", {}, prose(sentence(run.story))),
-        run.problem && remark(prose(run.problem)),
-        run.retry_refusal && remark("A retry would be refused: ", prose(run.retry_refusal), "."),
-      ),
-      run.steps.length > 0 && timeline(run),
-      padded(
-        choices(run),
-        facts({
-          Started: moment(run.started),
-          Ended: run.ended && moment(run.ended),
-          Waited: run.waiting_s !== null && duration(run.waiting_s),
-          Ran: run.running_s !== null && duration(run.running_s),
-          Attempts: run.attempts,
-          Interruptions: run.interruptions || null,
-          "Last error": run.last_error,
-          [run.status === "retrying" ? "Next attempt" : "Due"]: run.due && moment(run.due),
-          Queue: run.queue,
-          Node: run.node,
-          Logs:
-            run.logs_url &&
-            h("a", { href: run.logs_url, target: "_blank", rel: "noreferrer" }, "Open the logs"),
-          ...run.attributes,
-          ...Object.fromEntries(
-            run.steps
-              .slice(-MAX_STEPS)
-              .map((step) => [`Step ${step.number} failed`, step.error])
-              .filter(([, error]) => error && error !== run.last_error),
-          ),
-          ...Object.fromEntries(
-            run.steps.slice(-MAX_STEPS).map((step) => [`Step ${step.number}: ${step.step}`, step.remote_run]),
-          ),
-        }),
-        run.traceback && block(run.traceback),
-        showsValues() && [declares("output") && outputs(run), values(run)],
-      ),
-    ]),
-    footer(cli("runs show", path), askForValues("Show its values")),
-  );
-}
-
-/** Most stories continue the name of the run, but some have a subject of their own. @param {string} story */
-function sentence(story) {
-  return (/^(its|no|the) /.test(story) ? capitalize(story) : `This run ${story}`).replace(/\.?$/, ".");
-}
-
-/** @param {RunDetail} run */
-function values({ run, status }) {
-  return loaded(live("run_values", { run }, { everyS: 5 }), (found) =>
-    facts({
-      Arguments: jsonBlock(found.arguments),
-      Result: status === "done" && jsonBlock(found.result),
-      Reported: found.queries !== "{}" && [jsonBlock(found.queries), linksIn(found.queries ?? "")],
-    }),
+    "Run",
+    {},
+    padded(facts(told, "strip")),
+    values && [
+      !isTask && valuePart("Arguments", values.arguments, MAX_LINE),
+      !isTask && valuePart("Result", values.result, MAX_LINE),
+      valuePart("Reported", values.queries, MAX_LINE),
+      linksIn(values.queries ?? ""),
+      declares("output") && outputs(run),
+    ],
+    footer(cli("runs show", run.run)),
   );
 }
 
 /** @param {RunDetail} run */
-function outputs({ run, status }) {
-  return loaded(live("run_output", { run }, { everyS: status === "running" ? 0.25 : 2 }), (found) =>
-    facts(Object.fromEntries(Object.entries(found).map(([name, text]) => [`Output ${name}`, block(text)]))),
+function outputs({ run, status, ended }) {
+  const options = { revision: status, once: !!ended, everyS: status === "running" ? 0.25 : 10 };
+  return loaded(live("run_output", { run }, options), (found) =>
+    Object.entries(found).map(([name, text]) => part(`Output ${name}`, block(text))),
   );
 }
 
 /** Link the web addresses that a run has reported, such as the logs of its job. @param {string} json */
 function linksIn(json) {
-  return [...new Set(json.match(/(?<=")https?:\/\/[^"\\\s]+(?=")/g))].map((href) =>
-    h("p", {}, h("a", { href, target: "_blank", rel: "noreferrer" }, href)),
+  const addresses = [...new Set(json.match(/(?<=")https?:\/\/[^"\\\s]+(?=")/g))];
+  return (
+    addresses.length > 0 &&
+    part(
+      "Links",
+      addresses.map((href) => h("p", {}, externalLink(href, href))),
+    )
   );
-}
-
-/** @param {RunDetail} run */
-function choices({ run, status, steps, choices: advised }) {
-  const paths = [run];
-  const offers = advised.map(({ action, effect, signal, option }) => {
-    const options = { effect: `${capitalize(effect)}.`, primary: action === "retry" };
-    if (action === "fork") {
-      return offer("Fork", "fork_runs", { paths, from_step: "" }, { ...options, fields: FORK_FIELDS });
-    }
-    if (action === "signal") {
-      return offer(
-        "Signal",
-        "signal_runs",
-        { paths, name: signal, value: "null" },
-        { ...options, fields: { value: "Value, as JSON" } },
-      );
-    }
-    const verb = /** @type {"retry" | "cancel" | "terminate"} */ (action);
-    const given = option ? { paths, [option]: true } : { paths };
-    return offer(verb === "cancel" ? "Cancel run" : capitalize(verb), `${verb}_runs`, given, options);
-  });
-  if (status === "running" || ICONS[status] === "wait") return offers;
-  if (advised.some(({ action }) => action === "fork")) return offers;
-  // A fork starts at a recorded step outside of any `gather`. The last one repeats the least.
-  const last = steps.findLast(
-    ({ number, state }) => /^\d+$/.test(number) && ["done", "failed", "waited"].includes(state),
-  );
-  if (!last) return offers;
-  const from_step = steps.some((each) => each !== last && each.step === last.step) ? last.number : last.step;
-  return [offers, offer("Fork", "fork_runs", { paths, from_step }, { fields: FORK_FIELDS })];
-}
-
-/** @param {RunDetail} run */
-function timeline({ steps, status, started }) {
-  const shown = steps.slice(-MAX_STEPS);
-  const end = Math.max(started, ...shown.map((step) => (step.began ?? 0) + (step.took_s ?? 0)));
-  const bars = shown.map(({ number, step, state, attempts, began, took_s }) => {
-    const stuck = status === "parked" && state === "next";
-    return {
-      key: `${number} ${step}`,
-      label: [faint(number), " ", step],
-      note: stuck ? h("span.need", {}, "stuck") : attempts > 1 ? `${state}, ${attempts} tries` : state,
-      start: stuck ? end : began,
-      seconds: took_s,
-      look: stuck ? "parked" : (LOOKS[state] ?? "work"),
-    };
-  });
-  return [
-    shown.length < steps.length && remark(`The last ${shown.length} of ${steps.length} steps.`),
-    waterfall(["Step", "State"], bars, LEGEND),
-  ];
 }

@@ -5,31 +5,39 @@ import { capitalize, duration, list, moment } from "./format.js";
 import { live } from "./live.js";
 import { param } from "./route.js";
 import { cli } from "./session.js";
-import { badge, faint, footer, headline, loaded, padded, panel, pick, prose, table } from "./widgets.js";
+import {
+  alarm,
+  badge,
+  emptyPage,
+  faint,
+  footer,
+  heading,
+  loaded,
+  padded,
+  panel,
+  pick,
+  prose,
+  table,
+} from "./widgets.js";
 
 /** @typedef {import("coterie-api").Api["schedules"]["result"]["schedules"][number]} Schedule */
 
-/** @type {Record<string, import("./widgets.js").Icon>} */
-const ICONS = { done: "ok", running: "dot", waiting: "dot", skipped: "undo" };
+/** Any other outcome is a failure. @type {Record<string, import("./widgets.js").State>} */
+const STATES = { done: "done", running: "running", waiting: "waiting", skipped: "cancelled" };
 
 export function schedules() {
   return loaded(live("schedules", {}), ({ schedules: all }) => {
-    if (!all.length)
-      return headline("This app has no schedules.", prose("Declare one with `@app.every` or `@app.cron`."));
+    if (!all.length) return emptyPage("No schedules", prose("Declare one with `@app.every` or `@app.cron`."));
     const chosen = all.find(({ name }) => name === param("schedule")) ?? all[0];
-    const failed = all
-      .filter(({ history }) => !ICONS[history.at(-1)?.outcome ?? "done"])
-      .map(({ name }) => name);
-    const paused = all.filter((schedule) => schedule.paused).map(({ name }) => name);
+    const failed = all.filter(({ history }) => !STATES[history.at(-1)?.outcome ?? "done"]);
     return [
-      headline(
-        failed.length
-          ? `${list(failed)} failed or missed the last run.`
-          : "No schedule failed or missed its last run.",
-        paused.length ? `Paused: ${list(paused)}.` : "No schedule is paused.",
-      ),
+      heading("Schedules", {
+        Declared: all.length,
+        "Failed or missed": alarm("failed", failed.length),
+        Paused: alarm("paused", all.filter(({ paused }) => paused).length),
+      }),
       panel(
-        "Schedules",
+        "All schedules",
         {},
         table(all, { key: ({ name }) => name, current: chosen.name }, [
           ["Schedule", ({ name }) => pick({ schedule: name }, name), "wrap"],
@@ -41,7 +49,7 @@ export function schedules() {
           ],
           [
             "Next",
-            (schedule) => (schedule.paused ? badge("pause", "Paused") : moment(schedule.next)),
+            (schedule) => (schedule.paused ? badge("paused", "Paused") : moment(schedule.next)),
             "numeric",
           ],
         ]),
@@ -53,7 +61,7 @@ export function schedules() {
 }
 
 /** @param {Schedule["history"][number]} tick */
-const outcome = (tick) => badge(ICONS[tick.outcome] ?? "fail", capitalize(tick.outcome));
+const outcome = (tick) => badge(STATES[tick.outcome] ?? "failed", capitalize(tick.outcome));
 
 /** @param {Schedule} schedule */
 function schedulePanel({ name, paused, history }) {

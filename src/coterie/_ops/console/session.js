@@ -1,13 +1,14 @@
 // The app that this console belongs to, and the form to log in to it.
 
 import { credentials } from "./api.js";
-import { h } from "./dom.js";
+import { h, redraw } from "./dom.js";
 import { quote } from "./format.js";
 import { live, refresh } from "./live.js";
-import { param, setParams } from "./route.js";
 import { button, command, link, problem, prose, remark, row } from "./widgets.js";
 
 /** @import { About } from "coterie-api" */
+
+let hasAskedForValues = false;
 
 /** Views are drawn only once this has been answered. */
 export function about() {
@@ -19,14 +20,21 @@ export function declares(...kinds) {
   return kinds.some((kind) => about().declares.includes(kind));
 }
 
+/** Whether the program has tasks or workflows. */
+export const hasRuns = () => declares("task", "workflow");
+
 /** Whether to show the values of runs. With logins each look is logged, so the user has to ask for it. */
 export function showsValues() {
-  return about().may_act && (!about().principal || !!param("values"));
+  return about().may_act && (!about().principal || hasAskedForValues);
 }
 
 /** @param {string} label */
 export function askForValues(label) {
-  return about().may_act && !showsValues() && button(label, () => setParams({ values: "shown" }));
+  function ask() {
+    hasAskedForValues = true;
+    redraw();
+  }
+  return about().may_act && !showsValues() && button(label, ask);
 }
 
 /** Show a command for this app. @param {string} name @param {string[]} args */

@@ -1,7 +1,7 @@
 // State and locks: what is stored, and who holds what for how long?
 
 import { actionButton } from "./actions.js";
-import { count, duration, list } from "./format.js";
+import { duration, list } from "./format.js";
 import { live } from "./live.js";
 import { param, setParams } from "./route.js";
 import { about, cli } from "./session.js";
@@ -11,7 +11,9 @@ import {
   faint,
   filter,
   footer,
-  headline,
+  heading,
+  alarm,
+  notice,
   loaded,
   padded,
   panel,
@@ -34,7 +36,7 @@ export function state() {
   const chosen = maps.data?.find((map) => isStrong(map) && map.name === param("map"));
   const empty = prose("This app has no strong maps. Declare one with `app.map`.");
   return [
-    loaded(live("locks", {}, { holdWhile: "tbody:hover" }), (found) => [story(found), lockPanel(found)]),
+    loaded(live("locks", {}, { holdWhile: "tbody:hover" }), (found) => [summary(found), lockPanel(found)]),
     panel(
       "Strong maps",
       { columns: 5 },
@@ -61,18 +63,17 @@ export function state() {
 const age = (lock) => Math.max(0, ...lock.holders.map((holder) => holder.age_s ?? 0));
 
 /** @param {Locks} found */
-function story({ locks, deadlocks }) {
-  if (deadlocks.length)
-    return headline("Tasks are deadlocked. Release one of their locks.", deadlocks.join(" "));
-  const held = locks.filter((lock) => lock.kind !== "election").sort((a, b) => age(b) - age(a));
-  const leaders = locks.flatMap(({ kind, name, holders }) =>
-    kind === "election" ? holders.map(({ node }) => `${node} leads ${name}`) : [],
-  );
-  if (!held.length) return headline("No lock is held.", leaders.length > 0 && `${list(leaders)}.`);
-  return headline(
-    `${count(held.length, "lock is", "locks are")} held, and there is no deadlock.`,
-    `The oldest is ${held[0].name}, held for ${duration(age(held[0]))}.`,
-  );
+function summary({ locks, deadlocks }) {
+  const held = locks.filter((lock) => lock.kind !== "election");
+  return [
+    heading("State and locks", {
+      "Locks held": held.length,
+      "Oldest lock": held.length > 0 && duration(Math.max(...held.map(age))),
+      Leaders: locks.length - held.length,
+      Deadlocks: alarm("warning", deadlocks.length),
+    }),
+    deadlocks.length > 0 && notice("warning", deadlocks.join(" "), " Release one of these locks."),
+  ];
 }
 
 /** @param {Locks} found */

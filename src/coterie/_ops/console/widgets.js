@@ -1,7 +1,8 @@
 // The parts that all views are made of.
 
 import { h } from "./dom.js";
-import { capitalize, indentJson, list } from "./format.js";
+import { highlightJson } from "./highlight.js";
+import { capitalize, indentJson, list, number } from "./format.js";
 import { here, param, setParams } from "./route.js";
 import { announce } from "./toast.js";
 
@@ -9,20 +10,38 @@ import { announce } from "./toast.js";
 /** @import { Answer } from "./live.js" */
 /** @import { Params } from "./route.js" */
 /** @template T @typedef {[heading: string, cell: (row: T) => Content, classes?: string]} Column */
-/** @typedef {"need" | "heal" | "ok" | "fail" | "dot" | "wait" | "undo" | "pause"} Icon */
-
 /**
- * A state is always a shape and a word. Only "need" has a colour.
- * @param {Icon} icon @param {Content} word
+ * The name of a symbol in `index.html`, and of the class that gives it its colour.
+ * @typedef {import("coterie-api").Status | "undone" | "paused" | "warning"} State
  */
-export function badge(icon, word) {
-  const shape = h("svg.icon", { "aria-hidden": true }, h("use", { href: `#icon-${icon}` }));
-  return h("span.badge", { class: icon === "need" && "need" }, shape, word);
+
+/** @param {string} name */
+export function icon(name) {
+  return h("svg.icon", { class: name, "aria-hidden": true }, h("use", { href: `#icon-${name}` }));
 }
 
-/** The sentence that answers a view's question. @param {Content} title @param {Content[]} detail */
-export function headline(title, ...detail) {
-  return h("div.headline", {}, h("h1", {}, title), h("p", {}, detail));
+/** A state is always a shape, a colour and a word. @param {State} state @param {Content} word */
+export function badge(state, word = capitalize(state)) {
+  return h("span.badge", { class: state }, icon(state), word);
+}
+
+/** A number that stands out unless it is zero. @param {State} state @param {number} n */
+export const alarm = (state, n) => (n ? badge(state, number(n)) : 0);
+
+/** @param {Content[]} content */
+export const tag = (...content) => h("span.tag", {}, content);
+
+/** The top of a page: its name, and its key figures by label. @param {string} title @param {Record<string, Content>} figures */
+export function heading(title, figures = {}) {
+  return h("div.heading", {}, h("h1", {}, title), facts(figures, "figures"));
+}
+
+/** A box in the colour of a state. @param {State} state @param {Content[]} content */
+export const notice = (state, ...content) => h("div.notice", { class: state }, content);
+
+/** Stands in for a page that has nothing to show. @param {Content} title @param {Content[]} detail */
+export function emptyPage(title, ...detail) {
+  return h("div.empty", {}, h("h1", {}, title), h("p", {}, detail));
 }
 
 /**
@@ -48,15 +67,18 @@ export const remark = (...content) => h("p.remark", {}, content);
 export const faint = (...content) => h("span.faint", {}, content);
 /** @param {Content} text */
 export const code = (text) => h("code", {}, text);
-/** At most two lines. The pointer shows all of `title`. @param {Content} content @param {string} title */
-export const clamped = (content, title) => h("div.clamped", { title }, content);
-/** @param {string} text */
+/** One line, which is cut. The pointer shows all of `title`. @param {Content} content @param {string | null} [title] */
+export const line = (content, title) => h("div.line", { title }, content);
+/** @param {Content} text */
 export const block = (text) => h("pre", { tabindex: 0 }, text);
 /** The API sends the app's values as JSON text, or null if it withholds them. @param {string | null} text */
 export const jsonBlock = (text) =>
-  text === null ? remark("This value is too large to show.") : block(indentJson(text));
+  text === null ? remark("This value is too large to show.") : block(highlightJson(indentJson(text)));
 /** @param {string} href @param {Content} label */
 export const link = (href, label) => h("a", { href }, label);
+/** A link to another site, which opens in a new tab. @param {string} href @param {Content} label */
+export const externalLink = (href, label, props = {}) =>
+  h("a", { href, target: "_blank", rel: "noreferrer", ...props }, label, icon("external"));
 /** A link that opens a row's details. @param {Params} changes @param {Content} label */
 export const pick = (changes, label) => h("a.pick", { href: here(changes) }, label);
 
@@ -72,12 +94,7 @@ export function prose(text) {
 
 /** @param {Error} error */
 export function problem(error) {
-  return h(
-    "p.problem",
-    { role: "alert" },
-    badge("fail", ""),
-    h("span", {}, prose(capitalize(error.message))),
-  );
+  return h("p.problem", { role: "alert" }, icon("failed"), h("span", {}, prose(capitalize(error.message))));
 }
 
 /**
@@ -95,28 +112,38 @@ export function missingNodes(silent) {
   return silent.length > 0 && remark(`This is incomplete: ${list(silent)} did not answer.`);
 }
 
-/** A shell command with a button that copies it. @param {string} text */
-export function command(text) {
+/** @param {string} text @param {string} what Names the text for screen readers. */
+export function copyButton(text, what) {
   async function copy() {
     try {
       await navigator.clipboard.writeText(text);
-      announce("Copied the command.");
+      announce("Copied.");
     } catch {
-      announce("The browser does not allow copying here. Select the command instead.");
+      announce("The browser does not allow copying here. Select the text instead.");
     }
   }
-  const words = text.split(/( +)/).map((word) => (word.startsWith("--") ? h("span.option", {}, word) : word));
-  return h("div.command", {}, code(words), button("Copy", copy, { "aria-label": `Copy ${text}` }));
+  return button("Copy", copy, { class: "quiet", "aria-label": `Copy ${what}` });
 }
 
-/** Labelled values. Empty ones are left out. @param {Record<string, Content>} values */
-export function facts(values) {
+/** A shell command with a button that copies it. @param {string} text */
+export function command(text) {
+  const words = text.split(/( +)/).map((word) => (word.startsWith("--") ? h("span.option", {}, word) : word));
+  return h("div.command", {}, code(words), copyButton(text, "the command"));
+}
+
+/**
+ * Labelled values: one below the other, or side by side as a `strip` or as `figures`. Empty ones are left out.
+ * @param {Record<string, Content>} values @param {"list" | "strip" | "figures"} layout
+ */
+export function facts(values, layout = "list") {
   const given = Object.entries(values).filter(([, value]) => value || value === 0);
-  return h(
-    "dl",
-    {},
-    given.map(([key, value]) => [h("dt", { key }, key), h("dd", { key }, value)]),
-  );
+  const items = given.map(([key, value]) => h("div", { key }, h("dt", {}, key), h("dd", {}, value)));
+  return items.length > 0 && h("dl", { class: layout }, items);
+}
+
+/** A part of a panel, under a small heading. @param {string} title @param {Content} body @param {Content} [note] */
+export function part(title, body, note) {
+  return h("div.part", { key: title }, h("div.row", {}, h("h3", {}, title), note), body);
 }
 
 /** @param {(value: string) => void} handle @returns {(event: { target: HTMLInputElement }) => void} */

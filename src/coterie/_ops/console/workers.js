@@ -1,22 +1,33 @@
 // The workers, and the queues that have none.
 
 import { h } from "./dom.js";
-import { count, duration, number } from "./format.js";
+import { duration, number, sum } from "./format.js";
 import { live } from "./live.js";
+import { nodesPanel } from "./nodes.js";
 import { suggested } from "./session.js";
-import { badge, loaded, panel, table } from "./widgets.js";
+import { alarm, badge, heading, loaded, notice, panel, row, table } from "./widgets.js";
 
-const workerList = () => live("list_workers", {}, { everyS: 4 });
+const workerList = () => live("list_workers", {}, { everyS: 4, later: true });
 
-export function workersPanel() {
+export function workers() {
+  const all = workerList().data?.workers;
+  const figures = all && {
+    Workers: all.length,
+    Slots: number(sum(all, ({ slots }) => slots)),
+    "Not responding": alarm("warning", all.filter(({ is_silent }) => is_silent).length),
+  };
+  return [heading("Workers", figures), missingWorkers(), workersPanel(), nodesPanel(12)];
+}
+
+function workersPanel() {
   return panel(
-    "Workers",
+    "All workers",
     {},
     loaded(workerList(), ({ workers }) =>
       table(workers, { key: ({ kind, name }) => `${kind} ${name}`, empty: "No worker is running." }, [
         ["Name", ({ name }) => name, "wrap"],
         ["Kind", ({ kind }) => kind, "wide"],
-        ["State", ({ is_silent }) => (is_silent ? badge("need", "Silent") : badge("ok", "Up"))],
+        ["State", ({ is_silent }) => (is_silent ? badge("warning", "Not responding") : badge("done", "Up"))],
         ["Queues", ({ queues }) => queues.join(", ") || "all", "wrap"],
         ["Slots", ({ slots }) => number(slots), "numeric"],
         [
@@ -29,24 +40,26 @@ export function workersPanel() {
   );
 }
 
-export function workerWarnings() {
+/** A notice for each queue that has no worker, and for each worker that does not respond. */
+export function missingWorkers() {
   const { workers = [], unserved = [] } = workerList().data ?? {};
-  const warnings = [
-    ...unserved.map(({ queue, waiting, command }) =>
-      warning(
-        `The queue ${queue} has no worker, and ${count(waiting, "run is", "runs are")} waiting.`,
-        command,
-      ),
+  return [
+    unserved.map(({ queue, waiting, command }) =>
+      warning("No worker", [`Queue `, h("b", {}, queue), `, ${number(waiting)} queued`], suggested(command)),
     ),
-    ...workers
+    workers
       .filter(({ is_silent }) => is_silent)
-      .map(({ name }) => warning(`The worker ${name} is silent.`)),
+      .map(({ name }) => warning("Not responding", ["Worker ", h("b", {}, name)])),
   ];
-  return warnings.length > 0 && panel("Missing workers", {}, h("ul", {}, warnings));
 }
 
-/** @param {string} text */
-function warning(text, command = "") {
-  const body = h("div.stack", {}, h("b", {}, text), command && suggested(command));
-  return h("li.finding.urgent", {}, badge("need", "Needs you"), body);
+/** @param {string} label @param {import("./dom.js").Content[]} details */
+function warning(label, ...details) {
+  return notice(
+    "warning",
+    row(
+      badge("warning", label),
+      details.map((each) => h("div", {}, each)),
+    ),
+  );
 }

@@ -11,7 +11,10 @@ import {
   faint,
   filter,
   footer,
-  headline,
+  heading,
+  alarm,
+  emptyPage,
+  notice,
   jsonBlock,
   loaded,
   meter,
@@ -37,11 +40,10 @@ export const page = {
 
 function actors() {
   return loaded(live("actors", {}), ({ types, silent }) => {
-    if (!types.length)
-      return headline("This app has no actors.", prose("Declare a type with `@actor(app)`."));
+    if (!types.length) return emptyPage("No actors", prose("Declare a type with `@actor(app)`."));
     const chosen = types.find(({ name }) => name === param("type")) ?? types[0];
     return [
-      story(types),
+      summary(types),
       panel(
         "Types",
         { columns: 5 },
@@ -62,31 +64,26 @@ function actors() {
 }
 
 /** @param {ActorType[]} types */
-function story(types) {
+function summary(types) {
   const nodes = types.flatMap((type) => type.nodes);
   const unowned = sum(types, (type) => type.unowned);
-  const failures = sum(nodes, (node) => node.failing_reminders);
   const hot = (about().may_act && live("activations", {}).data?.filter((each) => each.hot)) || [];
-  if (unowned)
-    return headline(
-      `${count(unowned, "partition has", "partitions have")} no owner.`,
-      "Calls to their actors wait until a node takes them over.",
-    );
-  if (hot.length)
-    return headline(
-      `${list(hot.map(({ type, key }) => `${type} ${key}`))} ${hot.length > 1 ? "are" : "is"} hot.`,
-      "An actor handles one message at a time, so more nodes do not help. Spread its work over more keys.",
-    );
-  return headline(
-    `${count(
-      sum(nodes, (node) => node.active),
-      "actor is",
-      "actors are",
-    )} active.`,
-    failures
-      ? `${count(failures, "reminder keeps", "reminders keep")} failing.`
-      : "Every partition has an owner, and no reminder is failing.",
-  );
+  return [
+    heading("Actors", {
+      Active: number(sum(nodes, (node) => node.active)),
+      "Partitions without owner": alarm("warning", unowned),
+      "Failing reminders": alarm(
+        "failed",
+        sum(nodes, (node) => node.failing_reminders),
+      ),
+    }),
+    hot.length > 0 &&
+      notice(
+        "warning",
+        row(badge("warning", "Hot"), list(hot.map(({ type, key }) => `${type} ${key}`))),
+        remark("An actor handles one message at a time, so more nodes do not help. Use more keys."),
+      ),
+  ];
 }
 
 /** @param {ActorType} type */
@@ -115,7 +112,7 @@ function busiest({ name }) {
     { columns: 5 },
     loaded(live("activations", { name }, { holdWhile: "tbody:hover" }), (active) =>
       table(active, { key: ({ key }) => key, current, empty: "None is in memory." }, [
-        ["Key", (actor) => row(opener(actor), actor.hot && badge("need", "Hot")), "wrap"],
+        ["Key", (actor) => row(opener(actor), actor.hot && badge("warning", "Hot")), "wrap"],
         ["Node", ({ node }) => node],
         ["Messages/s", ({ messages_per_s }) => number(messages_per_s), "numeric"],
         ["Waiting", ({ waiting }) => waiting, "numeric wide"],
@@ -162,7 +159,7 @@ function reminderTable(reminders) {
   return table(reminders, { key: ({ key, name }) => `${key}/${name}`, empty: "No reminders." }, [
     ["Reminder", ({ name, every_s }) => [name, every_s && faint(` every ${duration(every_s)}`)], "wrap"],
     ["Actor", opener, "wrap wide"],
-    ["Due", ({ due, parked }) => (parked ? badge("need", "Parked") : moment(due))],
+    ["Due", ({ due, parked }) => (parked ? badge("parked") : moment(due))],
     ["Failures", ({ failures, error }) => (failures ? `${failures}: ${error}` : faint("none")), "wrap wide"],
     [
       "Actions",

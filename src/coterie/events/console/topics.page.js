@@ -1,7 +1,8 @@
 // Topics: which group is behind, and which events has it given up on?
 
 import { actionButton, offer } from "./actions.js";
-import { count, duration, moment, number, sum } from "./format.js";
+import { duration, list, moment, number, sum } from "./format.js";
+import { highlightError, highlightTraceback } from "./highlight.js";
 import { live } from "./live.js";
 import { param } from "./route.js";
 import { about, cli } from "./session.js";
@@ -9,7 +10,10 @@ import {
   badge,
   block,
   footer,
-  headline,
+  heading,
+  alarm,
+  emptyPage,
+  facts,
   jsonBlock,
   loaded,
   meter,
@@ -36,13 +40,13 @@ export const page = {
 function topics() {
   const rates = live("top", {}).data?.activities.topic;
   return loaded(live("topics", {}), (all) => {
-    if (!all.length) return headline("This app has no topics.", prose("Declare one with `Topic(app, …)`."));
+    if (!all.length) return emptyPage("No topics", prose("Declare one with `Topic(app, …)`."));
     const chosen =
       all.find(({ topic }) => topic === param("topic")) ?? all.find((each) => each.dead_letters) ?? all[0];
     return [
-      story(all),
+      summary(all),
       panel(
-        "Topics",
+        "All topics",
         { columns: 5 },
         table(all, { key: ({ topic }) => topic, current: chosen.topic }, [
           ["Topic", ({ topic }) => pick({ topic, letter: "" }, topic), "wrap"],
@@ -54,7 +58,7 @@ function topics() {
             "numeric wide",
           ],
           ["Lag", ({ groups }) => number(sum(groups, (group) => group.lag)), "numeric"],
-          ["Dead letters", ({ dead_letters: n }) => n && badge("need", number(n)), "numeric"],
+          ["Dead letters", ({ dead_letters: n }) => alarm("warning", n), "numeric"],
         ]),
         footer(cli("topics")),
       ),
@@ -69,24 +73,17 @@ function topics() {
 }
 
 /** @param {TopicSummary[]} all */
-function story(all) {
-  const dead = sum(all, (topic) => topic.dead_letters);
-  const behind = all.flatMap((topic) => topic.groups).filter((group) => (group.oldest_s ?? 0) > BEHIND_S);
-  return headline(
-    [
-      dead ? `${count(dead, "event")} could not be handled. ` : "No dead letters. ",
-      behind.length
-        ? `${count(behind.length, "group is", "groups are")} behind.`
-        : "All groups are keeping up.",
-    ],
-    dead > 0 && "A dead letter waits until you replay or drop it. ",
-    behind
-      .slice(0, 3)
-      .map(
-        ({ group, lag, oldest_s }) =>
-          `${group} has ${count(lag, "event")} to handle; the oldest has waited ${duration(oldest_s)}. `,
-      ),
-  );
+function summary(all) {
+  const groups = all.flatMap((topic) => topic.groups);
+  const behind = groups.filter((group) => (group.oldest_s ?? 0) > BEHIND_S);
+  return heading("Topics", {
+    Lag: number(sum(groups, (group) => group.lag)),
+    "Groups behind": behind.length ? badge("warning", list(behind.map(({ group }) => group))) : 0,
+    "Dead letters": alarm(
+      "warning",
+      sum(all, (topic) => topic.dead_letters),
+    ),
+  });
 }
 
 /** @param {GroupFacts[]} groups */
@@ -102,7 +99,7 @@ function partitions(groups) {
       ["Node", (each) => each.node ?? "none"],
       ["Lag", (each) => number(each.lag), "numeric"],
       ["Lag as a bar", (each) => meter(each.lag, scale), "controls wide"],
-      ["Oldest", (each) => (each.expired ? badge("need", "Expired") : duration(each.oldest_s)), "numeric"],
+      ["Oldest", (each) => (each.expired ? badge("warning", "Expired") : duration(each.oldest_s)), "numeric"],
     ],
   );
 }
@@ -140,11 +137,14 @@ function letterPanel(name, { id, key, group, attempts, error, time, value, trace
     `Event ${key || id}`,
     { columns: 7, detail: true },
     padded(
-      remark(`The group ${group} gave up at ${moment(time)}, after ${count(attempts, "attempt")}: ${error}`),
+      facts(
+        { Error: highlightError(error), Group: group, Failed: moment(time), Attempts: attempts },
+        "strip",
+      ),
       offer("Replay", "replay_dead_letters", { name, ids: [id] }, { primary: true }),
       offer("Drop", "drop_dead_letters", { name, ids: [id] }),
       jsonBlock(value),
-      trace && block(trace),
+      trace && block(highlightTraceback(trace)),
     ),
   );
 }

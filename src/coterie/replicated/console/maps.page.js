@@ -1,10 +1,24 @@
 // Maps: does the engine have all changes, and if not, who holds them?
 
-import { capitalize, duration, list, moment, number } from "./format.js";
+import { capitalize, duration, list, moment, number, sum } from "./format.js";
 import { live } from "./live.js";
 import { address, param } from "./route.js";
 import { about, cli } from "./session.js";
-import { badge, code, faint, footer, headline, link, loaded, panel, pick, prose, table } from "./widgets.js";
+import {
+  alarm,
+  badge,
+  code,
+  faint,
+  footer,
+  heading,
+  link,
+  loaded,
+  panel,
+  pick,
+  prose,
+  remark,
+  table,
+} from "./widgets.js";
 
 /** @import { MapHealth, ReplicaNode } from "coterie-api" */
 
@@ -12,6 +26,9 @@ const MAX_EDGES = 100;
 
 /** @param {MapHealth} map */
 const isCopied = ({ consistency }) => consistency === "eventual" || consistency === "causal";
+
+/** @param {ReplicaNode} node */
+const hasProblem = ({ state, refusal }) => state !== "up" || !!refusal;
 
 /** @type {import("./pages.js").Page} */
 export const page = {
@@ -26,12 +43,16 @@ function maps() {
     const merged = all.filter(isCopied);
     const chosen = merged.find(({ name }) => name === param("map")) ?? merged.at(0);
     return [
-      headline(
-        summary,
-        chosen ? detail : prose("This page shows the copies of each `EventualMap` and `CausalMap`."),
-      ),
+      heading("Maps", {
+        "With copies": merged.length,
+        Undelivered: number(sum(merged, ({ undelivered }) => undelivered ?? 0)),
+        "Nodes with a problem": alarm("warning", nodes.filter(hasProblem).length),
+      }),
+      chosen
+        ? remark(summary, " ", detail)
+        : remark(prose("This page shows the copies of each `EventualMap` and `CausalMap`.")),
       panel(
-        "Maps",
+        "All maps",
         { note: `as ${about().node} sees them` },
         mapTable(all, chosen, nodes),
         footer(cli("maps copies")),
@@ -53,7 +74,7 @@ function mapTable(all, chosen, nodes) {
   const name = merged(({ name }) => pick({ map: name }, name));
   const copied = merged(({ copies = [] }) => `on ${copies.length} of ${nodes.length} nodes`);
   const alone = nodes.filter(({ state }) => state === "cut off").map(({ name }) => name);
-  const engine = alone.length ? badge("fail", `Unavailable on ${list(alone)}`) : faint("in the engine");
+  const engine = alone.length ? badge("failed", `Unavailable on ${list(alone)}`) : faint("in the engine");
   return table(all, { key: ({ name }) => name, current: chosen?.name, empty: "This app has no maps." }, [
     ["Map", (map) => name(map) || link(address("state", { map: map.name }), map.name), "wrap"],
     ["Consistency", ({ consistency }) => capitalize(consistency)],
@@ -80,8 +101,8 @@ function edgePanel(map) {
         "State",
         ({ connected, node, problem, seen_at }) => [
           connected
-            ? badge(problem ? "fail" : "ok", `On ${node}`)
-            : badge("pause", `Last seen ${moment(seen_at)}`),
+            ? badge(problem ? "failed" : "done", `On ${node}`)
+            : badge("paused", `Last seen ${moment(seen_at)}`),
           faint(` ${problem}`),
         ],
         "wrap",
@@ -96,10 +117,10 @@ function edgePanel(map) {
 
 /** @param {ReplicaNode} node */
 function nodeState({ state, problem, refusal }) {
-  if (state === "unreachable") return badge("fail", "Unreachable");
-  if (refusal) return [badge("need", "Failing"), ` ${refusal}`];
-  if (state === "up") return badge("ok", "Up");
-  return [badge("fail", "Cut off"), " from the engine", problem && faint(`: ${problem}`)];
+  if (state === "unreachable") return badge("failed", "Unreachable");
+  if (refusal) return [badge("warning", "Failing"), ` ${refusal}`];
+  if (state === "up") return badge("done", "Up");
+  return [badge("failed", "Cut off"), " from the engine", problem && faint(`: ${problem}`)];
 }
 
 /** @param {MapHealth} map @param {ReplicaNode[]} nodes */

@@ -1,14 +1,33 @@
 // Services: which method is slow or failing, who calls whom, and which circuit breakers are open?
 
-import { callPanel } from "./call.js";
-import { capitalize, count, duration, list, number, percent } from "./format.js";
+import { actionButton } from "./actions.js";
+import { TypedForm } from "./form.js";
+import { capitalize, duration, list, number, percent, sum } from "./format.js";
 import { live } from "./live.js";
 import { ratesPanel } from "./rates.js";
 import { param } from "./route.js";
+import { about } from "./session.js";
 import { trafficPanel } from "./traffic.js";
-import { badge, headline, loaded, missingNodes, panel, pick, prose, table } from "./widgets.js";
+import {
+  alarm,
+  badge,
+  block,
+  emptyPage,
+  heading,
+  jsonBlock,
+  loaded,
+  missingNodes,
+  padded,
+  panel,
+  part,
+  pick,
+  prose,
+  remark,
+  row,
+  table,
+} from "./widgets.js";
 
-/** @import { Breakers, Top } from "coterie-api" */
+/** @import { Breakers, CallResult, MethodInfo, Top } from "coterie-api" */
 
 /** @type {import("./pages.js").Page} */
 export const page = {
@@ -22,15 +41,14 @@ function services() {
   const top = live("top", { window_s: 60 });
   const breakers = live("breakers", {});
   return loaded(live("methods", {}, { everyS: 60 }), (methods) => {
-    if (!methods.length)
-      return headline("This app has no services.", prose("Declare one with `@service(app)`."));
+    if (!methods.length) return emptyPage("No services", prose("Declare one with `@service(app)`."));
     const chosen = methods.find(({ method }) => method === param("method")) ?? methods[0];
     const rows = methods.map(({ method }) => ({
       method,
       red: top.data?.activities.method?.find(({ labels }) => labels.method === method)?.red,
     }));
     return [
-      loaded(top, (data) => story(data, breakers.data)),
+      loaded(top, (data) => summary(data, breakers.data)),
       panel(
         "Methods",
         { columns: 7, note: "last minute" },
@@ -54,20 +72,43 @@ function services() {
 const tripped = (found) => found?.breakers.filter(({ state }) => state !== "closed") ?? [];
 
 /** @param {Top} top @param {Breakers} [breakers] */
-function story({ activities }, breakers) {
-  const methods = (activities.method ?? []).map(({ labels, red }) => ({ name: labels.method, red }));
-  const failing = methods.filter(({ red }) => red.errors_per_s).map(({ name }) => name);
-  const [slowest] = methods
-    .filter(({ red }) => red.p99_s)
-    .sort((a, b) => Number(b.red.p99_s) - Number(a.red.p99_s));
-  const open = tripped(breakers).length;
-  return headline(
-    failing.length
-      ? `Calls to ${list(failing)} failed in the last minute.`
-      : "No call failed in the last minute.",
-    slowest &&
-      `${slowest.name} is the slowest: 99% of its calls finish within ${duration(slowest.red.p99_s)}. `,
-    open > 0 && `${count(open, "circuit breaker is", "circuit breakers are")} holding calls back.`,
+function summary({ activities }, breakers) {
+  const methods = activities.method ?? [];
+  const failing = methods.filter(({ red }) => red.errors_per_s).map(({ labels }) => labels.method);
+  return heading("Services", {
+    "Calls/s": number(sum(methods, ({ red }) => red.per_s)),
+    "Failing methods": failing.length ? badge("failed", list(failing)) : 0,
+    "Open breakers": alarm("warning", tripped(breakers).length),
+  });
+}
+
+/** What was typed for the chosen method, and its last reply. @type {{ method: string, form: TypedForm, reply?: CallResult }} */
+let call;
+
+/** @param {MethodInfo} method */
+function callPanel({ method, signature, doc, form, streaming }) {
+  if (call?.method !== method) call = { method, form: new TypedForm(form) };
+  const own = call;
+  /** @type {import("./actions.js").Editor} */
+  const editor = {
+    draw: () => own.form.draw("Arguments"),
+    args: (how) => ({ arguments: own.form.toJson(how) }),
+  };
+  const done = (/** @type {CallResult} */ reply) => (own.reply = reply);
+  return panel(
+    method,
+    { columns: 5, detail: true },
+    padded(
+      doc && remark(prose(doc)),
+      block(signature),
+      about().may_act && row(actionButton("Call", "call", { method }, { primary: true, editor, done })),
+    ),
+    own.reply &&
+      part(
+        streaming ? "First items" : "Reply",
+        own.reply.values.map(jsonBlock),
+        badge("done", duration(own.reply.took_s)),
+      ),
   );
 }
 
@@ -79,7 +120,7 @@ function breakerTable(found) {
       ["Method", ({ method }) => method, "wrap"],
       ["From", ({ node }) => node],
       ["To", ({ peer }) => peer],
-      ["State", ({ state }) => badge("pause", capitalize(state.replace("_", " ")))],
+      ["State", ({ state }) => badge("paused", capitalize(state.replace("_", " ")))],
     ]),
     missingNodes(found.silent),
   ];

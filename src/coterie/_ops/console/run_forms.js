@@ -1,0 +1,94 @@
+// The dialogs that start a run and that send a signal.
+
+import { confirm } from "./actions.js";
+import { request } from "./api.js";
+import { h, redraw } from "./dom.js";
+import { TypedForm } from "./form.js";
+import { nameOfRun } from "./format.js";
+import { param, runAddress } from "./route.js";
+import { about } from "./session.js";
+import { announce } from "./toast.js";
+import { button, icon, prose, remark, withValue } from "./widgets.js";
+
+/** @import { Form, RunForms } from "coterie-api" */
+
+/** Several forms, of which the user chooses one. Each keeps what was typed into it. */
+class FormChoice {
+  /** @param {Form[]} forms @param {string} preferred */
+  constructor(forms, preferred) {
+    this.options = forms.map(({ name, doc, value }) => ({ name, doc, form: new TypedForm(value) }));
+    this.chosen = this.options.find(({ name }) => name === preferred) ?? this.options[0];
+  }
+
+  /** @param {string} label @param {string} title */
+  draw(label, title) {
+    const { name, doc, form } = this.chosen;
+    const onchange = withValue((value) => {
+      this.chosen = this.options.find((each) => each.name === value) ?? this.chosen;
+      redraw();
+    });
+    const options = this.options.map((each) => h("option", { value: each.name }, each.name));
+    return [
+      h("label", { key: label }, label, h("select", { value: name, onchange }, options)),
+      h("div.stack", { key: name }, doc && remark(prose(doc)), form.draw(title)),
+    ];
+  }
+}
+
+/**
+ * A button that reads the forms when it is pressed, so that they fit the code that is running now.
+ * @param {import("./dom.js").Content} label @param {(forms: RunForms) => void} open @param {boolean} primary
+ */
+function formButton(label, open, primary) {
+  const onclick = () => request("run_forms", {}).then(open, (error) => announce(error.message));
+  return about().may_act && button(label, onclick, { class: primary && "primary", "data-action": true });
+}
+
+export const startButton = () => formButton([icon("plus"), "Start run"], openStart, false);
+
+/** @param {RunForms} forms */
+function openStart({ starts }) {
+  if (!starts.length) return announce("This app has no task that can be started from here.");
+  const choice = new FormChoice(starts, param("task") || nameOfRun(param("run")).task);
+  // The id is chosen here, so that sending the form again cannot start a second run.
+  const random = [...crypto.getRandomValues(new Uint8Array(12))].map((n) => n.toString(16).padStart(2, "0"));
+  const generatedId = random.join("");
+  let id = "";
+  const oninput = withValue((text) => {
+    id = text.trim();
+    redraw();
+  });
+  const idField = () => h("input", { oninput, placeholder: "Random", autocomplete: "off" });
+  /** @type {import("./actions.js").Editor} */
+  const editor = {
+    draw: () => [choice.draw("Task", "Arguments"), h("label", { key: "id" }, "Run id", idField())],
+    args: (how) => ({
+      name: choice.chosen.name,
+      arguments: choice.chosen.form.toJson(how),
+      id: id || generatedId,
+    }),
+  };
+  confirm(
+    "Start",
+    "start_run",
+    {},
+    { editor, title: "Start a run", done: ({ run }) => location.assign(runAddress(run)) },
+  );
+}
+
+/** @param {string} run @param {string[]} awaited The names of the signals that it waits for. @param {boolean} primary */
+export function signalButton(run, awaited, primary) {
+  /** @param {RunForms} forms */
+  function open({ signals }) {
+    const forms = signals.filter(({ name }) => awaited.includes(name));
+    if (!forms.length) return announce("This run waits for an update, which only code can send.");
+    const choice = new FormChoice(forms, "");
+    /** @type {import("./actions.js").Editor} */
+    const editor = {
+      draw: () => choice.draw("Signal", "Value"),
+      args: (how) => ({ name: choice.chosen.name, value: choice.chosen.form.toJson(how) }),
+    };
+    confirm("Send", "signal_runs", { paths: [run] }, { editor, title: `Send a signal to ${run}` });
+  }
+  return formButton("Send signal", open, primary);
+}
