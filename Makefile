@@ -41,11 +41,11 @@ TESTS := tests/$(or $(FOLDER_OF_$(PACKAGE)),$(PACKAGE))
 PACKAGES := $(filter-out __pycache__,$(patsubst tests/%/,%,$(filter %/,$(wildcard tests/*/))))
 $(if $(wildcard $(TESTS)),,$(error There is no package $(PACKAGE). Choose one of: $(PACKAGES)))
 
-.PHONY: help run check test test-slow test-all universe bench docs dist format clean
+.PHONY: help run check test test-slow test-all universe bench docs screenshots dist format clean
 .DEFAULT_GOAL := help
 
 help: ## Show this list
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  \033[36mmake %-10s\033[0m %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  \033[36mmake %-11s\033[0m %s\n", $$1, $$2}'
 
 run: $(call installed,$(FOR_RUN)) ## Three shop nodes, one is killed, and the books must balance (ENGINE=etcd, ARGS=--serve)
 	@$(BIN)/python examples/main_job.py $(if $(ENGINE),--engine '$(ENGINE)') $(ARGS)
@@ -72,11 +72,14 @@ test-all: $(call installed,dev) ## Every test, with all seeds, engines, Pythons 
 universe: $(call installed,run) ## Run the example shop in 200 simulated universes of faults (ARGS=--help)
 	@$(BIN)/coterie sim examples/shop.py --checks lab.judges --universes 200 $(ARGS)
 
-bench: $(call installed,dev peers previous-release $(addprefix server-,etcd patroni pgbouncer)) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
+bench: $(call installed,dev peers previous-release system-packages $(addprefix server-,etcd patroni pgbouncer)) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
 	$(BIN)/python -m benchmarks $(ARGS)
 
 docs: $(call installed,dev) ## The docs site, in build/docs (ARGS=--serve shows it on this machine)
 	@$(BIN)/python docs/website.py $(ARGS)
+
+screenshots: $(call installed,dev system-packages) ## Take the pictures of the console in the README and the docs again
+	PYTHONPATH=.:tests $(BIN)/python tests/ops/console/screenshots.py
 
 dist: export COTERIE_LAB_HOME ?= $(abspath .venv)/share/coterie/lab
 dist: $(call installed,release-tools) ## The source archive and the wheel, tested with the lowest dependencies

@@ -1,4 +1,4 @@
-"""The app of `run_search.py`, and the stored runs of its incident."""
+"""The app of `run_search.py` and `console.py`, and the stored runs of its incident."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ import time
 import msgspec
 from psycopg.sql import SQL, Identifier
 
-from coterie import App
+from coterie import App, step
 from coterie._core.ports.store import ABSENT
 from coterie._core.ports.wire import to_failure
 from coterie._core.runs import transitions
 from coterie._core.runs.causes import Cause
-from coterie._core.runs.state import Routing, RunRecord, RunRequest
+from coterie._core.runs.state import Parent, Routing, RunRecord, RunRequest
 
 from ._postgres import Postgres
 
-__all__ = ["ORIGINALS", "SPAN_S", "app", "copy_rows", "relay", "relayed", "store_runs"]
+__all__ = ["ORIGINALS", "SPAN_S", "app", "copy_rows", "recount", "relay", "relayed", "store_runs"]
 
 SPAN_S = 7 * 86400
 """The runs were started during this time."""
@@ -48,12 +48,28 @@ async def relayed() -> int:
     return next(_relays)
 
 
-def _record(number: int, created: float) -> RunRecord:
-    """Return a run. Of a hundred, ten have failed and two are queued."""
+async def count_words(line: int) -> int:
+    """Do next to nothing."""
+    return 2 * line
+
+
+@app.workflow
+async def recount(lines: int) -> None:
+    """Leave a long journal."""
+    for line in range(lines):
+        await step(count_words, line)
+
+
+def _record(number: int, created: float, *, with_children: bool) -> RunRecord:
+    """Return a run. Of a hundred, ten have failed, two are queued, and `with_children` 99 have a parent."""
     dice = random.Random(number)
     arguments = msgspec.msgpack.encode({"customer": number, "subject": "Your invoice for December"})
     request = RunRequest(arguments=arguments, digest=dice.randbytes(16), created=created)
     task = dice.randrange(_TASKS)
+    if with_children and number % 100 == 2:
+        task = _TASKS
+    elif with_children:
+        request = msgspec.structs.replace(request, parent=Parent(f"task{_TASKS}/parent", ""))
     routing = Routing(queue="reports" if task == 0 else "mail")
     run = transitions.create(f"task{task}", dice.randbytes(16).hex(), request, routing, begins_at=0)
     if number % 50 == 1:
@@ -67,13 +83,16 @@ def _record(number: int, created: float) -> RunRecord:
     return transitions.without_owner(run)
 
 
-async def store_runs(url: str, count: int, *, of: int) -> None:
+async def store_runs(url: str, count: int, *, of: int, with_children: bool = False) -> None:
     """Store the oldest `count` runs, `of` so many."""
     began = time.time() - SPAN_S
     async with app.connect(url):
         runs = relay._definition.runs()
         for first in range(0, count, 500):
-            records = [_record(number, began + SPAN_S * number / of) for number in range(first, first + 500)]
+            records = [
+                _record(number, began + SPAN_S * number / of, with_children=with_children)
+                for number in range(first, first + 500)
+            ]
             commits = [runs.storage.change(None, ABSENT, run) for run in records]
             await asyncio.gather(*map(runs.store.commit, commits))
 

@@ -59,7 +59,7 @@ class Search(NamedTuple):
 
 
 async def overview(runtime: Runtime) -> None:
-    """Load the figures that the console shows above the runs."""
+    """Load the figures that Django's admin shows above the runs."""
     await asyncio.gather(
         run_overview(runtime),
         run_errors(runtime),
