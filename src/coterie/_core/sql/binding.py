@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from ..concurrency.threads import Threads
@@ -17,6 +17,7 @@ from .connector import THE_DATABASE, Connector, Dialect, OwnSql, Sql, SqlResult
 from .engine_record import EngineIdentity, EngineRecord, engine_identity
 from .outbox import apply_row, is_plain_start, lane_of, time_in
 from .schema import listed
+from .turns import Turns
 
 __all__ = ["HELD_LANES", "KEPT_S", "StuckRow", "TablesBinding"]
 
@@ -68,6 +69,11 @@ class TablesBinding:
         self._record = EngineRecord(connector, source)
         # Each test has a new engine, and may reuse its database.
         self._ignores_record = runtime.ports.is_for_tests
+
+    @cached_property
+    def turns(self) -> Turns:
+        """The turns of this node's SQL steps. A session factory may be bound late, so this is lazy."""
+        return Turns(self.connector.pool_size)
 
     async def call(self, work: Callable[[], T]) -> T:
         """Run blocking code on threads that user code cannot occupy. Raises `Unavailable` on a timeout."""

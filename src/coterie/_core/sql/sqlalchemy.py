@@ -276,6 +276,13 @@ class Alchemy(Connector):
         return Dialect.called(self._engine.dialect.name)
 
     @property
+    def pool_size(self) -> int | None:
+        pool = self._engine.pool
+        if isinstance(pool, sa.QueuePool) and pool.size() > 0 and self.dialect is not Dialect.SQLITE:
+            return pool.size()
+        return None
+
+    @property
     def remedy(self) -> str:
         tables = add_tables(sa.MetaData())
         created: list[sa.ClauseElement] = [*map(CreateTable, tables)]
