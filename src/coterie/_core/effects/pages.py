@@ -26,7 +26,7 @@ from ..storage.versions import move_key
 from .journal import RAW, Journal, StepRecord, read_record
 from .records import Record, RecordKind, up_to_last_effect
 
-__all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries", "read_tries", "with_first_version"]
+__all__ = ["EFFECT", "TRIES", "Pages", "Send", "Tries", "no_pages", "read_tries", "with_first_version"]
 
 Send: TypeAlias = Callable[[Commit], Awaitable[int]]
 """A function that applies a commit and returns its revision."""
@@ -58,6 +58,15 @@ def read_tries(value: bytes) -> Tries:
     return _read_tries(read_record(value).result)
 
 
+def no_pages(prefix: str) -> tuple[Check, ...]:
+    """Return checks that succeed only if no attempt has left anything to replay under `prefix`."""
+    return Check(prefix + TRIES, ABSENT), Check(_page_key(prefix, 1), ABSENT)
+
+
+def _page_key(prefix: str, page: int) -> str:
+    return f"{prefix}{page:09}"
+
+
 def with_first_version(entry: Entry, record: StepRecord) -> StepRecord:
     """Prepare an entry to be stored again. A replayed write must return the version that it first had."""
     is_page = entry.key.rpartition("/")[2].isdigit()
@@ -79,6 +88,8 @@ class Pages:
         self.tries: Tries = Tries()
         self.keys: set[str] = set()
         """The keys of all entries that may exist in the Store. `survey` adds the keys written by callees."""
+        self.has_callees: bool = False
+        """Whether this attempt has told a callee where to store its pages."""
         self._stored = 0  # How many of the records are in the Store.
         self._number = 0
         self._versions: dict[int, int] = {}  # The current version of each page.
@@ -116,6 +127,7 @@ class Pages:
 
     def caller(self, intent: Record, *, resent: bool) -> Caller:
         """Return where the callee of `intent` stores its pages, and the conditions for writing them."""
+        self.has_callees = True
         # Also check the intent's page, so that a late duplicate of the call cannot act after it is deleted.
         conditions = self.conditions(Check(self._key(intent.page), self._versions[intent.page]))
         prefix = f"{self.prefix}{intent.answer.decode()}/"
@@ -214,7 +226,7 @@ class Pages:
         self.tries = tries
 
     def _key(self, page: int) -> str:
-        return f"{self.prefix}{page:09}"
+        return _page_key(self.prefix, page)
 
     def _page_or_call(self, key: str) -> str:
         """Return the page number or the call key that an entry belongs to."""

@@ -26,13 +26,13 @@ class LeasedClaim(Claim):
         self.lease: NodeLease = lease
 
     @classmethod
-    async def take(cls, leases: NodeLeases, key: str, value: bytes) -> Self:
-        """Claim `key` for this node. Raises `Conflict` if the key is taken, or `Unavailable`."""
+    async def take(cls, leases: NodeLeases, key: str, value: bytes, checks: tuple[Check, ...] = ()) -> Self:
+        """Claim `key` for this node. Raises `Unavailable`, or `Conflict` if it is taken or a check fails."""
         while True:
             with suppress(LeaseLost):
                 lease = await leases.current()
                 put = Put(key, value, lease.id)
-                taking = Commit((put,), (), (Check(key, ABSENT),), relaxed=True)
+                taking = Commit((put,), (), (Check(key, ABSENT), *checks), relaxed=True)
                 lease.attach(put)  # From now on the lease is renewed.
                 try:
                     version = await lease.commit(key, taking)

@@ -40,6 +40,7 @@ from coterie._core.concurrency.stepping import within
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.effects.execution import Execution
 from coterie._core.effects.journal import Journal
+from coterie._core.effects.pages import no_pages
 from coterie._core.ports.clock import Clock
 from coterie._core.ports.context import CURRENT, Caller, current
 from coterie._core.ports.entropy import Entropy
@@ -163,18 +164,21 @@ class Replies:
         name = f"{method.target}/{_principal_prefix()}{len(check_key(key))}:{key}"
         stored = self._prefix + name
         digest = method.digest(arguments)
+        # Most keys are new. If the claim also checks that there is no journal, that need not be read.
+        no_journal = no_pages(self._journal_of(name)) if caller is None and not method.repeatable else ()
         while True:
             me = self._membership.me if self._membership.joined else None
             taken = _KeyRecord(digest, self._entropy.identifier(), member=me.id if me else "")
-            claim = await self._claim(stored, taken)
+            claim = await self._claim(stored, taken, no_journal)
             if claim is not None:
                 self.events.add((method.target, "run"))
-                execution = self._execution(method, name, claim, caller)
+                execution = self._execution(method, name, claim, caller, is_new=bool(no_journal))
                 running = asyncio.create_task(self._run(method, claim, taken, execution, work))
                 self._running.add(running)
                 running.add_done_callback(self._running.discard)
                 running.add_done_callback(ignore_error)  # The caller may have left.
                 return await asyncio.shield(running)
+            no_journal = ()  # These checks may be why the claim has failed.
             record = await self._wait_for_reply(method, stored, digest)
             if record is not None:
                 self.events.add((method.target, "replayed"))
@@ -184,23 +188,28 @@ class Replies:
         """Return an execution that records the called method's steps in its caller's journal."""
         return Execution.called_by(caller, self._store, self.payload_hook)
 
-    def _execution(self, method: MethodSpec, name: str, claim: Claim, caller: Caller | None) -> Execution:
+    def _journal_of(self, name: str) -> str:
+        return f"{self._prefix}~{name}/"
+
+    def _execution(
+        self, method: MethodSpec, name: str, claim: Claim, caller: Caller | None, *, is_new: bool
+    ) -> Execution:
         if caller is not None and not method.repeatable:
             return self.execution_for(replace(caller, checks=(*caller.checks, *claim.checks), resent=True))
-        prefix = f"{self._prefix}~{name}/"
+        prefix = self._journal_of(name)
         lease = self._retention.lease
         journal = Journal(self._store, prefix, owner=claim, lease=lease, payload_hook=self.payload_hook)
-        return Execution(journal, prefix, new=method.repeatable, repeatable=method.repeatable)
+        return Execution(journal, prefix, new=is_new or method.repeatable, repeatable=method.repeatable)
 
     def is_kept(self, error: BaseException) -> bool:
         """Return whether `error` is stored as the call's reply. If not, a retry runs the method again."""
         undone = isinstance(error, CoterieError) and error.outcome is Outcome.NOT_APPLIED
         return not undone and self._errors.find(error) is not None
 
-    async def _claim(self, stored: str, record: _KeyRecord) -> LeasedClaim | None:
-        """Claim an idempotency key. Return None if another call has claimed it, or may have."""
+    async def _claim(self, stored: str, record: _KeyRecord, checks: tuple[Check, ...]) -> LeasedClaim | None:
+        """Claim an idempotency key. Return None if a check fails, or if another call may have claimed it."""
         try:
-            claim = await LeasedClaim.take(self._leases, stored, _encode(record))
+            claim = await LeasedClaim.take(self._leases, stored, _encode(record), checks)
         except Conflict:
             return None
         except Unavailable as error:
@@ -231,7 +240,7 @@ class Replies:
             await claim.give_up()
             raise
         else:
-            own = execution.pages.prefix.startswith(f"{self._prefix}~{claim.key[len(self._prefix) :]}/")
+            own = execution.pages.prefix.startswith(self._journal_of(claim.key.removeprefix(self._prefix)))
             final = replace(taken, reply=reply, member="")
             await self._store_reply(claim, final, sorted(execution.pages.keys) if own else ())
             return reply
