@@ -7,10 +7,12 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
+import psycopg
 import pytest
 import servers
 from commands import Ran, coterie
@@ -193,6 +195,30 @@ def test_a_check_changes_nothing_and_a_migration_is_applied_once(old: str) -> No
     assert run(old, "migrate", "--check").returncode == 0
     assert run(old, "migrate", "--json").json["applied"] == []
     finish(old)
+
+
+@needs_postgres
+def test_a_watch_of_topics_misses_nothing_when_the_routines_are_migrated_and_restored(old: str) -> None:
+    server, _, schema = old.partition("?schema=")
+    with psycopg.connect(server) as connection:
+        [(old_routines,)] = connection.execute(
+            "SELECT string_agg(pg_get_functiondef(oid), ';') FROM pg_proc "
+            "WHERE pronamespace = %s::regnamespace AND proname IN ('poll', 'scopes_of')",
+            [schema],
+        )
+
+    async def watch_through(store: Store) -> None:
+        changes = (lambda: None, partial(run, old, "migrate"), partial(execute, old, old_routines))
+        async with store.watch("bookshop/topic/layout/") as watch, asyncio.timeout(60):
+            await anext(watch)
+            for number, change_routines in enumerate(changes):
+                await asyncio.to_thread(change_routines)
+                for key in (f"bookshop/topic/layout/{number}-{each}" for each in "abc"):
+                    await store.commit(Commit((Put(key, b""),)))
+                    while key not in {change.key for change in (await anext(watch)).changes}:
+                        pass
+
+    with_store(old, watch_through)
 
 
 @pytest.mark.in_ci

@@ -70,3 +70,14 @@ async def test_a_change_of_the_members_does_not_count_as_activity(postgres_url: 
             await engine.store.commit(create(key))
             assert [change.key for change in (await anext(watch)).changes] == [key]
         assert engine.store.changes.published == 1
+
+
+async def test_a_watch_of_topics_does_not_log_the_journals_of_handlers(postgres_url: str) -> None:
+    async with engine_at(postgres_url) as engine, aclosing(engine.store.watch("shop/topic/layout/")) as watch:
+        await anext(watch)
+        for key in ("shop/topic/done/billing/0001/7", "shop/topic/layout/orders"):
+            await engine.store.commit(create(key))
+        assert [change.key for change in (await anext(watch)).changes] == ["shop/topic/layout/orders"]
+        assert await engine.database.query("SELECT key FROM coterie.changes") == [
+            ("shop/topic/layout/orders",)
+        ]

@@ -10,7 +10,8 @@ CREATE FUNCTION coterie.scopes_of(p_key text) RETURNS text[] LANGUAGE plpgsql IM
 DECLARE
   v text[] := string_to_array(p_key, '/');
 BEGIN
-  RETURN ARRAY['', v[1] || '/', v[1] || '/' || v[2] || '/', array_to_string(v[:4], '/') || '/'];
+  RETURN ARRAY['', v[1] || '/', v[1] || '/' || v[2] || '/',
+    array_to_string(v[:CASE v[2] WHEN 'topic' THEN 3 ELSE 4 END], '/') || '/'];
 END $body$;
 
 
@@ -71,6 +72,7 @@ BEGIN
       FROM coterie.marks WHERE pruned ORDER BY at DESC LIMIT 1), false),
     'epoch', (SELECT concat_ws(' ', pg_postmaster_start_time(), tableoid, id) FROM coterie.epoch WHERE one),
     'prunable', coterie.is_prunable(),
+    'has_topic_scopes', true,  -- See scopes_of. The routines of release 0.4 do not say this.
     'subscriptions', (
       SELECT coalesce(json_object_agg(prefix, ARRAY[id, date_part('epoch', ends - now())::int]), '{}')
       FROM coterie.subscriptions WHERE prefix = ANY (p_scopes))
