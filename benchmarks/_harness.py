@@ -22,6 +22,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import TypeVar
 
 __all__ = [
@@ -42,6 +43,9 @@ __all__ = [
 ]
 
 S = TypeVar("S")
+
+PREVIOUS = "coterie 0.4.0"
+"""The name of a candidate that runs on the previous release."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,15 +194,33 @@ def loop_factory() -> asyncio.AbstractEventLoop:
     return loop
 
 
+def previous_source() -> Path:
+    """Return the folder from which the previous release is imported."""
+    source = Path(sys.prefix, "previous-release")
+    if not source.exists():
+        raise RuntimeError("the previous release is not installed; run scripts/install.sh previous-release")
+    return source
+
+
+def release_variables(*, previous: bool) -> dict[str, str]:
+    """Return the variables with which a process imports the previous release, or else this one."""
+    if not previous:
+        return {}
+    return {"PYTHONPATH": str(previous_source())}
+
+
 @contextmanager
-def worker(module: str, *arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+def worker(
+    module: str, *arguments: str, previous: bool = False
+) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Run `python -m benchmarks.<module> <arguments>` beside this process until the block ends.
 
     Yields the process, with pipes for its stdin and stdout, and the first line that it writes, by
-    which it says that it is ready. It is killed at the end.
+    which it says that it is ready. It is killed at the end. With `previous`, it imports that release.
     """
     command = [sys.executable, "-m", f"benchmarks.{module}", *arguments]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    pipe, environment = subprocess.PIPE, os.environ | release_variables(previous=previous)
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment) as process:
         try:
             assert process.stdout
             ready = process.stdout.readline().rstrip("\n")

@@ -1,1 +1,1 @@
-"""Benchmarks of a cluster: startup, idle cost, growth, contention and failover."""
+"""Benchmarks of a cluster: idle cost, growth, releases and failover."""

@@ -25,14 +25,13 @@ from lab import servers as lab
 import coterie
 from coterie._core.engines.postgres.migrations import PostgresMigrations
 
-from .._harness import Row, Sample, compare, figure, loop_factory, main
+from .._harness import Row, Sample, compare, figure, loop_factory, main, previous_source
 
 __all__ = ["LATER_ADDITIONS", "TITLE", "run"]
 
 TITLE = "An upgrade of Coterie under load: the longest waits"
 _ROOT = Path(__file__).parents[2]
 _SITE = "benchmarks.cluster._upgrade_site"
-_PREVIOUS = Path(sys.prefix, "previous-release")
 _CURRENT = Path(coterie.__file__).parents[1]
 LATER_ADDITIONS = """
 ALTER TABLE coterie.run_rows ADD COLUMN IF NOT EXISTS later text;
@@ -70,7 +69,7 @@ class Site:
 
     async def alter_the_table(self, open_s: float) -> None:
         """Migrate behind a transaction that stays open for `open_s`."""
-        request = await self._call(_PREVIOUS, "keep_a_transaction_open")
+        request = await self._call(previous_source(), "keep_a_transaction_open")
         async with asyncio.TaskGroup() as group:
             migrating = group.create_task(
                 PostgresMigrations(self._url, LATER_ADDITIONS).apply(lambda _: None)
@@ -136,14 +135,14 @@ async def measure(open_s: float) -> dict[tuple[str, str], Sample]:
     """Return the longest wait in milliseconds, for each kind of wait and each phase."""
     async with lab.start("postgres") as server, AsyncExitStack() as stack:
         site = Site(server.url, Path(stack.enter_context(tempfile.TemporaryDirectory())), stack)
-        await site.deploy(_PREVIOUS)
+        await site.deploy(previous_source())
         times = [time.time()]
-        await site.deploy(_PREVIOUS)
+        await site.deploy(previous_source())
         times.append(time.time())
         await site.alter_the_table(open_s)
         await site.deploy(_CURRENT)
         times.append(time.time())
-        await site.deploy(_PREVIOUS)
+        await site.deploy(previous_source())
         times.append(time.time())
         waits = await site.waits()
     samples = {}
@@ -156,8 +155,6 @@ async def measure(open_s: float) -> dict[tuple[str, str], Sample]:
 
 def run(quick: bool = False) -> list[Row]:
     """Measure each round on a new server, since a migration cannot be reversed."""
-    if not _PREVIOUS.exists():
-        raise RuntimeError("the previous release is not installed; run scripts/install.sh previous-release")
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         rounds = [runner.run(measure(1.0 if quick else _OPEN_S)) for _ in range(1 if quick else 3)]
     rows = []

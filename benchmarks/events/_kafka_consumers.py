@@ -11,6 +11,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Sequence
+from dataclasses import dataclass
 from importlib import import_module
 
 import msgspec
@@ -22,9 +23,8 @@ from coterie import App, Node, NodeConfig
 from coterie.events import Topic
 
 from .._harness import loop_factory
-from ._topic_load import Order
 
-__all__ = ["AUTO_COMMIT", "BATCHES", "PLAIN"]
+__all__ = ["AUTO_COMMIT", "BATCHES", "PLAIN", "Order"]
 
 PLAIN = "confluent-kafka"
 AUTO_COMMIT = "FastStream, auto"
@@ -38,6 +38,15 @@ orders = sa.Table(
     sa.Column("key", sa.Text),
     sa.Column("note", sa.Text),
 )
+
+
+@dataclass(frozen=True)
+class Order:
+    """An event of about 100 bytes."""
+
+    number: int
+    key: str
+    note: str
 
 
 def insert(session: Session, event: Order) -> None:

@@ -30,15 +30,15 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from lab import servers as lab
 
-from .._harness import Goal, Row, Sample, compare, main, take_turns, worker
+from .._harness import Goal, Row, Sample, compare, figure, main, take_turns, worker
 from ..work.tasks import cpu_time_s, start_server
-from ._kafka_consumers import AUTO_COMMIT, BATCHES, PLAIN
-from ._topic_load import order
+from ._kafka_consumers import AUTO_COMMIT, BATCHES, PLAIN, Order
 
 __all__ = ["TITLE", "run"]
 
 TITLE = "Consuming from Kafka: CPU time, including the servers"
 PARTITIONS = 6
+KEYS = 1000
 IDLE_TOPICS = 20
 INTERVAL_S = 0.2
 PATIENCE_S = 120
@@ -48,13 +48,22 @@ QUIET_CORES = 0.2
 BURST = "an event in a burst"
 STEADY = "an event, at 5 a second"
 INSERT = "an event inserted as a row"
+OPENED = "new connections to PostgreSQL"
 IDLE = f"{IDLE_TOPICS} idle topics: CPU time"
 THREADS = f"{IDLE_TOPICS} idle topics: threads"
 CONNECTIONS = f"{IDLE_TOPICS} idle topics: connections"
-UNITS = {BURST: "µs", STEADY: "ms", INSERT: "µs", IDLE: "ms per s", THREADS: "threads", CONNECTIONS: "open"}
+UNITS = {
+    BURST: "µs",
+    STEADY: "ms",
+    INSERT: "µs",
+    OPENED: "per 100 events",
+    IDLE: "ms per s",
+    THREADS: "threads",
+    CONNECTIONS: "open",
+}
 GOALS = {
     BURST: [Goal("coterie", of="FastStream", at_most=1.2)],
-    INSERT: [Goal(BATCHES, of="FastStream", at_most=1)],
+    INSERT: [Goal("coterie", of="FastStream", at_most=2), Goal(BATCHES, of="FastStream", at_most=1)],
     THREADS: [Goal("coterie", at_most=60)],
     CONNECTIONS: [Goal("coterie", at_most=40)],
 }
@@ -114,7 +123,7 @@ class Turn:
     def send(self, events: int) -> None:
         """Send events to the topics in turn."""
         for number in range(self._sent, self._sent + events):
-            event = order(number)
+            event = Order(number, f"key-{number % KEYS}", "x" * 64)
             topic = self._topics[number % len(self._topics)]
             self._producer.produce(topic, msgspec.json.encode(event), event.key)
         self._producer.flush(PATIENCE_S)
@@ -153,6 +162,13 @@ class Turn:
             time.sleep(max(0, next_at - time.monotonic()))
         self.wait_for_handlers()
 
+    def sessions(self) -> int:
+        """Return how many connections were ever opened to the database."""
+        [(count,)] = self._sql.execute(
+            "SELECT sessions FROM pg_stat_database WHERE datname = current_database()"
+        )
+        return int(count)
+
     def audit(self) -> None:
         """Raise unless each event has exactly one row."""
         [(rows, distinct)] = self._sql.execute("SELECT count(*), count(DISTINCT number) FROM orders")
@@ -174,9 +190,10 @@ def inserting(turn: Turn, quick: bool) -> dict[str, float]:
     """Measure a handler that inserts rows."""
     events = 600 if quick else 1500
     turn.burst(200)
+    before = turn.sessions()
     used_s = turn.cpu_s(partial(turn.burst, events))
     turn.audit()
-    return {INSERT: used_s / events * 1e6}
+    return {INSERT: used_s / events * 1e6, OPENED: 100 * (turn.sessions() - before) / events}
 
 
 def idling(turn: Turn, quick: bool) -> dict[str, float]:
@@ -205,6 +222,9 @@ def by_turns(
     found = take_turns({name: partial(sample, name) for name in names}, rounds=rounds, warm_up=0)
     rows = []
     for part in found["coterie"][0]:
+        if part == OPENED:  # The others open none, so there is no ratio.
+            rows.append(figure(part, UNITS[part], [turn[part] for turn in found["coterie"]], at_most=2))
+            continue
         samples = {name: [Sample(turn[part]) for turn in found[name]] for name in names}
         rows += compare(part, samples, unit=UNITS[part], goals=GOALS.get(part, ()))
     return rows

@@ -29,7 +29,7 @@ from coterie._ops.http.api_keys import ApiKeys
 from coterie.access import ANYONE
 from coterie.services import client, idempotency_key, service
 
-from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
+from .._harness import PREVIOUS, Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from ..work.tasks import cpu_time_s, start_server
 from .http import HOST, Order, serve_aiohttp, serve_with_uvicorn
 
@@ -75,8 +75,8 @@ def _database(url: str) -> sa.Engine:
     return sa.create_engine(sa.make_url(url).set(drivername="postgresql+psycopg"))
 
 
-async def serve_coterie(url: str, *, has_api_keys: bool) -> str:
-    app = App("keys" if has_api_keys else "token")
+async def serve_coterie(name: str, url: str, *, has_api_keys: bool = False) -> str:
+    app = App(name)
     database = _database(url)
     insert = app.sqlalchemy(database, _tables).transaction(_insert)
     _tables.create_all(database)
@@ -135,8 +135,9 @@ async def serve_floor(_url: str) -> str:
 
 
 SERVERS: dict[str, Callable[[str], Awaitable[str]]] = {
-    WITH_TOKEN: partial(serve_coterie, has_api_keys=False),
-    WITH_API_KEY: partial(serve_coterie, has_api_keys=True),
+    WITH_TOKEN: partial(serve_coterie, "token"),
+    WITH_API_KEY: partial(serve_coterie, "keys", has_api_keys=True),
+    PREVIOUS: partial(serve_coterie, "previous"),
     BY_HAND: serve_fastapi,
     "bare aiohttp": serve_floor,
 }
@@ -204,7 +205,10 @@ def run(quick: bool = False) -> list[Row]:
         runner = stack.enter_context(asyncio.Runner(loop_factory=loop_factory))
         postgres = start_server(lab.start("postgres"), runner, stack)
         os.environ["BENCHMARK_DATABASE"] = postgres.engine_url
-        servers = {name: stack.enter_context(worker("services.apps", "--serve", name)) for name in SERVERS}
+        servers = {
+            name: stack.enter_context(worker("services.apps", "--serve", name, previous=name == PREVIOUS))
+            for name in SERVERS
+        }
 
         def candidate(name: str, method: str, in_flight: int) -> Callable[[], Sample]:
             process, ready = servers[name]
@@ -216,15 +220,20 @@ def run(quick: bool = False) -> list[Row]:
         parts = {
             "a call that stores no reply": (
                 "quote",
-                list(SERVERS),
+                [name for name in SERVERS if name != PREVIOUS],
                 [Goal(WITH_TOKEN, of=BY_HAND, at_most=0.5)],
             ),
-            "a call that commits once": ("reserve", [WITH_TOKEN, WITH_API_KEY, BY_HAND], []),
+            "a call that commits once": ("reserve", [WITH_TOKEN, WITH_API_KEY, PREVIOUS, BY_HAND], []),
         }
         rows = []
         for (part, (method, names, goals)), in_flight in itertools.product(parts.items(), (1, 16)):
+            faster = (
+                [Goal(WITH_TOKEN, of=PREVIOUS, at_most=0.75)] if PREVIOUS in names and in_flight > 1 else []
+            )
             samples = take_turns({name: candidate(name, method, in_flight) for name in names}, rounds=rounds)
-            rows += compare(part, samples, in_flight=in_flight, unit="CPU-ms", beside=BY_HAND, goals=goals)
+            rows += compare(
+                part, samples, in_flight=in_flight, unit="CPU-ms", beside=BY_HAND, goals=goals + faster
+            )
         return rows
 
 

@@ -1,4 +1,4 @@
-"""The workers of `backlog.py`. Each prints a line when it is ready, and each job appends its wait to FILE.
+"""The workers of `backlog.py`. Each prints a line when it is ready, and each job appends a line to FILE.
 
 python -m benchmarks.work._backlog_workers SYSTEM URL FILE
 """
@@ -24,7 +24,7 @@ from ._task_programs import say
 __all__ = ["Program"]
 
 _BARE_TABLE = """
-CREATE TABLE jobs (id bigserial PRIMARY KEY, sent float8, status text DEFAULT 'queued');
+CREATE TABLE jobs (id bigserial PRIMARY KEY, cpu_ms float8, status text DEFAULT 'queued');
 CREATE INDEX ON jobs (id) WHERE status = 'queued';
 SET enable_seqscan = off;
 SET enable_bitmapscan = off;
@@ -35,13 +35,17 @@ WITH ended AS (UPDATE jobs SET status = 'done' WHERE id = ANY ($1::bigint[]))
 UPDATE jobs SET status = 'running'
 WHERE id = ANY (ARRAY(
   SELECT id FROM jobs WHERE status = 'queued' ORDER BY id LIMIT 100 FOR UPDATE SKIP LOCKED))
-RETURNING id, sent
+RETURNING id, cpu_ms
 """
 
 
-async def job(sent: float) -> None:
-    """Note how long ago the job was sent."""
-    os.write(waits, b"%f\n" % (time.time() - sent))
+async def job(cpu_ms: float) -> None:
+    """Compute for so long."""
+    if cpu_ms:
+        end = time.thread_time() + cpu_ms / 1000
+        while time.thread_time() < end:
+            pass
+    os.write(waits, b"0\n")
 
 
 class Program:
@@ -82,7 +86,7 @@ async def on_bare_sql(url: str) -> None:
     while await woken.wait():
         woken.clear()
         while rows := await connection.fetch(_END_AND_TAKE, [row["id"] for row in rows]):
-            await asyncio.gather(*(job(row["sent"]) for row in rows))
+            await asyncio.gather(*(job(row["cpu_ms"]) for row in rows))
 
 
 if __name__ == "__main__":

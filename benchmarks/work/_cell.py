@@ -45,17 +45,19 @@ class Cell:
         stack.callback(self.shop.engine.dispose)
         self.shop.metadata.create_all(self.shop.engine)
 
-    def spawn(self, count: int, *arguments: str) -> list[Process]:
+    def spawn(self, count: int, *arguments: str, previous: bool = False) -> list[Process]:
         """Start processes at once, and wait until all are ready."""
-        programs = [worker(PROGRAMS, self.name, self.url, *arguments) for _ in range(count)]
+        programs = [
+            worker(PROGRAMS, self.name, self.url, *arguments, previous=previous) for _ in range(count)
+        ]
         with ThreadPoolExecutor(8) as threads:
             return [Process(*each) for each in threads.map(self._stack.enter_context, programs)]
 
-    def grow(self, nodes: int, *options: str, http: str = "off") -> list[Process]:
+    def grow(self, nodes: int, *options: str, http: str = "off", previous: bool = False) -> list[Process]:
         """Start nodes until there are that many, and return all."""
         missing = nodes - len(self._nodes)
         self._nodes += self.spawn(
-            missing, "run", "--until-eof", "--log-level=error", "--http", http, *options
+            missing, "run", "--until-eof", "--log-level=error", "--http", http, *options, previous=previous
         )
         return self._nodes
 

@@ -24,9 +24,10 @@ from coterie import App, sleep
 from .._harness import loop_factory
 from ._task_programs import say
 
-__all__ = ["MANY_QUEUES", "PER_NODE", "Shop", "connect_pgqueuer"]
+__all__ = ["MANY_QUEUES", "PER_NODE", "SQL_IN_FLIGHT", "Shop", "connect_pgqueuer"]
 
 PER_NODE = 4
+SQL_IN_FLIGHT = (16, 64)
 MANY_QUEUES = "shop-with-many-queues"
 """The name of the only app that declares 50 further queues, which would make each claim longer."""
 _INSERT_ORDER = "INSERT INTO orders VALUES (1)"
@@ -46,6 +47,11 @@ async def campaign() -> None:
     await sleep(86400)
 
 
+def insert_order(session: Session) -> None:
+    """Be a short transaction."""
+    session.execute(sa.text(_INSERT_ORDER))
+
+
 class Shop:
     """The app of one cell. Its tables are in the database at `url`."""
 
@@ -58,6 +64,8 @@ class Shop:
         self.db = app.sqlalchemy(self.engine, self.metadata)
         self.job = app.task(job)
         self.export = app.task(queue=app.queue("exports", concurrency=2))(export)
+        self.order = app.task(self.db.transaction(insert_order))
+        self.at_once = {count: app.queue(f"at-once-{count}", per_node=count) for count in SQL_IN_FLIGHT}
         self.campaign = app.workflow(campaign)
         self.campaigns = app.queue("campaigns", per_key=1)
         self.unlimited = app.queue("unlimited", per_node=PER_NODE)

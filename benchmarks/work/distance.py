@@ -11,6 +11,8 @@ ten a second. Each producer and each node is a process, and the tasks are empty.
 `a full queue`: both slots of another queue are taken, and three runs wait there.
 `a limited queue`: its `concurrency` is never reached, and `per_node=1` makes each task a claim.
 Each cell has its own server and standby.
+`SQL steps`: one node works off tasks that insert a row, with the default pool. Release 0.4 never waits
+for a pooled connection. `near` has delays of 1 ms, as within one region.
 """
 
 from __future__ import annotations
@@ -28,9 +30,9 @@ import psycopg
 import sqlalchemy as sa
 from lab import servers as lab
 
-from .._harness import Goal, Row, Sample, compare, figure, main
+from .._harness import PREVIOUS, Goal, Row, Sample, compare, figure, main, take_turns
 from ._cell import Cell, Process
-from ._cell_programs import PER_NODE, connect_pgqueuer
+from ._cell_programs import PER_NODE, SQL_IN_FLIGHT, connect_pgqueuer
 from .backlog import INSERTS
 from .tasks import start_server
 
@@ -39,12 +41,13 @@ __all__ = ["TITLE", "run"]
 TITLE = "With distance: producers, nodes and cells, when commits wait for a standby"
 ROUND_TRIP_S = 0.005
 STANDBY_ROUND_TRIP_S = 0.1
+NEAR_ROUND_TRIP_S = 0.001
 WARM_UP_S = 1.5
 NODES_PER_CELL = 3
 _PGQUEUER_DONE = "SELECT count(*) FROM pgqueuer_log WHERE status = 'successful'"
 
 
-def distant_cell(runner: asyncio.Runner, stack: ExitStack) -> Cell:
+def distant_cell(runner: asyncio.Runner, stack: ExitStack, *, is_near: bool = False) -> Cell:
     """Return a cell with a new server and standby, which run until `stack` is closed."""
     server = lab.start("postgres", members=3, network="proxy", settings={"synchronous_standby_names": "*"})
     start_server(server, runner, stack)
@@ -57,8 +60,8 @@ def distant_cell(runner: asyncio.Runner, stack: ExitStack) -> Cell:
         connection, queries = runner.run(connect_pgqueuer(url))
         runner.run(queries.install())
         runner.run(connection.close())
-    runner.run(server.shape("client", 0, latency_s=ROUND_TRIP_S / 2))
-    runner.run(server.shape(0, 1, latency_s=STANDBY_ROUND_TRIP_S / 2))
+    runner.run(server.shape("client", 0, latency_s=(NEAR_ROUND_TRIP_S if is_near else ROUND_TRIP_S) / 2))
+    runner.run(server.shape(0, 1, latency_s=(NEAR_ROUND_TRIP_S if is_near else STANDBY_ROUND_TRIP_S) / 2))
     return cell
 
 
@@ -164,7 +167,7 @@ def pgqueuer_backlog(cell: Cell, sizes: Sequence[int], seconds: float) -> list[R
     for size in sizes:
         workers += cell.spawn(size - len(workers), "pgqueuer")
         with cell.shop.engine.begin() as connection:
-            jobs = {"now": 0, "tasks": enough(size * PER_NODE, seconds)}
+            jobs = {"cpu_ms": 0, "tasks": enough(size * PER_NODE, seconds)}
             connection.execute(sa.text(INSERTS["pgqueuer"]), jobs)
         rates[f"nodes: {size}"] = [growth_per_s(partial(cell.number, _PGQUEUER_DONE), seconds)]
     return compare("a backlog: pgqueuer", rates, in_flight=PER_NODE)
@@ -201,6 +204,43 @@ def limited_queue(first: Cell, second: Cell, seconds: float) -> list[Row]:
     return [*rows, figure("a limited queue: claims in one cell", "per commit", [one.value * commit_s(first)])]
 
 
+def sql_steps(cell: Cell, place: str, tasks: int, *, rounds: int) -> list[Row]:
+    """Measure the peak rate of SQL steps on one node, in this release and in the previous one."""
+
+    def work_off(in_flight: int, count: int) -> Sample:
+        done = cell.count("insert_order", "done")
+        cell.start(cell.shop.order.options(queue=cell.shop.at_once[in_flight]), count)
+        began = time.monotonic()
+        cell.wait_for("insert_order", "done", done + count)
+        return Sample(count / (time.monotonic() - began))
+
+    def rates(*, previous: bool) -> dict[int, Sample]:
+        cell.grow(1, previous=previous)
+        work_off(SQL_IN_FLIGHT[0], 50)
+        found = {in_flight: work_off(in_flight, tasks) for in_flight in SQL_IN_FLIGHT}
+        cell.stop_nodes()
+        return found
+
+    candidates = {"coterie": partial(rates, previous=False), PREVIOUS: partial(rates, previous=True)}
+    turns = take_turns(candidates, rounds=rounds, warm_up=0)
+    goals = [Goal("coterie", of=PREVIOUS, at_least=0.9)]
+    rows = []
+    for in_flight in SQL_IN_FLIGHT:
+        samples = {name: [turn[in_flight] for turn in of] for name, of in turns.items()}
+        rows += compare(f"SQL steps, {place}", samples, in_flight=in_flight, beside=PREVIOUS, goals=goals)
+    return rows
+
+
+def all_sql_steps(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
+    """Measure SQL steps at both distances."""
+    rows = []
+    for place, tasks in (("far", 200), ("near", 600)):
+        with ExitStack() as stack:
+            cell = distant_cell(runner, stack, is_near=place == "near")
+            rows += sql_steps(cell, place, tasks, rounds=1 if quick else 3)
+    return rows
+
+
 def run(quick: bool = False) -> list[Row]:
     """Measure each part on new servers."""
     sizes = [1, 8] if quick else [1, 2, 4, 8]
@@ -218,6 +258,7 @@ def run(quick: bool = False) -> list[Row]:
             rows += full_queue(distant_cell(runner, stack), 2 * seconds)
         with ExitStack() as stack:
             rows += limited_queue(distant_cell(runner, stack), distant_cell(runner, stack), 2 * seconds)
+        rows += all_sql_steps(runner, quick=quick)
     return rows
 
 

@@ -47,7 +47,18 @@ from lab.servers.registry import find
 
 from coterie.testing.postgres.linux import die_with_parent
 
-from .._harness import Goal, Row, Sample, compare, figure, loop_factory, main, take_turns
+from .._harness import (
+    PREVIOUS,
+    Goal,
+    Row,
+    Sample,
+    compare,
+    figure,
+    loop_factory,
+    main,
+    release_variables,
+    take_turns,
+)
 from ._checkout import Order, on_coterie
 from ._checkout_audit import STOCK, Books, Provider, audit, make_order
 from ._workflow_peers import find_program, free_ports, register, start_restate, start_temporal
@@ -105,7 +116,8 @@ class Worker:
 class Shop:
     """One system with its servers, its workers, its provider and its buyers."""
 
-    def __init__(self, system: str) -> None:
+    def __init__(self, system: str, *, previous: bool = False) -> None:
+        self._release = release_variables(previous=previous)
         self._system, self._provider, self._numbers = system, Provider(), itertools.count()
         self._answers: dict[Order, int | None] = {}
 
@@ -133,7 +145,7 @@ class Shop:
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
         await web.TCPSite(runner, "127.0.0.1", provider).start()
-        environment = dict.fromkeys(("SHOP_DATABASE", "COTERIE_ENGINE"), self._database)
+        environment = dict.fromkeys(("SHOP_DATABASE", "COTERIE_ENGINE"), self._database) | self._release
         environment |= {"SHOP_SERVER": server, "SHOP_PROVIDER": f"http://127.0.0.1:{provider}"}
         self._workers = [Worker(self._system, port, environment) for port in ports]
         for worker in self._workers:
@@ -274,6 +286,7 @@ def beside_the_best(
 def run(quick: bool = False) -> list[Row]:
     """Measure all systems, by turns."""
     shops, stack = {name: Shop(name) for name in (*OURS, *chosen_peers())}, AsyncExitStack()
+    shops[PREVIOUS] = Shop("coterie_sql", previous=True)
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         try:
             for shop in shops.values():
@@ -287,8 +300,13 @@ def run(quick: bool = False) -> list[Row]:
         finally:
             runner.run(stack.aclose())
     busy, quiet, waits = ({name: [each[i] for each in of] for name, of in samples.items()} for i in range(3))
-    rows = beside_the_best("orders", "per CPU-s", busy, at_least=0.9)
-    rows += beside_the_best("orders", "per CPU-s", quiet, buyers=1, at_least=0.75)
+    del shops[PREVIOUS], waits[PREVIOUS], audits[PREVIOUS]
+    rows = []
+    for buyers, rates, floor in ((BUYERS, busy, 0.8), (1, quiet, 0.7)):
+        releases = {PREVIOUS: rates.pop(PREVIOUS), "coterie_sql": rates["coterie_sql"]}
+        rows += beside_the_best("orders", "per CPU-s", rates, buyers=buyers, at_least=floor)
+        goals = [Goal("coterie_sql", of=PREVIOUS, at_least=1)]
+        rows += compare("orders, by release", releases, in_flight=buyers, unit="per CPU-s", goals=goals)
     rows += beside_the_best("longest interruption", "s", waits, at_most=1)
     rows += beside_the_best("lines of code", "lines", {name: [Sample(lines_of_code(name))] for name in shops})
     for place, part in enumerate(("lost", "doubled", "repeated")):

@@ -38,7 +38,7 @@ from lab import servers as lab
 
 from coterie.testing import Cluster
 
-from .._harness import Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
+from .._harness import PREVIOUS, Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
 from . import _task_calls as calls
 from ._task_programs import IN_FLIGHT, repeat
 
@@ -51,6 +51,7 @@ OURS = {"db.start": 1, "direct": 1, "concurrent": IN_FLIGHT}
 GOALS = (
     Goal("coterie, db.start", of="celery", at_least=2),
     Goal("coterie, db.start", of="dbos", at_least=1.5),
+    Goal("coterie, db.start", of=PREVIOUS, at_least=1),
 )
 UNIT = "per CPU-s"
 
@@ -91,7 +92,9 @@ def read_waits(file: IO[bytes], count: int) -> list[float]:
 class System:
     """A server, a worker and a sender, which run until `stack` is closed."""
 
-    def __init__(self, name: str, runner: asyncio.Runner, stack: ExitStack) -> None:
+    def __init__(
+        self, name: str, runner: asyncio.Runner, stack: ExitStack, *, previous: bool = False
+    ) -> None:
         if name in ("celery", "celery_on_redis"):
             server = lab.start("valkey", settings={"appendonly": "no"})
         else:
@@ -99,7 +102,9 @@ class System:
         start_server(server, runner, stack)
         self._waits = stack.enter_context(NamedTemporaryFile())  # noqa: SIM115 - the stack closes it
         working, self._sender = (
-            stack.enter_context(worker("work._task_programs", name, role, server.url, self._waits.name))[0]
+            stack.enter_context(
+                worker("work._task_programs", name, role, server.url, self._waits.name, previous=previous)
+            )[0]
             for role in ("work", "send")
         )
         stack.callback(self._end, working.pid)
@@ -144,6 +149,7 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
         ways = {name: (System(name, runner, stack), "") for name in peers}
         ours = System("coterie", runner, stack)
         ways |= {f"coterie, {how}": (ours, how) for how in OURS}
+        ways[PREVIOUS] = System("coterie", runner, stack, previous=True), "db.start"
         for system, how in ways.values():
             system.jobs(how, 100)
         rates = take_turns(
@@ -152,13 +158,13 @@ def stored_jobs(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
             warm_up=0,
         )
         waits = {name: [system.wait(how, 9 if quick else 25)] for name, (system, how) in ways.items()}
-    in_flight_of = PEERS | {f"coterie, {how}": count for how, count in OURS.items()}
+    in_flight_of = PEERS | {PREVIOUS: 1} | {f"coterie, {how}": count for how, count in OURS.items()}
     rows = []
     for in_flight in (1, IN_FLIGHT):
         alike = {name: samples for name, samples in rates.items() if in_flight_of[name] == in_flight}
         goals = [goal for goal in GOALS if goal.of in alike]
         rows += compare("empty jobs", alike, in_flight=in_flight, unit=UNIT, goals=goals)
-    soon = [Goal(name, at_most=10) for name in ways if name not in peers]
+    soon = [Goal(name, at_most=10) for name in ways if name not in (*peers, PREVIOUS)]
     return rows + compare("an idle worker starts a job", waits, unit="ms", goals=soon)
 
 
@@ -166,6 +172,7 @@ def under_celery(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
     """Measure one Celery project with Redis as its broker, and with Coterie on PostgreSQL."""
     with ExitStack() as stack:
         systems = {name: System(f"celery_on_{name}", runner, stack) for name in ("redis", "coterie")}
+        systems[PREVIOUS] = System("celery_on_coterie", runner, stack, previous=True)
         for system in systems.values():
             system.jobs("", 300)
         rates = take_turns(
@@ -173,7 +180,9 @@ def under_celery(runner: asyncio.Runner, *, quick: bool) -> list[Row]:
             rounds=1 if quick else 3,
             warm_up=0,
         )
-    return compare("Celery's empty tasks", rates, unit=UNIT)
+    return compare(
+        "Celery's empty tasks", rates, unit=UNIT, goals=[Goal("on coterie", of=f"on {PREVIOUS}", at_least=1)]
+    )
 
 
 async def process_calls(*, quick: bool) -> list[Row]:

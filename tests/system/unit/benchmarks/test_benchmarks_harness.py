@@ -93,7 +93,7 @@ def test_saved_results_can_be_shown(tmp_path: Path, capsys: pytest.CaptureFixtur
 def test_the_harness_runs(tmp_path: Path) -> None:
     saved = tmp_path / "saved.json"
     done = subprocess.run(
-        [sys.executable, "-m", "benchmarks", "start", "--quick", "--json", "--save", str(saved)],
+        [sys.executable, "-m", "benchmarks", "replay", "--quick", "--json", "--save", str(saved)],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -102,9 +102,9 @@ def test_the_harness_runs(tmp_path: Path) -> None:
     report = json.loads(done.stdout)
     assert json.loads(saved.read_text(encoding="utf-8")) == report
     assert report["machine"]["cpus"] >= 1
-    rows = report["benchmarks"]["start"]["rows"]
-    assert {"coterie", "coterie run"} <= {row["name"] for row in rows}
-    assert all(row["median"] > 0 for row in rows if row["name"].startswith("coterie"))
+    rows = report["benchmarks"]["replay"]["rows"]
+    assert "whole replay" in {row["part"] for row in rows}
+    assert all(row["median"] > 0 for row in rows)
     assert any(row["goals"] for row in rows)
 
 

@@ -1,1 +1,0 @@
-"""Benchmarks of the simulator: its speed, and how soon it finds planted bugs."""
