@@ -135,8 +135,21 @@ class Deployment:
         await web.finish()
         await self.pay(order)
 
+    async def migrate_behind_an_open_transaction(self) -> None:
+        """The migration adds a column, so it has to wait for the transaction. Work must go on meanwhile."""
+        database = self.platform.databases["shop"]
+        altering = (
+            "SELECT pid FROM pg_stat_activity WHERE datname = 'shop' AND pid <> pg_backend_pid() "
+            "AND strpos(query, 'ADD COLUMN IF NOT EXISTS has_parent') > 0"
+        )
+        async with asyncio.TaskGroup() as group, self.open_transaction():
+            migrating = group.create_task(self.migrate("new"))
+            await self.platform.until(lambda: migrating.done() or database.query(altering))
+            await self.complete_an_order()
+            assert not migrating.done()
+
     async def migrate_as_a_later_release_would(self) -> None:
-        """Alter the table of runs, which this release's own migration does not."""
+        """Build an index on the table of runs, which this release's own migration does not."""
         database = self.platform.databases["shop"]
         database.query("UPDATE coterie.meta SET routines = routines - 1 RETURNING routines")
         migrations = PostgresMigrations(database.location, additions=LATER_ADDITIONS)
@@ -277,8 +290,7 @@ async def test_each_effect_happens_once_during_an_upgrade_and_its_rollback(platf
         group.create_task(deployment.send_load())
         await asyncio.gather(deployment.complete_an_order(), deployment.start_the_pickup())
         if platform.databases["shop"].is_postgres:
-            async with deployment.open_transaction():
-                await deployment.migrate("new")
+            await deployment.migrate_behind_an_open_transaction()
             for database in platform.databases.values():
                 assert not (await PostgresMigrations(database.location).plan()).sql
             await deployment.migrate_as_a_later_release_would()
