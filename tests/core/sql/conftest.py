@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
-from mariadb_server import mariadb
+from core.sql.mariadb_server import mariadb
 from servers import fresh_name, shared
 
 POSTGRES = pytest.mark.servers("postgres")

@@ -15,8 +15,8 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 from celery import Celery
+from core.sql.mariadb_server import mariadb
 from lab import servers as lab
-from mariadb_server import mariadb
 from own_shop import Shop, sell
 from sqlalchemy.orm import Session
 
