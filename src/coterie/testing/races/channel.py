@@ -6,6 +6,7 @@ import copyreg
 import io
 import os
 import pickle
+import select
 import sys
 import threading
 from collections.abc import Callable
@@ -54,6 +55,15 @@ class Channel:
         with suppress(BrokenPipeError):
             while data:
                 data = data[os.write(self._writing, data) :]
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait for a message, or for the other process to exit. Return False if the time runs out.
+
+        The processes take turns, so no message can be left in the reader's buffer.
+        """
+        poller = select.poll()
+        poller.register(self._reader, select.POLLIN)
+        return bool(poller.poll(1000 * timeout_s))
 
     def receive(self) -> Any:
         """Return the next message. Raises `EOFError` if the other process has exited."""

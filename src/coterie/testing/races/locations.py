@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 import traceback
 from collections.abc import Iterator
@@ -45,6 +46,13 @@ class Location(NamedTuple):
     """A hash that tells apart the calls of one helper from different lines."""
     middleware: str = ""
     """The middleware that has called this line, if it was not the view."""
+
+    def short(self) -> str:
+        """Return the path and the line, relative to the current folder or to the installed packages."""
+        if not self.path:
+            return "the commit after the view"
+        path = self.path.rpartition("-packages/")[2].removeprefix(f"{os.getcwd()}/")  # noqa: PTH109
+        return f"{path}:{self.line}"
 
 
 AWAITED_AT: ContextVar[Location] = ContextVar("coterie.races.awaited_at")

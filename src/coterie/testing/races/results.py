@@ -7,7 +7,7 @@ from collections import Counter
 
 import msgspec
 
-from .outcomes import Finding, Step
+from .outcomes import Finding, Repetition, Step
 
 __all__ = ["Attempt", "Results"]
 
@@ -18,7 +18,9 @@ class Attempt(msgspec.Struct):
     subject: str
     """The view with its HTTP method, or the task."""
     test: str
-    crossings: list[Step] = []
+    path: str = ""
+    """The path of the request, or an empty string for a task."""
+    crossings: list[tuple[Step, Repetition]] = []
     findings: list[Finding] = []
     obstacle: str = ""
     """Why the request or task could not be checked completely, or an empty string."""
@@ -44,8 +46,8 @@ class Results:
 
     def __init__(self, path: str) -> None:
         self.attempts: list[Attempt] = []
-        self.tried: set[tuple[str, Step]] = set()
-        """The interruption points that have been tested, each with its view, task or middleware."""
+        self.tried: set[tuple[str, Step, Repetition]] = set()
+        """Each tested crossing, with its view, task or middleware, and what a repetition did there."""
         self.misses: Counter[str] = Counter()
         """For each view or task, how many of its calls have tested no new interruption point."""
         self.hung: set[str] = set()
@@ -63,7 +65,8 @@ class Results:
         self._offset += len(whole_lines)
         for attempt in _decoder.decode_lines(whole_lines):
             self.attempts.append(attempt)
-            self.tried.update((attempt.subject_at(crossing), crossing) for crossing in attempt.crossings)
+            for crossing, repetition in attempt.crossings:
+                self.tried.add((attempt.subject_at(crossing), crossing, repetition))
             if not attempt.crossings:
                 self.misses[attempt.subject] += 1
             if attempt.has_hung:

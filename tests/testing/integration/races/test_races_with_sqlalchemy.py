@@ -116,6 +116,40 @@ def test_common_habits_neither_hide_nor_invent_a_race(tmp_path: Path, version: s
     assert "6 tried" in output
 
 
+@pytest.mark.servers
+@pytest.mark.in_ci
+@pytest.mark.parametrize(
+    "database", ["sqlite", pytest.param("postgres-psycopg", marks=pytest.mark.exhaustive)]
+)
+def test_limits_mocks_and_constraints_hide_no_race(tmp_path: Path, database: str) -> None:
+    output = run(tmp_path, database, "limits.py", "-k", "not stuck and not hangs", "--races")
+    assert findings_in(output) == [
+        ("done twice", "faulty_limit"),
+        ("done twice", "faulty_limit_of_a_form"),
+        ("fails once", "warned_cancellation"),
+        ("fails once", "warned_seat"),
+        ("mock called twice", "warned_charge"),
+    ], output
+    assert "8 tried, 0 not tried" in output
+    assert "limits.warned_charge, which calls charge\n" in output
+    assert re.search(r"calls of the mock charge at limits.py:\d+: 2, but 1 one after the other", output)
+    assert output.count("only a constraint stopped one") == 1
+    assert 'race(lambda: as_ada.post("/warned_seat"), lambda: as_bob.post("/warned_seat"))' in output
+
+
+@pytest.mark.in_ci
+def test_a_stuck_fork_is_replaced(tmp_path: Path) -> None:
+    output = run(tmp_path, "sqlite", "limits.py::test_first_fork_is_stuck", "--races", status=0)
+    assert "fails once: POST limits.warned_seat" in output
+
+
+@pytest.mark.in_ci
+def test_a_run_ends_even_if_every_fork_hangs(tmp_path: Path) -> None:
+    output = run(tmp_path, "sqlite", "limits.py::test_hangs", "--races")
+    assert "limits.hangs_without_a_timer: it did not finish within 1 s" in output
+    assert "limits.warned_seat: it got stuck in os.fork() 3 times" in output
+
+
 def test_a_run_that_tried_nothing_fails_with_the_reasons(tmp_path: Path) -> None:
     output = run(tmp_path, "sqlite", "checks.py", "-k", "unknown", "--races")
     assert "POST /orders/{id}: it is sent by another client" in output

@@ -98,17 +98,17 @@ class _TryingFirst:
         _TryingFirst.in_flight += 1
         try:
             if self.body is not None:
-                await self._try(partial(_send, self.app, scope, self.body))
+                await self._try(partial(_send, self.app, scope, self.body), scope["path"])
             await self.app(scope, *streams)
         finally:
             _TryingFirst.in_flight -= 1
             _HAS_KNOWN_CLIENT.reset(token)
 
-    async def _try(self, send: Callable[[], Any]) -> None:
+    async def _try(self, send: Callable[[], Any], path: str) -> None:
         if _TryingFirst.in_flight > 1:
             self.session.skip(self.subject, "it is sent while another request is in progress")
             return
-        search = partial(self.session.try_call, self.subject, lambda: asyncio.run(send()))
+        search = partial(self.session.try_call, self.subject, lambda: asyncio.run(send()), path)
         _TryingFirst.is_trying = True
         try:
             if "sqlalchemy.ext.asyncio" in sys.modules and "greenlet" in sys.modules:

@@ -46,10 +46,11 @@ def on_request(
         ignored_start_response = [lambda *_: None] * len(rest)
         return original(_with_own_user(handler, "_force_user"), own, *ignored_start_response)
 
-    subject = _subject_of(environ["REQUEST_METHOD"], get_path_info(environ))
+    path = get_path_info(environ)
+    subject = _subject_of(environ["REQUEST_METHOD"], path)
     if session.wants(subject):
         body = _peek_at_body(environ)
-        session.try_call(subject, send)
+        session.try_call(subject, send, path)
     return original(handler, environ, *rest)
 
 
@@ -91,7 +92,7 @@ async def on_async_request(
     def offer() -> None:
         subject = _subject_of(scope["method"], scope["path"])
         if session.wants(subject):
-            session.try_call(subject, partial(_run_async, handle))
+            session.try_call(subject, partial(_run_async, handle), scope["path"])
 
     await sync_to_async(offer)()
     return await handle()
@@ -102,7 +103,9 @@ def _offer_ninja_request(client: Any, session: Session, call: Callable[..., obje
     url = next(url for url in client.urls if url.callback is view)
     subject = f"{request.method} /{url.pattern} ({url.name})"
     if session.wants(subject):
-        session.try_call(subject, lambda: call(client, view, _with_own_user(request, "user"), kwargs))
+        session.try_call(
+            subject, lambda: call(client, view, _with_own_user(request, "user"), kwargs), request.path
+        )
 
 
 def on_ninja_request(client: object, session: Session, original: Callable[..., object], *args: Any) -> object:

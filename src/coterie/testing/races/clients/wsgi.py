@@ -46,5 +46,5 @@ def on_flask_request(
     subject = _subject_of(app, environ)
     if session.wants(subject):
         body = peek_at_body(environ)
-        session.try_call(subject, send)
+        session.try_call(subject, send, environ.get("PATH_INFO", "/"))
     return original(app, environ, start_response)

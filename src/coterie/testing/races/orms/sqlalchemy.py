@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from operator import call as call_here
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -178,12 +179,22 @@ def _other_loop() -> Generator[Callable[..., Any], None, None]:
     def run(function: Callable[..., object], *args: object) -> object:
         return thread.submit(runner.run, concurrency.greenlet_spawn(function, *args)).result()
 
+    thread = _other_thread(os.getpid())
     runner = asyncio.Runner()
-    with ThreadPoolExecutor(1) as thread:
-        try:
-            yield run
-        finally:
-            thread.submit(runner.close).result()
+    try:
+        yield run
+    finally:
+        thread.submit(runner.close).result()
+
+
+@cache
+def _other_thread(_pid: int) -> ThreadPoolExecutor:
+    """Return a thread that lasts as long as the process.
+
+    A thread that has used greenlets takes a mutex of that library as it exits, even after `join` has
+    returned. If the next trial forks at that moment, its child waits for the mutex for ever.
+    """
+    return ThreadPoolExecutor(1, thread_name_prefix="coterie-races")
 
 
 class _Cursor(Cursor, internals.SoftClosing):
