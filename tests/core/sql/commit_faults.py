@@ -130,11 +130,11 @@ class Nodes:
 
     def _new_writes(self, data: bytes) -> list[bytes]:
         """Return the writes in `data`. While two relays overlap, both delete a batch, which counts once."""
-        batch = re.search(rb"DELETE FROM coterie_outbox WHERE id \D+[\d, ]+", data)
+        batch = re.search(rb"DELETE FROM coterie_outbox WHERE .* AND token IN (\(.*?\))", data)
         if batch is not None:
-            if batch[0] in self._deleted_batches:
+            if batch[1] in self._deleted_batches:
                 return []
-            self._deleted_batches.add(batch[0])
+            self._deleted_batches.add(batch[1])
         return _WRITE.findall(data)
 
     def _fault_at(self, writes: Sequence[bytes]) -> Fault | None:
