@@ -242,6 +242,69 @@ models.signals.post_migrate.connect(compute)
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
+@pytest.mark.servers
+@pytest.mark.parametrize(
+    "url",
+    [
+        pytest.param("sqlite+aiosqlite:///stock.db", id="aiosqlite", marks=pytest.mark.in_ci),
+        pytest.param("postgresql+asyncpg://stock@db/stock", id="postgres-asyncpg"),
+        pytest.param("postgresql+psycopg://stock@db/stock", id="postgres-psycopg"),
+    ],
+)
+def test_another_app_may_use_async_sqlalchemy(tmp_path: Path, url: str) -> None:
+    """The hosts share that app's engine, but none may get another's connection."""
+    stock = f"""
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from coterie import App
+from coterie.services import service
+metadata = sa.MetaData()
+taken = sa.Table("taken", metadata, sa.Column("post", sa.Integer))
+engine = create_async_engine("{url}")
+app = App("stock")
+db = app.sqlalchemy(async_sessionmaker(engine), metadata)
+@db.transaction
+async def insert(session: AsyncSession, post: int) -> None:
+    await session.execute(taken.insert().values(post=post))
+@service(app)
+class Stock:
+    async def take(self, post: int) -> None:
+        await insert(post)
+"""
+    simulation = """
+import stock
+from coterie.django import app, db
+from coterie.services import client
+from coterie.testing import Simulation
+from django.db import transaction
+from .models import Post
+sim = Simulation(app, stock.app)
+remote = client(app, stock.Stock, app="stock")
+@Simulation(stock.app).simulated_database
+async def tables(_url):
+    async with stock.engine.begin() as connection:
+        await connection.run_sync(stock.metadata.create_all)
+@app.task
+async def publish(post: int) -> None:
+    await remote.take(post)
+@sim.workload
+@transaction.atomic
+def writer():
+    db.start(publish, Post.objects.create().pk)
+@sim.eventually(within_s=120)
+async def each_post_is_taken_once():
+    async with stock.engine.connect() as connection:
+        taken = list(await connection.scalars(stock.taken.select()))
+    assert taken
+    assert sorted(taken) == [post.pk async for post in Post.objects.order_by("pk")]
+"""
+    files = project_with({"stock.py": stock}) | {"blog/simulation.py": simulation}
+    if url.startswith("postgresql"):
+        files["settings.py"] += POSTGRES
+    ended = simulate(tmp_path, files, "--universes 2 --time 6s --nodes 2 --faults kill")
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+
+
 def test_an_upgrade_is_refused(tmp_path: Path) -> None:
     ended = simulate(tmp_path, project_with(WRITER), "--from git:HEAD")
     assert ended.returncode != 0

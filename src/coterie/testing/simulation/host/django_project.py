@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from types import ModuleType
+from typing import Any
 
 from coterie._core.concurrency.synchronous.presence import Presence
 from coterie._core.sql.tables import BaseTables
@@ -58,6 +59,7 @@ def patch(patches: Patches) -> None:
     _separate(patches, BaseTables, "_notified_at", dict)
     patches.when_imported("django.test.client", partial(_separate_view_errors, patches))
     patches.when_imported("django.db.backends.postgresql.base", partial(_separate_database_pools, patches))
+    patches.when_imported("sqlalchemy.engine.base", partial(_separate_engine_pools, patches))
     patches.when_imported("kombu.pools", partial(_lift_producer_limit, patches))
     patches.when_imported(_MAIL_MODULE, partial(_delay_mail, patches))
 
@@ -92,6 +94,33 @@ def _separate_database_pools(patches: Patches, backend: ModuleType) -> None:
     pools = property(lambda _: by_process.setdefault(current_environment(), {}))
     if hasattr(backend.DatabaseWrapper, "_connection_pools"):  # Since Django 5.1.
         patches.replace(backend.DatabaseWrapper, "_connection_pools", lambda _: pools)
+
+
+def _separate_engine_pools(patches: Patches, base: ModuleType) -> None:
+    """Give each process its own pool for an engine of SQLAlchemy, which is usually a module's global."""
+
+    def pools_of(engine: object) -> dict[object, Any]:
+        pools: dict[object, Any] = vars(engine).setdefault("pool of each process", {})
+        return pools
+
+    def read(engine: object) -> object:
+        here = current_environment()
+        if here is None:
+            return vars(engine)["pool"]
+        pools = pools_of(engine)
+        if here not in pools:
+            pools[here] = vars(engine)["pool"].recreate()
+        return pools[here]
+
+    def write(engine: object, pool: object) -> None:
+        here = current_environment()
+        if here is None or "pool" not in vars(engine):
+            vars(engine)["pool"] = pool
+        if here is not None:
+            pools_of(engine)[here] = pool
+
+    base.Engine.pool = property(read, write)
+    patches.on_close(delattr, base.Engine, "pool")
 
 
 def _lift_producer_limit(patches: Patches, pools: ModuleType) -> None:
