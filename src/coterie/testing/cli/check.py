@@ -43,8 +43,8 @@ def command(terminal: Terminal, target: str, *, against: str | None = None, **se
     """Review the design of TARGET before it runs, or compare it with an old version.
 
     The review reads the application's declarations, source code and settings, and asks the engine for its
-    guarantees. It answers nine design questions and looks for classic mistakes. It exits with 1 if it finds a
-    mistake. To silence a finding, end its line with a comment that gives the reason:
+    guarantees. It answers the design questions that it can decide, and looks for classic mistakes. It exits
+    with 1 if it finds a mistake. To silence a finding, end its line with a comment that gives the reason:
     # coterie: ignore[RULE] REASON
 
     With --against, the command instead shows what has changed, and whether both versions can run at the same

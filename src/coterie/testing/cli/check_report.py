@@ -22,6 +22,7 @@ def print_review(review: Review, *, as_json: bool) -> None:
                 "findings": [_facts(each) for each in review.findings],
                 "silenced": [_facts(each) | {"reason": each.reason()} for each in review.silenced],
                 "unread": review.unread,
+                "engine_problem": review.engine_problem or None,
             }
         )
         return
@@ -38,6 +39,10 @@ def print_review(review: Review, *, as_json: bool) -> None:
         echo(f"    {click.style(visible(finding.remedy), fg='cyan')}")
         if finding.reason() == "":
             echo("    its comment gives no reason, and so does not silence it")
+    _print_summary(review)
+
+
+def _print_summary(review: Review) -> None:
     count = len(review.findings)
     if count == 0:
         summary = "No findings. The rules detect only the common form of each mistake."
@@ -53,6 +58,9 @@ def print_review(review: Review, *, as_json: bool) -> None:
         echo(f"To accept one, end its line with: # coterie: ignore[{review.findings[0].rule}] REASON")
     if review.unread:
         echo(visible(f"Not reviewed, for lack of source: {', '.join(review.unread)}."))
+    if review.engine_problem:
+        echo(visible(f"The engine was not reviewed: {review.engine_problem}"))
+    echo("The design checklist in the docs has the questions that only you or a test can answer.")
 
 
 def _facts(finding: DesignFinding) -> dict[str, object]:

@@ -32,6 +32,8 @@ class Review(NamedTuple):
     silenced: list[DesignFinding]
     unread: list[str]
     """The parts of the application whose source was not found, and which were therefore not checked."""
+    engine_problem: str
+    """Why the engine's guarantees are unknown, or an empty string."""
 
 
 async def review(app: App, config: NodeConfig) -> Review:
@@ -50,4 +52,5 @@ async def review(app: App, config: NodeConfig) -> Review:
         [each for each in found if not each.reason()],
         [each for each in found if each.reason()],
         [str(each) for each in program.unread],
+        engine.trouble,
     )

@@ -95,8 +95,8 @@ def test_the_examples_have_no_findings(check: Check, example: Path, tmp_path: Pa
     code, printed = check(example, "--json")
     found = json.loads(printed)
     assert (code, found["findings"], found["silenced"], found["unread"]) == (0, [], [], [])
-    assert len(found["answers"]) == 9
     assert all(each["answer"] != "yes" and each["evidence"] and each["unseen"] for each in found["answers"])
+    assert "cannot tell" not in printed
     assert not list(tmp_path.iterdir())  # The embedded engine was not opened.
 
 
@@ -106,7 +106,7 @@ def test_the_django_example_has_no_findings(tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
     command = [sys.executable, str(manage), "coterie", "check", "--json"]
     ran = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
-    assert "the task tell_warehouse may repeat send_mail" in answers(ran.stdout)["repeat"][1]
+    assert (json.loads(ran.stdout)["findings"], json.loads(ran.stdout)["unread"]) == ([], [])
 
 
 def test_only_a_comment_with_the_rule_and_a_reason_silences_a_finding(check: Check) -> None:
@@ -126,7 +126,6 @@ def test_only_a_comment_with_the_rule_and_a_reason_silences_a_finding(check: Che
     assert "its comment gives no reason" in printed
 
 
-@pytest.mark.usefixtures("spans")
 def test_the_answers_of_check_include_their_evidence(check: Check) -> None:
     code, printed = check(PROGRAMS / "answered.py", "--json")
     said = answers(printed)
@@ -134,48 +133,48 @@ def test_the_answers_of_check_include_their_evidence(check: Check) -> None:
     assert {question: answer for question, (answer, _) in said.items()} == {
         "alone": "no",
         "failure": "one machine",
-        "repeat": "cannot tell",
         "fit": "no",
         "fallback": "Reports.build",
-        "on": "cannot tell",
         "carry": "those of one machine",
         "partition": "1 strong, 1 eventual",
-        "simulated": "no",
     }
     assert "Front.report fails when Reports.build does" in said["alone"][1]
     assert "Front.price" not in said["alone"][1]
-    assert "the task notify may repeat urlopen" in said["repeat"][1]
-    assert "the task notify generates a new uuid4() in each attempt" in said["repeat"][1]
-    assert "the task count is declared safe to run again from the top" in said["repeat"][1]
     assert "Front.report has 2 s, and gives Reports.build 30 s" in said["fit"][1]
 
 
-@pytest.mark.usefixtures("spans")
 def test_the_answers_of_check_follow_the_settings(check: Check) -> None:
     Path("coterie.toml").write_text('gateway.http = "off"\n')
     source = (PROGRAMS / "answered.py").read_text()
     Path("quicker.py").write_text(source.replace("timeout_s=30", "timeout_s=1"))
     said = answers(check("quicker.py", "--json")[1])
-    assert (said["on"][0], said["fit"][0]) == ("no", "cannot tell")
+    assert said["metrics"][0] == "no"
+    assert "fit" not in said
 
 
-def test_check_gives_no_positive_answer_about_code_without_source(check: Check) -> None:
+def test_check_names_code_without_source_and_answers_only_what_it_knows(check: Check) -> None:
     Path("made_up.py").write_text(
         "from coterie import App\napp = App('made-up')\nexec('async def job() -> None: ...')\napp.task(job)\n"
     )
     code, printed = check("made_up.py", "--json")
     assert (code, json.loads(printed)["unread"]) == (0, ["the task job"])
-    assert all(
-        "the source of the task job was not found" in each["unseen"]
-        for each in json.loads(printed)["answers"]
-    )
+    assert answers(printed).keys() == {"failure", "carry"}
+
+
+def test_the_checklist_has_each_question_that_check_answers(check: Check) -> None:
+    Path("coterie.toml").write_text('gateway.http = "off"\n')
+    said = json.loads(check(PROGRAMS / "answered.py", "--json")[1])["answers"]
+    checklist = (ROOT / "docs/how-to/testing/checklist.md").read_text()
+    assert [each["question"] in checklist for each in said] == [True] * 7
 
 
 def test_check_cannot_answer_questions_about_an_unreachable_engine(check: Check) -> None:
     code, printed = check(
         PROGRAMS / "answered.py", "--engine", "postgresql://ann:hush@127.0.0.1:1/a", "--json"
     )
-    assert (code, answers(printed)["failure"][0], answers(printed)["carry"][0]) == (0, *["cannot tell"] * 2)
+    assert code == 0
+    assert answers(printed).keys().isdisjoint({"failure", "carry"})
+    assert "cannot query the engine" in json.loads(printed)["engine_problem"]
     assert "hush" not in printed
 
 

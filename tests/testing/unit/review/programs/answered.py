@@ -1,8 +1,5 @@
 """A program without mistakes, about which the questions have something to say."""
 
-from urllib.request import urlopen
-from uuid import uuid4
-
 from coterie import App, deadline
 from coterie.replicated import EventualMap, PNCounter
 from coterie.services import Policy, client, fallback, idempotent, policy, service
@@ -40,13 +37,3 @@ class Front:
 
     async def price(self) -> int:
         return await price()
-
-
-@app.task
-def notify() -> None:
-    urlopen(f"https://example.org/notify?key={uuid4()}", timeout=5)
-
-
-@app.task(repeatable=True)
-async def count() -> None:
-    await likes.update("all", lambda each: each.add(1))
