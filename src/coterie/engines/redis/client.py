@@ -57,14 +57,13 @@ async def connect(config: RedisConfig, inspect: Inspect) -> Connection:
         "client_name": "coterie",
     }
     if config.tls:
-        options |= {
-            "ssl_ca_certs": config.ca_file or None,
-            "ssl_include_verify_flags": [ssl.VERIFY_X509_STRICT],
-        }
+        options |= {"ssl_ca_certs": config.ca_file or None, "ssl_check_hostname": True}
         options |= {"ssl_certfile": config.cert_file or None, "ssl_keyfile": config.key_file or None}
     connection_class = SSLConnection if config.tls else Connection
     connection: Connection = connection_class(**options)
     try:
+        if isinstance(connection, SSLConnection):  # redis-py has an option for this only since version 7.
+            connection.ssl_context.get().verify_flags |= ssl.VERIFY_X509_STRICT
         async with asyncio.timeout(config.connect_timeout_s):
             await connection.connect()  # type: ignore[no-untyped-call]
             writer: Any = connection._writer

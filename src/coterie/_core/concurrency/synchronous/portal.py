@@ -55,7 +55,9 @@ def check_may_block() -> None:
         )
     if has_loop():
         raise InvalidArgument(
-            ".sync would block the event loop that this code runs on", hint="leave out .sync, and await it"
+            ".sync would block the event loop that this code runs on",
+            hint="leave out .sync, and await it; a plain function that async code calls can start work with "
+            "db.start and a commit",
         )
 
 
