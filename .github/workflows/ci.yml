@@ -1,4 +1,4 @@
-# The targets of .ci/run, and `make dist`.
+# The targets of .ci/run, `make dist`, and the fast tests on macOS.
 name: CI
 
 on:
@@ -38,3 +38,16 @@ jobs:
         if: matrix.target == 'test-slow'
       - run: make PYTHON=python3.11 ${{ matrix.target }}
         if: matrix.target != 'test-slow'
+
+  macos:
+    name: make test on macOS
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: make PYTHON=python3.13 test

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import shutil
-import tempfile
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self, TypeVar
+
+from coterie.testing.postgres.folder import make_folder_for_sockets
 
 from .admin import NotYet
 from .binaries import Binary
@@ -93,7 +94,7 @@ class Cluster:
     async def _start(self) -> None:
         await self._keeper.start()
         if self._given_folder is None:
-            folder = Path(tempfile.mkdtemp(prefix=f"coterie-lab-{self._driver_class.name}-"))
+            folder = make_folder_for_sockets(f"coterie-lab-{self._driver_class.name}-")
             self._temporary = folder
             await self._keeper.call("remove_at_end", path=str(folder))
         else:

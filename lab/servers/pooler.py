@@ -6,8 +6,9 @@ import asyncio
 import socket
 from contextlib import suppress
 from pathlib import Path
-from tempfile import mkdtemp
 from typing import Self
+
+from coterie.testing.postgres.folder import make_folder_for_sockets
 
 from .keeper_client import KeeperHandle
 from .network import Address, reserve_port
@@ -32,7 +33,7 @@ class Pooler:
     async def __aenter__(self) -> Self:
         program = find("pgbouncer")  # First: a keeper that is never ended would hold up the run.
         await self._keeper.start()
-        folder = Path(mkdtemp(prefix="coterie-pooler-"))
+        folder = make_folder_for_sockets("coterie-pooler-")
         await self._keeper.call("remove_at_end", path=str(folder))
         port = reserve_port(self._reserved)
         self.address = f"127.0.0.1:{port}"

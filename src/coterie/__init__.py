@@ -16,6 +16,11 @@ Start a node with `coterie run shop:app`. The errors are in `coterie.errors`, an
 `coterie.testing`. Import extensions such as `coterie.services` and `coterie.events` when you need them.
 """
 
+import sys as _sys
+
+if _sys.platform == "win32":
+    raise ImportError("Coterie does not run on Windows natively. Run it in WSL 2, or in a Linux container.")
+
 from ._core.codec import PayloadCodec
 from ._core.concurrency.deadlines import deadline, remaining_s
 from ._core.effects import remember

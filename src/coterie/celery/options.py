@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import billiard
 from kombu.common import Broadcast
 
 from coterie.errors import InvalidConfiguration
@@ -32,6 +33,8 @@ def check_worker(worker: Any) -> None:
         refused.append("the eventlet pool: use gevent or threads")
     if getattr(worker, "pool_start_method", "fork") != "fork":
         refused.append('worker_pool_start_method, which has to be "fork"')
+    elif worker.pool_cls.__module__.endswith(".prefork") and billiard.get_start_method() != "fork":
+        refused.append("the prefork pool where it spawns its processes, as on macOS: pass --pool threads")
     check_options(worker.app, *refused)
 
 

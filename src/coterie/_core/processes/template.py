@@ -180,7 +180,7 @@ def reply_to(
 def _limited(memory_mb: int) -> ExitStack:
     """Limit the memory of this process until the returned stack is closed."""
     stack = ExitStack()
-    if memory_mb:
+    if memory_mb and sys.platform == "linux":  # This limit does not cover what `malloc` allocates on macOS.
         before = resource.getrlimit(resource.RLIMIT_DATA)
         resource.setrlimit(resource.RLIMIT_DATA, (memory_mb << 20, before[1]))
         stack.callback(resource.setrlimit, resource.RLIMIT_DATA, before)

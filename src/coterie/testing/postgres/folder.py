@@ -19,7 +19,7 @@ from coterie.errors import Outcome, Unavailable
 from .linux import drop_root
 from .programs import find_programs
 
-__all__ = ["Folder", "is_ready", "quoted", "tail"]
+__all__ = ["Folder", "is_ready", "make_folder_for_sockets", "quoted", "tail"]
 
 _REMOVE = 'read _; rm -rf "$0"'
 _SERVE = """
@@ -41,8 +41,7 @@ class Folder:
 
     def __init__(self) -> None:
         self._programs = find_programs()
-        place = None if len(tempfile.gettempdir()) < 50 else "/tmp"  # noqa: S108 - a socket needs a short path
-        self.path: Path = Path(tempfile.mkdtemp(prefix=f"coterie-{os.getpid()}-", dir=place))
+        self.path: Path = make_folder_for_sockets(f"coterie-{os.getpid()}-")
         self.data: Path = self.path / "template"
         self.log: Path = self.path / "log"
         reading, self._alive = os.pipe()
@@ -92,6 +91,12 @@ def _start(command: Sequence[str | Path], *, log: Path, **options: Any) -> subpr
     """Start a command in its own session, so that signals to our process group, like Ctrl-C, miss it."""
     with log.open("ab") as output:
         return subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True, **options)  # noqa: S603
+
+
+def make_folder_for_sockets(prefix: str) -> Path:
+    """Create a temporary folder whose path leaves room for Unix sockets, as TMPDIR on macOS does not."""
+    place = None if len(tempfile.gettempdir()) < 30 else "/tmp"  # noqa: S108 - by mkdtemp
+    return Path(tempfile.mkdtemp(prefix=prefix, dir=place))
 
 
 def is_ready(data: Path) -> bool:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from ..descriptors import path_of
 from .channel import Channel
 
 __all__ = ["FileBackups", "Sandbox"]
@@ -141,7 +142,7 @@ def _changed_paths(event: str, arguments: tuple[Any, ...]) -> list[Path]:
             continue  # A descriptor was checked when it was opened.
         folder = Path.cwd()
         if folder_index is not None and arguments[folder_index] >= 0:
-            folder = Path(f"/proc/self/fd/{arguments[folder_index]}")
+            folder = Path(path_of(arguments[folder_index]))
         paths.append(folder / os.fsdecode(name))
     return paths
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from coterie._core.engines.sqlite.config import SqliteConfig
 from coterie._core.engines.sqlite.engine import SqliteEngine
+from coterie._core.engines.sqlite.lock import WriterLock
 from coterie._core.engines.sqlite.writer import Writer
 from coterie._core.ports import Clock
 from coterie._core.ports.store import Commit, Put
@@ -82,3 +83,9 @@ async def until(condition: Any) -> None:
     async with asyncio.timeout(300):
         while not condition():
             await asyncio.sleep(0.002)
+
+
+async def dial_writer(path: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the writer of the database at `path`, as a follower does."""
+    with WriterLock(path).socket_address() as address:
+        return await asyncio.open_unix_connection(address)

@@ -6,6 +6,7 @@ import asyncio
 import os
 import shutil
 import sqlite3
+import sys
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -147,7 +148,7 @@ async def test_a_database_opens_after_a_crash_during_its_creation(tmp_path: Path
 MARKS = ("application_id", "user_version")
 
 
-@pytest.mark.skipif(not Path("/proc/locks").exists(), reason="the kernel does not say who holds which lock")
+@pytest.mark.skipif(sys.platform != "linux", reason="the kernel does not say who holds which lock")
 def test_inspecting_the_database_file_keeps_its_posix_locks(tmp_path: Path) -> None:
     config = SqliteConfig(path=tmp_path / "a.db")
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from sqlite_sample import ManualClock, opened, put
+from sqlite_sample import ManualClock, dial_writer, opened, put
 
 from coterie._core.codec.frames import PREFIX
 from coterie._core.engines.sqlite import member as member_module
@@ -31,7 +31,7 @@ class Asker:
 
     @classmethod
     async def join(cls, path: Path, session: str) -> Asker:
-        self = cls(*await asyncio.open_unix_connection(path.with_name(path.name + "-writer.sock")))
+        self = cls(*await dial_writer(path))
         self.send(JoinSession(session))
         return self
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from sqlite_process import Process, processes
+from sqlite_sample import dial_writer
 
 from coterie._core.engines.sqlite.connection import JoinSession, Notification, Submit, Subscribed
 from coterie._core.engines.sqlite.engine import SqliteEngine, open_engine
@@ -106,7 +107,7 @@ async def test_the_writer_confirms_when_a_subscription_to_records_takes_effect(
     """A process that looked at the file before then looks again, or it would miss what came between."""
     leader = await open_at(tmp_path / "a.db")
     await leader.log.create("t", 1)
-    reader, writer = await asyncio.open_unix_connection(tmp_path / "a.db-writer.sock")
+    reader, writer = await dial_writer(tmp_path / "a.db")
     join = msgspec.msgpack.encode(JoinSession("x"))
     writer.write(struct.pack(">I", len(join)) + join)
     async with asyncio.timeout(300):
@@ -189,7 +190,7 @@ async def test_garbage_on_the_writer_socket_is_harmless(tmp_path: Path, open_at:
     )
     garbage += [b"\xff" * 8, b"GET / HTTP/1.1\r\n\r\n", *(chance.randbytes(200) for _ in range(20))]
     for data in garbage:
-        reader, writer = await asyncio.open_unix_connection(tmp_path / "a.db-writer.sock")
+        reader, writer = await dial_writer(tmp_path / "a.db")
         writer.write(data)
         with suppress(ConnectionError):
             writer.write_eof()

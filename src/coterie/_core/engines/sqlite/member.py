@@ -132,7 +132,7 @@ class WriterCandidate:
         await self._background.stop()
         if self._writer is not None:
             await self._writer.close()
-        self._lock.close()
+        self._lock.release()
 
     # Operations
 
@@ -301,9 +301,10 @@ class WriterCandidate:
         """Follow the leader until the connection is lost. Return False if there was no leader."""
         self._followed = self._lock.socket_identity()
         try:
-            _, follower = await self._loop.create_unix_connection(
-                lambda: Follower(self._session, self.notifier, self._finish), self._lock.socket_path()
-            )
+            with self._lock.socket_address() as address:
+                _, follower = await self._loop.create_unix_connection(
+                    lambda: Follower(self._session, self.notifier, self._finish), address
+                )
         except (FileNotFoundError, ConnectionError):
             return False
         self._follower = follower

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Self
 
+from ...descriptors import path_of
 from ..errors import os_error, refuse
 from .disk import FIRST_DIRECTORIES, Disk, File
 
@@ -183,7 +184,7 @@ class Files:
     def locate(self, path: FileDescriptorOrPath, folder: int | None = None) -> str:
         """Return the absolute path of `path`, which may be a descriptor, or relative to one."""
         if isinstance(path, int):
-            return self.get(path).name if path >= FIRST_FD else os.readlink(f"/proc/self/fd/{path}")  # noqa: PTH115
+            return self.get(path).name if path >= FIRST_FD else path_of(path)
         text = os.fsdecode(path)
         if folder is not None and folder >= 0:
             text = os.path.join(self.locate(folder), text)  # noqa: PTH118
