@@ -34,7 +34,7 @@ def check_worker(worker: Any) -> None:
     if getattr(worker, "pool_start_method", "fork") != "fork":
         refused.append('worker_pool_start_method, which has to be "fork"')
     elif worker.pool_cls.__module__.endswith(".prefork") and billiard.get_start_method() != "fork":
-        refused.append("the prefork pool where it spawns its processes, as on macOS: pass --pool threads")
+        refused.append("the default pool, prefork, which cannot fork on macOS: pass --pool threads")
     check_options(worker.app, *refused)
 
 

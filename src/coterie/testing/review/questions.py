@@ -17,7 +17,7 @@ from coterie._core.maps import StrongMap
 from coterie._core.ports.guarantees import Durability, SharingScope
 
 from .engine import EngineFacts
-from .program import ReviewedProgram, Use, catches_outages
+from .program import ReviewedProgram, Use
 
 __all__ = ["DesignAnswer", "answers"]
 
@@ -56,7 +56,7 @@ def answers(program: ReviewedProgram, engine: EngineFacts) -> list[DesignAnswer]
 def _isolation(program: ReviewedProgram) -> DesignAnswer | None:
     coupled = []
     for part, use in program.uses("method", "message"):
-        if any(map(_is_caught, use.chain())):
+        if _may_be_handled(use):
             continue
         callee = use.callee
         if use.awaited_run:
@@ -68,9 +68,17 @@ def _isolation(program: ReviewedProgram) -> DesignAnswer | None:
     return DesignAnswer("Can parts fail alone?", "no", coupled, "databases, caches and APIs that parts share")
 
 
-def _is_caught(use: Use) -> bool:
-    caught = [each.type for around in use.around if isinstance(around, ast.Try) for each in around.handlers]
-    return any(catches_outages(use.code, each) for each in (*caught, *_within(use, suppress)))
+def _may_be_handled(use: Use) -> bool:
+    """Return whether anything could keep the error of a call from ending the part that makes it."""
+    for each in use.chain():
+        is_async = isinstance(each.code.node, ast.AsyncFunctionDef)
+        if is_async and not isinstance(each.around[0], ast.Await):  # Another task may await it.
+            return True
+        if any(isinstance(node, ast.Try | ast.TryStar) and node.handlers for node in each.around):
+            return True
+        if any(_within(each, suppress)):
+            return True
+    return False
 
 
 def _within(use: Use, manager: object) -> Iterator[ast.expr]:
@@ -119,7 +127,11 @@ def _deadlines(program: ReviewedProgram) -> DesignAnswer | None:
 
 
 def _fallbacks(program: ReviewedProgram) -> DesignAnswer | None:
-    calls = [(part, use, callee) for part, use, callee in program.calls() if not callee.has_fallback]
+    calls = [
+        (part, use, callee)
+        for part, use, callee in program.calls()
+        if not (callee.has_fallback or _may_be_handled(use))
+    ]
     if not calls:
         return None
     return DesignAnswer(

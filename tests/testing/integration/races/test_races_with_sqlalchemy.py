@@ -108,7 +108,12 @@ def test_each_call_loads_the_instances_of_a_shared_session_anew(tmp_path: Path, 
 @pytest.mark.parametrize("version", ["oldest", "newest"])
 def test_common_habits_neither_hide_nor_invent_a_race(tmp_path: Path, version: str) -> None:
     output = run(tmp_path, "sqlite", "habits.py", "--races", version=version)
-    expected = [("both succeed", "redeem"), ("sent before the commit", "send"), ("wrong value", "append")]
+    expected = [
+        ("both succeed", "redeem"),
+        ("sent before the commit", "send"),
+        ("sent before the commit", "subscribe"),
+        ("wrong value", "append"),
+    ]
     assert findings_in(output) == expected, output
     assert "habits.discard: it succeeds, but commits none of its writes" in output
     assert "habits.add: its session has pending changes" in output
@@ -129,8 +134,10 @@ def test_limits_mocks_and_constraints_hide_no_race(tmp_path: Path, database: str
         ("fails once", "warned_cancellation"),
         ("fails once", "warned_seat"),
         ("mock called twice", "warned_charge"),
+        ("mock called twice", "warned_without_names"),
     ], output
-    assert "8 tried, 0 not tried" in output
+    assert "UserWarning: mock called twice" in output, "race() shows it too"
+    assert "9 tried, 0 not tried" in output
     assert "limits.warned_charge, which calls charge\n" in output
     assert re.search(r"calls of the mock charge at limits.py:\d+: 2, but 1 one after the other", output)
     assert output.count("only a constraint stopped one") == 1

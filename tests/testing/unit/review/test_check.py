@@ -152,6 +152,27 @@ def test_the_answers_of_check_follow_the_settings(check: Check) -> None:
     assert "fit" not in said
 
 
+@pytest.mark.parametrize(
+    "handling",
+    [
+        "await asyncio.gather(prices.get(), return_exceptions=True)",
+        "self.task = asyncio.create_task(prices.get())",
+        "try: await prices.get()\n        except OUTAGES: pass",
+        "try: await prices.get()\n        except* Exception: pass",
+        "with contextlib.suppress(Exception): await prices.get()",
+    ],
+)
+def test_check_does_not_blame_a_call_whose_error_may_be_handled(check: Check, handling: str) -> None:
+    Path("handled.py").write_text(
+        "import asyncio, contextlib, coterie.errors, coterie.services as services\n"
+        "app, OUTAGES = coterie.App('handled'), (coterie.errors.Unavailable,)\n"
+        "@services.service(app)\nclass Prices:\n    async def get(self) -> int: return 1\n"
+        "prices = services.client(app, Prices)\n"
+        f"@services.service(app)\nclass Page:\n    async def show(self) -> None:\n        {handling}\n"
+    )
+    assert answers(check("handled.py", "--json")[1]).keys() == {"failure", "carry"}
+
+
 def test_check_names_code_without_source_and_answers_only_what_it_knows(check: Check) -> None:
     Path("made_up.py").write_text(
         "from coterie import App\napp = App('made-up')\nexec('async def job() -> None: ...')\napp.task(job)\n"

@@ -1,5 +1,6 @@
 """Common habits of views and tests, which must neither hide a race nor cause a false alarm."""
 
+import subprocess
 import time
 from unittest.mock import Mock
 
@@ -54,6 +55,19 @@ def test_mock_without_a_name(session, monkeypatch):
 
     monkeypatch.setattr(notify, "delay", Mock())
     post(send)
+
+
+def test_repetition_that_cannot_be_tried(session, monkeypatch):
+    calls = []
+
+    def subscribe():
+        if calls:
+            subprocess.run(["true"], check=True)
+        calls.append(None)
+        faulty_task(session)
+
+    monkeypatch.setattr(notify, "delay", Mock())
+    post(subscribe)
 
 
 def test_new_ids_in_json(session):

@@ -3,7 +3,7 @@
 import os
 import signal
 import threading
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import flask
 import pytest
@@ -107,6 +107,18 @@ def test_mocks(client, name):
     with patch("limits.charge"), patch("limits.log"):
         race(lambda: client.post(f"/{name}"))  # A mock fails no test.
         assert client.post(f"/{name}").status_code == 200
+
+
+@view
+def warned_without_names():
+    return pay(db.session.get(Order, 1))
+
+
+@pytest.mark.filterwarnings("error")
+def test_mocks_without_names(client):
+    with patch("limits.charge", Mock()), patch("limits.log", Mock()):
+        race(lambda: client.post("/warned_without_names"))
+        assert client.post("/warned_without_names").status_code == 200
 
 
 @view
