@@ -83,7 +83,8 @@ class CoterieNode(bootsteps.StartStopStep):  # type: ignore[misc]
         try:
             check_worker(consumer.controller)
             broker.check_engine()
-            broker.app._presence.discover()  # The worker must know every task that its node claims.
+            # The worker must know every task that its node claims.
+            broker.app._presence.framework.discover()
             self._node = NodeProcess(broker, self._options())
         except CoterieError as error:
             raise SystemExit(f"Coterie cannot be the broker of this worker: {error}") from None

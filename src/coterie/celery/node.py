@@ -21,6 +21,7 @@ from coterie._core.concurrency.background import Background, cancel_and_wait
 from coterie._core.concurrency.forks import keep_from_children, keep_signals_from_children
 from coterie._core.concurrency.loops import run_async
 from coterie._core.concurrency.native import is_under_gevent
+from coterie._core.kernel.declarations import load
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
 from coterie._core.node.starting import start_despite_outage
@@ -278,7 +279,7 @@ def serve(broker: Broker, options: WorkerOptions, descriptors: Descriptors) -> N
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)
         keep_from_children(descriptor)
-    broker.app._presence.load()
+    load(broker.app)
     run_async(_serve(broker, options, descriptors))
 
 

@@ -19,7 +19,7 @@ from django.urls import URLPattern, path
 from coterie.errors import CoterieError, NotFound
 
 from .models import Run, Schedule
-from .project import app
+from .project import framework
 
 __all__ = ["RunAdmin", "ScheduleAdmin"]
 
@@ -47,7 +47,7 @@ class _EngineAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             raise PermissionDenied
         status = 200
         try:
-            app._presence.discover()
+            framework.discover()
             content = self.content(request)
         except NotFound as error:
             raise Http404(error.message) from error

@@ -8,17 +8,15 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from django.apps import AppConfig, apps
+from django.apps import AppConfig
 from django.conf import settings
 from django.db.models.signals import pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
-from coterie import Workflow
-from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.system.signals import obey_sigterm
 from coterie.errors import InvalidConfiguration
 
-from .project import SIMULATED, app, app_name
+from .project import SIMULATED, app, app_name, framework
 
 if TYPE_CHECKING:
     from django.db.migrations import Migration
@@ -36,7 +34,6 @@ class CoterieConfig(AppConfig):
     def __init__(self, *args: Any, **options: Any) -> None:
         _hand_over_to_simulator(sys.argv[1:])
         super().__init__(*args, **options)
-        self._has_discovered = False
         self._needs_worker = _uses_celery()
         if self._needs_worker:  # Register the transport now, because other apps may send while they load.
             import_module("coterie.celery")
@@ -59,23 +56,6 @@ class CoterieConfig(AppConfig):
                 hint='name it as for `celery -A`, in the setting COTERIE_CELERY = "mysite"',
             )
 
-    def _before_connect(self) -> None:
-        if not _has_only_celery_tasks():  # `revoke()` and `celery inspect` import no tasks.
-            self._discover()
-
-    def _discover(self) -> None:
-        """Import the `tasks.py` of each installed app."""
-        if self._has_discovered or not apps.ready:
-            return
-        # A Celery worker runs Django's checks first, and they import the views. Import cycles depend on that.
-        urls = getattr(settings, "ROOT_URLCONF", None)
-        if "celery" in sys.modules and isinstance(urls, str) and not os.environ.get("CELERY_SKIP_CHECKS"):
-            import_module(urls)
-        autodiscover_modules("tasks")
-        self.declare_celery_worker()
-        self._has_discovered = True
-        app._presence.is_outdated = bool(app._presence.running)
-
     def ready(self) -> None:
         if app.name != app_name():
             raise InvalidConfiguration(
@@ -84,8 +64,7 @@ class CoterieConfig(AppConfig):
             )
         obey_sigterm()  # A server or a worker installs its own handler later, and `migrate` never does.
         pre_migrate.connect(_before_migrate, sender=self)
-        app._presence.discover = self._discover
-        app._presence.before_connect = self._before_connect
+        framework.enable_discovery(then=self.declare_celery_worker)
         self.declare_celery_worker(may_wait=True)
         # Register the transport anyway. If Celery does use coterie://, the transport reports what is missing.
         if "celery" in sys.modules:
@@ -94,10 +73,6 @@ class CoterieConfig(AppConfig):
         if any(each["BACKEND"].startswith(backend) for each in getattr(settings, "TASKS", {}).values()):
             autodiscover_modules("tasks")  # They may declare the backend's queues, with limits.
             import_module(backend).declare_queues()
-
-
-def _has_only_celery_tasks() -> bool:
-    return {task._definition.pool for task in app.declared(Workflow).values()} == {EXTERNAL}
 
 
 def _before_migrate(

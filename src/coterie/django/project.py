@@ -8,10 +8,12 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.utils.module_loading import import_string
 
 from coterie import App, PayloadCodec
+from coterie._core.kernel.command_line import CommandLine
 
-from .tables import TARGET, DjangoTables
+from .framework import TARGET, Django, django_of
+from .tables import DjangoTables
 
-__all__ = ["SIMULATED", "TARGET", "app", "app_name", "db"]
+__all__ = ["SIMULATED", "TARGET", "app", "app_name", "db", "framework"]
 
 SIMULATED = f"{__package__}.simulation"
 """The module that `coterie sim` imports to load the project."""
@@ -35,6 +37,7 @@ def _payload_codec() -> PayloadCodec | None:
 
 
 app: App = App(app_name(), payload_codec=_payload_codec())
+framework: Django = django_of(app)
 db: DjangoTables = DjangoTables(app)
 
-app._presence.launcher = "python manage.py"
+app.state(CommandLine).launcher = "python manage.py"

@@ -8,7 +8,7 @@ from django.db import connections
 
 from coterie.errors import InvalidConfiguration
 
-from .project import app
+from .project import app, framework
 
 __all__ = ["app"]
 
@@ -18,7 +18,7 @@ if not settings.configured and not os.environ.get(ENVIRONMENT_VARIABLE):
         hint=f"run `manage.py coterie` without the argument {__name__}, or set {ENVIRONMENT_VARIABLE}",
     )
 django.setup()
-app._presence.discover()
+framework.discover()
 for _each in connections.all(initialized_only=True):
     # A connection that an app opened while it was loading must not be inherited by a forked process.
     if _each.connection is not None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from pathlib import Path
 from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
 from asgiref.sync import sync_to_async
@@ -14,37 +13,15 @@ from coterie._core.maps.staged import Staged
 from coterie._core.sql.connector import Isolation
 from coterie._core.sql.steps import SqlStep
 from coterie._core.sql.tables import AnyHandle, AnyWorkflow, BaseTables
-from coterie.errors import NotRunning
 
-from .connections import in_any_transaction, is_testing, keep_async_connections, managed
 from .connector import DjangoConnector
+from .framework import django_of
 
-__all__ = ["TARGET", "DjangoTables"]
+__all__ = ["DjangoTables"]
 
 A = TypeVar("A")
 P = ParamSpec("P")
 R = TypeVar("R")
-
-
-TARGET = f"{__package__}.setup"
-"""The module that nodes and worker processes import to load the project."""
-
-
-def _adapt_to_django(app: App) -> None:
-    """Let an app manage Django's connections and know its transactions. A project has one for each cell."""
-    app.lifespan(keep_async_connections)
-    app.around_attempt(lambda _run: managed())
-    app._presence.imports[TARGET] = str(Path(__file__).with_name("setup.py"))
-    app._presence.check_engine = _refuse_in_tests
-    app._presence.is_in_transaction = in_any_transaction
-
-
-def _refuse_in_tests() -> None:
-    if is_testing():
-        raise NotRunning(
-            "a test must not reach the configured engine",
-            hint="give it a cluster with coterie.django.testing.running_cluster(), and use .sync or db.start",
-        )
 
 
 class _Declaring(Protocol):
@@ -55,8 +32,7 @@ class DjangoTables(BaseTables):
     """The database with the alias `using`. `coterie.django.db` is the instance for `default`."""
 
     def __init__(self, app: App, using: str = "default") -> None:
-        if TARGET not in app._presence.imports:
-            _adapt_to_django(app)
+        django_of(app)
         super().__init__(app, using, DjangoConnector(using))
 
     @overload

@@ -18,7 +18,7 @@ from coterie._core.ports.engine import UPGRADE_THROUGH_0_3
 from coterie._ops.migrations import lacks_schema, migrate, pending_migrations
 from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 
-from .project import app, db
+from .project import app, db, framework
 
 __all__ = ["migrate_engine", "pending_in_engine"]
 
@@ -45,10 +45,10 @@ def _includes_engine(using: str) -> bool:
     if using != db.name:
         return False
     try:
-        app._presence.check_engine()
+        framework.check_engine()
     except NotRunning:  # Tests and simulations bring their own engines.
         return False
-    app._presence.before_connect()
+    framework.before_connect()
     return True
 
 

@@ -13,6 +13,7 @@ from admin_sample import Api
 
 from coterie import App
 from coterie._core.engines.memory.store import MemoryStore
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.node import Node, NodeConfig
 from coterie._core.node.status import FACTS
 from coterie._core.ports.context import Principal
@@ -65,7 +66,7 @@ async def test_an_action_is_counted_and_logged_with_its_filter(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level("INFO", "coterie.audit")
-    monkeypatch.setattr(app._presence, "launcher", "python manage.py")
+    monkeypatch.setattr(app.state(CommandLine), "launcher", "python manage.py")
     async with console() as (_, api):
         preview = await api("delete_runs/preview", **CUSTOMER)
         await api("delete_runs", **CUSTOMER)

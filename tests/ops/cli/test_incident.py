@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 from commands import Ran, coterie
 
-from coterie import App, Workflow
+from coterie import Workflow
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.node.target import load_app
 from coterie._core.tasks import bulk
 from coterie.errors import RemoteError, Unavailable
@@ -148,8 +149,8 @@ def test_the_audit_line_masks_secrets_in_a_filter(caplog: pytest.LogCaptureFixtu
 
 
 def test_a_launcher_replaces_the_target_and_leaves_arguments_alone() -> None:
-    presence = App("site")._presence
-    presence.launcher = "manage.py"
-    assert presence.suggest("see `coterie doctor`") == "see `manage.py coterie doctor`"
+    commands = CommandLine()
+    commands.launcher = "manage.py"
+    assert commands.suggest("see `coterie doctor`") == "see `manage.py coterie doctor`"
     path = "'a/: coterie run TARGET'"
-    assert presence.suggest(f"coterie runs show TARGET {path}") == f"manage.py coterie runs show {path}"
+    assert commands.suggest(f"coterie runs show TARGET {path}") == f"manage.py coterie runs show {path}"

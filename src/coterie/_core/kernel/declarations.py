@@ -17,7 +17,7 @@ from ..effects.error_registry import ErrorRegistry
 from ..errors import InvalidConfiguration
 from .authorization import Authorizer, default_authorizer
 
-__all__ = ["Declarations", "Inventory", "all_apps", "checked_function", "checked_name"]
+__all__ = ["Declarations", "Inventory", "Loaders", "all_apps", "checked_function", "checked_name", "load"]
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}")
 
@@ -34,6 +34,17 @@ E = TypeVar("E", bound=type[Exception])
 
 class Inventory(list[tuple[str, Any]]):
     """All declarations of an app in order, each paired with the noun that messages use for it."""
+
+
+class Loaders(list[Callable[[], None]]):
+    """Callbacks that complete an app's declarations once the whole application is imported. See `load`."""
+
+
+def load(app: Declarations) -> None:
+    """Complete the declarations of `app`. The command line does so; a web server does not."""
+    app._presence.framework.discover()
+    for loader in app.state(Loaders):
+        loader()
 
 
 _APPS: WeakSet[Declarations] = WeakSet()

@@ -52,12 +52,13 @@ async def open_runtime(
     if Presence.barred is not None:
         raise Presence.barred()
     refuse_lost_context()
+    framework = app._presence.framework
     if ports is None:
-        app._presence.check_engine()
+        framework.check_engine()
     if node:
-        app._presence.discover()
+        framework.discover()
     else:
-        app._presence.before_connect()
+        framework.before_connect()
     config = configured(app, config)
     if ports is None:
         require_engine(app, config)

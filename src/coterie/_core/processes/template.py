@@ -27,7 +27,6 @@ import msgspec
 from ..codec import ENCODER
 from ..concurrency.patches import run_in_forked_children
 from ..concurrency.synchronous import Presence
-from ..concurrency.synchronous.plain import enter_hooks
 from ..effects.error_registry import cut_traceback
 from ..effects.raised import preserve_error
 from ..effects.selection import classes_of
@@ -192,7 +191,7 @@ def _managed(job: Job) -> Callable[..., object]:
 
     def call(*args: object, **kwargs: object) -> object:
         RUNNING_JOB.set(job)
-        with enter_hooks(job.declared.presence):
+        with job.declared.presence.hooks.enter():
             return job.function(*args, **kwargs)
 
     return lambda *args, **kwargs: own_context().run(call, *args, **kwargs)

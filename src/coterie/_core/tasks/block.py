@@ -75,7 +75,8 @@ class WorkflowBlock(Block):
         ]
         if jobs:
             config = runtime.config
-            modules = runtime.app._presence.imports | {job.module: job.file for job in jobs}
+            framework = runtime.app._presence.framework
+            modules = framework.worker_imports() | {job.module: job.file for job in jobs}
             program = WorkerProgram(
                 list(sys.path), modules, runtime.name, config.log_level, config.log_format
             )

@@ -45,8 +45,8 @@ class ContextDeclarations(Declarations):
             names: The attributes that the function may return. A value has up to 100 printable bytes. None
                 or "" leaves the attribute out. Values are stored unencrypted.
         """
-        presence = self._presence
-        declared = (*presence.attribute_names, *names)
+        hooks = self._presence.hooks
+        declared = (*hooks.attribute_names, *names)
         if not names or not all(type(name) is str and name.isidentifier() for name in names):
             raise InvalidConfiguration(
                 f"start_attributes needs the names of the attributes, got {names!r:.60}",
@@ -59,8 +59,8 @@ class ContextDeclarations(Declarations):
 
         def declare(function: S) -> S:
             _check_plain("start_attributes", function)
-            presence.attribute_names = (*presence.attribute_names, *names)
-            presence.attribute_hooks.append(partial(_supplied, function, names))
+            hooks.attribute_names.extend(names)
+            hooks.suppliers.append(partial(_supplied, function, names))
             return function
 
         return declare
@@ -85,7 +85,7 @@ class ContextDeclarations(Declarations):
         manager: Any = hook
         if inspect.isgeneratorfunction(hook):
             manager = contextmanager(hook)
-        self._presence.around.append(partial(_Around, manager))
+        self._presence.hooks.around.append(partial(_Around, manager))
         return hook
 
 
@@ -127,13 +127,13 @@ def _supplied(function: _Supplier, names: tuple[str, ...]) -> dict[str, str]:
 def with_context(presence: Presence, start: Start) -> Start:
     """Add the attributes of `App.start_attributes` to a start. Raises what a hook raises."""
     if start.workflow.pool != EXTERNAL:
-        presence.discover()  # A hook may be in a module that this process has yet to import.
-    if not presence.attribute_hooks:
+        presence.framework.discover()  # A hook may be in a module that this process has yet to import.
+    if not presence.hooks.suppliers:
         return start
     thread = waiting_thread()
     supplied = None if thread is None else thread.attributes
     if supplied is None:
-        supplied = presence.attributes()
+        supplied = presence.hooks.attributes()
     if isinstance(supplied, Exception):
         raise supplied
     return _with_attributes(presence, start, supplied)
@@ -141,7 +141,7 @@ def with_context(presence: Presence, start: Start) -> Start:
 
 def with_inherited_context(presence: Presence, start: Start) -> Start:
     """Like `with_context`, for a child run. No code of the application starts it, so no hook is called."""
-    if not presence.attribute_hooks:
+    if not presence.hooks.suppliers:
         return start
     return _with_attributes(presence, start, {})
 
@@ -149,7 +149,7 @@ def with_inherited_context(presence: Presence, start: Start) -> Start:
 def _with_attributes(presence: Presence, start: Start, supplied: Mapping[str, str]) -> Start:
     run = _current_run()
     own = {} if run is None else run.attributes
-    inherited = {name: own[name] for name in presence.attribute_names if name in own}
+    inherited = {name: own[name] for name in presence.hooks.attribute_names if name in own}
     attributes = {**inherited, **supplied, **start.options.attributes}
     check_attributes(attributes)
     return replace(start, options=replace(start.options, attributes=attributes))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.declarations import Inventory
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.locks.declarations import NamedLocks
@@ -39,6 +40,5 @@ async def about(runtime: Runtime) -> About:
     app = runtime.app
     now = runtime.ports.clock.time()
     kinds = {kind for kind, _ in app.state(Inventory)} | ({"lock"} if app.state(NamedLocks) else set())
-    return About(
-        app.name, app._presence.target, app._presence.launcher, __version__, runtime.name, now, sorted(kinds)
-    )
+    commands = app.state(CommandLine)
+    return About(app.name, commands.target, commands.launcher, __version__, runtime.name, now, sorted(kinds))

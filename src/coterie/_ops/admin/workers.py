@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from coterie._core.cluster.members import ExternalWorker, Member, MemberState, members_of
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.client import Runs
 from coterie._core.runs.queues import DEFAULT, served_as
@@ -145,7 +146,7 @@ async def unserved_queues(runs: Runs, members: Sequence[Member]) -> list[Unserve
 def _command_for(runs: Runs, run: RunRecord) -> str:
     """Return a command that starts a worker for `run`."""
     queue = served_as(run.routing.queue)
-    command = runs.runtime.app._presence.worker_command()
+    command = runs.runtime.app.state(CommandLine).worker_command()
     if not command:
         return f"coterie run TARGET --queues={shlex.quote(queue)}"
     if queue == DEFAULT and run.routing.pool != EXTERNAL:

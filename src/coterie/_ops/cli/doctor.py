@@ -15,6 +15,7 @@ import msgspec
 
 from coterie._core.cluster.node_requests import TIMEOUT_S
 from coterie._core.effects import OUTAGES
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ranges import check_known
 
@@ -57,7 +58,7 @@ def diagnose(
         found = program.run(_examine)
     except OUTAGES as error:
         found = Diagnosis.of(Facts(time.time(), [], {}, unreachable=error.message))
-    findings = list(_findings_to_show(found.findings, ignore, program.app._presence.suggest))
+    findings = list(_findings_to_show(found.findings, ignore, program.app.state(CommandLine).suggest))
     if program.json:
         print_json(msgspec.structs.replace(found, findings=findings))
     else:

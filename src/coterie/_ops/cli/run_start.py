@@ -10,6 +10,7 @@ from functools import partial
 from msgspec.structs import asdict
 
 from coterie._core.errors import InvalidArgument
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.runs.state import Status
 from coterie._core.runs.watching import wait_until_settled
@@ -102,5 +103,5 @@ async def _wait(program: CliProgram, path: str, runtime: Runtime) -> tuple[RunDe
 
 
 def _note_no_node(program: CliProgram) -> None:
-    how = program.app._presence.worker_command() or suggested("coterie run TARGET")
+    how = program.app.state(CommandLine).worker_command() or suggested("coterie run TARGET")
     note(f"no node is running, so the run waits until you start one: {how}")

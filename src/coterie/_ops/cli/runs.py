@@ -12,6 +12,7 @@ from typing import Any, Unpack
 import click
 from msgspec.structs import asdict
 
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.run_table import ErrorGroup
 from coterie._core.runs.filters import is_empty
@@ -149,7 +150,7 @@ def _what_to_do(program: CliProgram, runs: list[RunSummary], *, has_nodes: bool)
         yield f"  {program.suggest(show_run, run=parked[0])}"
     if not has_nodes and any(not each.ended for each in runs):
         yield "No node is running, so no run makes progress:"
-        yield f"  {program.app._presence.worker_command() or suggested('coterie run TARGET')}"
+        yield f"  {program.app.state(CommandLine).worker_command() or suggested('coterie run TARGET')}"
 
 
 def _row(run: RunSummary, *, with_arguments: bool) -> OutputRow:

@@ -13,6 +13,7 @@ from coterie._core.cluster.membership import Member
 from coterie._core.cluster.node_requests import PING, TIMEOUT_S
 from coterie._core.effects import OUTAGES
 from coterie._core.errors import CoterieError, TimedOut
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.locks import Coordination
 from coterie._core.locks.inspection import scan_queues
@@ -73,7 +74,7 @@ async def gather(runtime: Runtime) -> Facts:
     facts = Facts(
         ports.clock.time(), members_of(runtime), {each.engine: each.durability for each in guarantees}
     )
-    facts.worker_command = runtime.app._presence.worker_command()
+    facts.worker_command = runtime.app.state(CommandLine).worker_command()
 
     async def read(what: str, work: Awaitable[None]) -> None:
         try:

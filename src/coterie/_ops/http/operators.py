@@ -32,6 +32,7 @@ from coterie._core.errors import (
     Overloaded,
     PermissionDenied,
 )
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.telemetry.audit import outcome_of
@@ -204,7 +205,7 @@ class Console:
         elif endpoint.count is not None:
             counting = functools.partial(endpoint.count, self._runtime, SimpleNamespace(**arguments))
             count = await self._read(endpoint, arguments, who, counting)
-        command = self._runtime.app._presence.suggest(preview.command)
+        command = self._runtime.app.state(CommandLine).suggest(preview.command)
         return msgspec.structs.replace(preview, command=command, count=count)
 
     async def _act(self, endpoint: Endpoint, arguments: dict[str, object], who: str, reason: str) -> object:

@@ -98,7 +98,7 @@ class EventHandler:
 
     def _with_hooks(self, function: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
         """Apply `App.around_attempt`, if the app has hooks. The handler of a view is Coterie's own."""
-        if self._runtime.app._presence.around and self.subscription._gives != "range":
+        if self._runtime.app._presence.hooks.around and self.subscription._gives != "range":
             return with_hooks(function)
         return as_async(function)
 

@@ -6,7 +6,8 @@ exactly the same journal, locks, deadlines and errors as a coroutine would.
 
 Read `portal` first. `blocking` implements `.sync`, `plain` runs plain functions on threads, `presence` lets a
 thread find or connect to a running app, `forwarding` lets async code on other event loops do the same, and
-`misuse` guards against a forgotten `.sync`.
+`misuse` guards against a forgotten `.sync`. `hooks` and `framework` hold what the application and its web
+framework add to each call.
 """
 
 from .blocking import Blocking, BlockingApp, Synchronous, blocking, blocking_type, on_own_loop, unwrapped

@@ -71,7 +71,7 @@ class CallingThread(NamedTuple):
     is_failing: bool
     """Whether the thread is handling an exception."""
     attributes: Mapping[str, str] | Exception | None
-    """What `Presence.attributes` has returned on the thread, if it was called."""
+    """What `Hooks.attributes` has returned on the thread, if it was called."""
 
 
 class _Request(NamedTuple):

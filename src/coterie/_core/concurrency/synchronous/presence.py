@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import re
-import shlex
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator, Mapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Generator
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 from contextvars import Context, ContextVar
-from typing import ClassVar, TypeVar
+from typing import ClassVar, Final, TypeVar
 from weakref import WeakSet
 
 from msgspec.structs import replace
@@ -20,6 +18,8 @@ from ...errors import NotRunning
 from ...ports.context import CURRENT, Call, is_detached
 from ..native import new_loop, start_thread
 from ..threads import ProgramThreads, end_idle_threads
+from .framework import Framework
+from .hooks import Hooks
 from .portal import Portal, has_loop
 
 __all__ = [
@@ -63,9 +63,6 @@ def own_loop(manager: AbstractAsyncContextManager[T]) -> Generator[tuple[T, Call
             join()
 
 
-_COMMAND = re.compile(r"(^|`|: )(coterie(?: [a-z-]+)+)( TARGET\b)?")
-
-
 class Presence:
     """The nodes and connections of one app in this process. If there are none, `use` calls `connect`."""
 
@@ -82,63 +79,13 @@ class Presence:
         """The root calls of the running nodes and connections, oldest first."""
         self.tested: list[Call] = []
         """The root calls of test clusters, which take precedence over `running`."""
-        self.around: list[Callable[[], AbstractContextManager[object]]] = []
-        """Context managers that wrap each plain function where it runs, and each attempt on the loop."""
-        self.attribute_hooks: list[Callable[[], Mapping[str, str]]] = []
-        """The functions that supply attributes for the runs that the calling code starts."""
-        self.attribute_names: tuple[str, ...] = ()
-        """The names of those attributes."""
-        self.imports: dict[str, str] = {}
-        """The modules that a worker process imports before those of its tasks: file paths by module name."""
-        self.loaders: list[Callable[[], None]] = []
-        """Callbacks that complete the app's declarations once the whole application is imported.
-
-        See `load`.
-        """
-        self.discover: Callable[[], None] = lambda: None
-        """Imports the modules with declarations that a framework finds by convention. Idempotent."""
-        self.before_connect: Callable[[], None] = lambda: None
-        """Called before a client connects, which is the last moment for declarations."""
-        self.is_outdated: bool = False
-        """Whether `use` should connect again, because its connection predates some declarations."""
-        self.check_engine: Callable[[], None] = lambda: None
-        """Raises while this app must not access a configured engine, as in the tests of a Django project."""
-        self.is_in_transaction: Callable[[], bool] = lambda: False
-        """Returns whether the app's web framework has a SQL transaction open on the current thread."""
-        self.target: str = "TARGET"
-        """How the app was named on the command line, for `suggest`."""
-        self.launcher: str = ""
-        """The words before `coterie` that make a target needless, such as `python manage.py`."""
-        self.worker_command: Callable[[], str] = lambda: ""
-        """Returns the `celery worker` command, if that starts this app's nodes instead of `coterie run`."""
+        self.hooks: Final = Hooks()
+        self.framework: Framework = Framework()
+        self._is_outdated = False
         self._lock = threading.Lock()
         self._connection = ExitStack()
         self._users = 0
         _ALL.add(self)
-
-    def load(self) -> None:
-        """Call the `loaders`. The command line does so; a web server does not."""
-        self.discover()
-        for load in self.loaders:
-            load()
-
-    def suggest(self, text: str) -> str:
-        """Return `text` with its commands, such as `coterie run TARGET`, as this app's operators type them.
-
-        A command is either the start of the text, or follows a backtick or a colon.
-        """
-
-        def rewrite(found: re.Match[str]) -> str:
-            before, command, target = found.groups()
-            if self.launcher:
-                return f"{before}{self.launcher} {command}"
-            if target:
-                return f"{before}{command} {shlex.quote(self.target)}"
-            return found[0]
-
-        if text.startswith("coterie "):  # Its arguments may be untrusted, and must keep their quoting.
-            return _COMMAND.sub(rewrite, text, count=1)
-        return _COMMAND.sub(rewrite, text)
 
     def adopt(self, handle: T) -> T:
         """Bind the `.sync` of `handle`, if it has one, to this app, and return `handle`."""
@@ -173,16 +120,6 @@ class Presence:
         # The context was copied from a thread, as by Starlette's `TestClient` or by `async_to_sync`.
         return not any(each.bindings is here.bindings for each in (*self.tested, *self.running))
 
-    def attributes(self) -> Mapping[str, str] | Exception:
-        """Return what the `attribute_hooks` supply, or the error that one of them has raised."""
-        supplied: dict[str, str] = {}
-        try:
-            for hook in self.attribute_hooks:
-                supplied.update(hook())
-        except Exception as error:  # noqa: BLE001 - only a start raises it
-            return error
-        return supplied
-
     def on_this_loop(self) -> Call | None:
         """Return the root call of the app's newest node or connection on the running event loop, if any."""
         loop = asyncio.get_running_loop()
@@ -194,14 +131,14 @@ class Presence:
     @contextmanager
     def use(self) -> Generator[Call, None, None]:
         """Yield the call under which a thread that belongs to no node can use the app."""
-        self.before_connect()  # Declarations take the lock, and imports may query a database.
+        self.framework.before_connect()  # Declarations take the lock, and imports may query a database.
         with self._lock:
             if Presence.barred is not None:
                 raise Presence.barred()
             if not self.tested:
-                self.check_engine()
-            if self.is_outdated and not self._users:
-                self.is_outdated = False
+                self.framework.check_engine()
+            if self._is_outdated and not self._users:
+                self._is_outdated = False
                 self._connection.close()
             if not (self.tested or self.running):
                 if self._connect is None:
@@ -215,6 +152,10 @@ class Presence:
         finally:
             with self._lock:
                 self._users -= 1
+
+    def reconnect_when_idle(self) -> None:
+        """Let `use` replace its connection, which predates some declarations."""
+        self._is_outdated = bool(self.running)
 
     def disconnect(self) -> None:
         """Close the connection that `use` has opened, unless a thread is using it."""

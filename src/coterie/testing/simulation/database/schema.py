@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from importlib import import_module
+from unittest.mock import patch
 
 from coterie._core.node import App
 from coterie._core.sql.tables import BaseTables
@@ -21,12 +22,9 @@ async def create_schema(app: App, url: str) -> None:
 
     `url` leads to the simulated database, as the program's own connections do.
     """
-    check_engine = app._presence.check_engine
-    app._presence.check_engine = _refuse_engine  # Otherwise Django's `migrate` would prepare an engine.
-    try:
+    # Otherwise Django's `migrate` would prepare an engine.
+    with patch.object(app._presence.framework, "check_engine", _refuse_engine):
         await _create_tables(app, url)
-    finally:
-        app._presence.check_engine = check_engine
 
 
 def _refuse_engine() -> None:

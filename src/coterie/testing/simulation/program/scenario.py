@@ -18,6 +18,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from importlib import import_module
 from typing import Any
 
+from coterie._core.kernel.declarations import load
 from coterie._core.node import App
 from coterie._core.tasks.workflow import Workflow
 
@@ -100,7 +101,7 @@ def _import_program(trial: Trial) -> App:
     with installed():  # A function that a shared module keeps, as in `default=time.time`, must be simulated.
         app = find_app(trial.app)
         for each in (app, *app.state(SimulationDeclarations).other_apps.values()):
-            each._presence.load()
+            load(each)
         if django_project.is_set_up():
             django_project.prepare()
         else:
