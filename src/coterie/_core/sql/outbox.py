@@ -29,7 +29,7 @@ from ..runs.starting import Start, draft_start
 from ..system import SystemClock, SystemEntropy
 from ..tasks.handle import Handle, defer_as_caller
 from ..tasks.hooks import with_context
-from ..tasks.workflow import DeclaredWorkflow, Starter, Workflow
+from ..tasks.workflow import AnyTemplate, DeclaredWorkflow, Workflow
 from ..telemetry.tracing import forwarded_metadata, resumed
 
 __all__ = [
@@ -106,11 +106,11 @@ def lane_of(name: str) -> str:
 
 
 def checked_start(
-    authorize: Authorize, starter: Starter[..., Any], args: tuple[object, ...], kwargs: dict[str, object]
+    authorize: Authorize, template: AnyTemplate, args: tuple[object, ...], kwargs: dict[str, object]
 ) -> Start:
     """Authorize and encode a start without the engine. Raises the same errors as `task.start`."""
-    workflow = starter._workflow
-    options = starter._chosen
+    workflow = template.workflow
+    options = template.options
     given = workflow.authorize_start(authorize, options.id, args, kwargs)
     arguments = workflow.encode_call(args, kwargs)
     check_size(arguments)
@@ -122,7 +122,7 @@ def checked_start(
         arguments,
         workflow.digest_of(given),
         options,
-        starter._message,
+        template.message,
         is_unique=not options.id,
     )
     return with_context(workflow.presence, start)

@@ -36,7 +36,7 @@ from ..system import SystemClock
 from ..tasks.handle import DebouncedHandle, Handle, WorkflowOfHandle
 from ..tasks.signals import Signal
 from ..tasks.updates import message_of
-from ..tasks.workflow import Starter, Workflow
+from ..tasks.workflow import AnyTemplate, Starter, Workflow
 from .binding import TablesBinding
 from .connector import Connector, Connectors, Dialect, Isolation, Sql
 from .direct_starts import DirectStarts, Insertion, can_insert
@@ -125,21 +125,21 @@ class BaseTables:
     def _start(
         self, session: object, run: object, args: tuple[object, ...], kwargs: dict[str, object]
     ) -> Handle[Any]:
-        starter = self._starter_of(run)
-        start = checked_start(self._app.authorizer._enforce, starter, args, kwargs)
+        template = self._template_of(run)
+        start = checked_start(self._app.authorizer._enforce, template, args, kwargs)
         self._insert_starts(session, [start])
         if start.options.debounce_s:
-            return DebouncedHandle(starter._workflow, start.id)
-        return Handle(starter._workflow, start.id)
+            return DebouncedHandle(template.workflow, start.id)
+        return Handle(template.workflow, start.id)
 
     def _start_with_new_id(self, session: object, run: object, *args: object) -> None:
         """Like `start`, for an id that the caller has just generated, and that needs no deduplication."""
-        start = checked_start(self._app.authorizer._enforce, self._starter_of(run), args, {})
+        start = checked_start(self._app.authorizer._enforce, self._template_of(run), args, {})
         self._insert_starts(session, [replace(start, is_unique=True)])
 
     def _start_many(self, session: object, run: object, many: Iterable[object]) -> list[Handle[Any]]:
-        starter = self._starter_of(run)
-        if starter._chosen.id:
+        template = self._template_of(run)
+        if template.options.id:
             raise InvalidArgument(
                 "start_many does not accept an id, because it generates an id for each run",
                 hint="to choose ids, call start",
@@ -151,12 +151,12 @@ class BaseTables:
                     f"start_many requires a tuple of arguments for each run, got {args!r:.60}",
                     hint="write [(user.id,) for user in users]",
                 )
-            starts.append(checked_start(self._app.authorizer._enforce, starter, args, {}))
+            starts.append(checked_start(self._app.authorizer._enforce, template, args, {}))
         for first in range(0, len(starts), _ROWS_PER_STATEMENT):
             self._insert_starts(session, starts[first : first + _ROWS_PER_STATEMENT])
-        return [Handle(starter._workflow, start.id) for start in starts]
+        return [Handle(template.workflow, start.id) for start in starts]
 
-    def _starter_of(self, run: object) -> Starter[..., Any]:
+    def _template_of(self, run: object) -> AnyTemplate:
         starter = unwrapped(run)
         if isinstance(starter, Workflow):
             starter = starter.options()
@@ -164,11 +164,12 @@ class BaseTables:
             raise InvalidArgument(
                 f"start requires a task or a workflow, and then its arguments, got {starter!r:.60}"
             )
-        self._check_declared(starter._workflow)
-        queue = starter._chosen.queue
+        template = starter._template
+        self._check_declared(template.workflow)
+        queue = template.options.queue
         if queue is not None and queue.name not in run_queues_of(self._app):
             raise InvalidArgument(f"{queue!r} is not declared by the app {self._app.name!r}")
-        return starter
+        return template
 
     def _check_declared(self, workflow: WorkflowOfHandle[object]) -> None:
         if workflow.presence is not self._app._presence:

@@ -3,26 +3,59 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, NamedTuple
+from typing import Any, Generic, ParamSpec, TypeVar
+
+import msgspec
 
 from ..errors import InvalidArgument
 from ..replay.commands import ResultCodec
 from ..replay.definition import WorkflowDefinition
 from ..runs.mailbox import SignalMessage
 from ..runs.options import RunOptions
+from ..runs.starting import Start
 
-__all__ = ["RefersToRun", "RunTemplate", "StartsRuns"]
+__all__ = ["RefersToRun", "RunTemplate", "StartableWorkflow", "StartsRuns"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
-class RunTemplate(NamedTuple):
+class StartableWorkflow(WorkflowDefinition[P, R], ABC):
+    """The base class of `DeclaredWorkflow`."""
+
+    @abstractmethod
+    def to_start(
+        self,
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
+        options: RunOptions,
+        message: SignalMessage | None,
+        id_: str,
+        *,
+        awaited: bool = False,
+    ) -> Start:
+        """Authorize and encode a start. If `id_` is empty, the run gets a random id."""
+
+
+W_co = TypeVar("W_co", bound=StartableWorkflow[..., Any], covariant=True)
+
+
+class RunTemplate(msgspec.Struct, Generic[W_co], frozen=True, eq=False):
     """A start without its arguments. `handles` stores the handles of the runs."""
 
     declared: StartsRuns
     """The `Workflow` without options, which has the name and the annotations of its function."""
-    workflow: WorkflowDefinition[..., Any]
+    workflow: W_co
     handles: ResultCodec
     options: RunOptions = RunOptions()
     message: SignalMessage | None = None
+
+    def to_start(
+        self, args: tuple[object, ...], kwargs: dict[str, object], id_: str = "", *, awaited: bool = False
+    ) -> Start:
+        """Authorize and encode a start. The run's id is that of the options, else `id_`, else random."""
+        id_ = self.options.id or id_
+        return self.workflow.to_start(args, kwargs, self.options, self.message, id_, awaited=awaited)
 
     @property
     def identity(self) -> tuple[object, ...]:
@@ -44,13 +77,11 @@ class RunTemplate(NamedTuple):
             )
 
 
-class StartsRuns(ABC):
+class StartsRuns:
     """The base class of `Workflow` and `Starter`."""
 
-    @property
-    @abstractmethod
-    def _template(self) -> RunTemplate:
-        """What a start consists of, apart from its arguments."""
+    _template: RunTemplate[StartableWorkflow[..., Any]]
+    """What a start consists of, apart from its arguments."""
 
 
 class RefersToRun(ABC):

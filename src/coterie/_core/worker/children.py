@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -35,7 +34,7 @@ from ..tasks.child_links import link_to_child
 from ..tasks.handle import read_result
 from ..tasks.hooks import with_inherited_context
 from ..tasks.running_step import RunningStep, StepKind, mark_without_effect
-from ..tasks.workflow import Starter
+from ..tasks.workflow import AnyTemplate
 
 __all__ = ["ChildStep"]
 
@@ -45,21 +44,19 @@ class ChildStep(StepKind):
 
     _is_a_run = True
 
-    def __init__(self, starter: Starter[..., Any]) -> None:
-        self._starter = starter
+    def __init__(self, template: AnyTemplate) -> None:
+        self._template = template
 
     async def _attempt(self, step: RunningStep, given: Arguments) -> object:
         """Start the child unless it has already started, and return its result."""
-        workflow = self._starter._workflow
+        workflow = self._template.workflow
         parent = step.run.writer
-        chosen = self._starter._chosen
+        chosen = self._template.options
         options = replace(chosen, id=chosen.id or step.step_key)
         if step.timeout_s < math.inf:
             options = replace(options, timeout_s=step.timeout_s)
-        message = self._starter._message
-        start = workflow.to_start(
-            given.positional, given.keywords, options, message, options.id, awaited=True
-        )
+        template = replace(self._template, options=options)
+        start = template.to_start(given.positional, given.keywords, awaited=True)
         start = replace(start, is_unique=not chosen.id, parent=Parent(parent.path, step.key + CHILD))
         start = with_inherited_context(workflow.presence, start)
         path = await parent.retry_outages(partial(_start, parent, step.key + CHILD, start))
@@ -76,7 +73,7 @@ class ChildStep(StepKind):
         raise failure
 
     def _child_link(self, step_name: str) -> str:
-        return link_to_child(step_name, self._starter._workflow.base, self._starter._chosen.id)
+        return link_to_child(step_name, self._template.workflow.base, self._template.options.id)
 
     async def _settle(self, step: RunningStep, cause: Cause) -> bool:
         """Cancel the child and wait for it to end. It has left no effect if it undid all its steps."""
