@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import shutil
@@ -34,6 +35,19 @@ def test_the_core_names_no_extension_in_any_file() -> None:
         path for path in (PACKAGE / "_core").rglob("*") if path.suffix in {".py", ".pyi", ".js", ".html"}
     )
     assert not [f"{path.name}: {found[0]}" for path in files for found in words.finditer(path.read_text())]
+
+
+def test_no_message_of_the_core_names_celery_or_django() -> None:
+    """Docstrings and comments may name them as examples."""
+    found = []
+    for path in (PACKAGE / "_core").rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        texts = [
+            str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings
+        ]
+        found += [f"{path.name}: {text}" for text in texts if re.search(r"Celery|Django|manage\.py", text)]
+    assert not found
 
 
 def test_each_name_of_lowlevel_is_used_by_a_tested_example() -> None:

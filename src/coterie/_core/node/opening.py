@@ -5,14 +5,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 
 import msgspec
 
 from ..concurrency.synchronous import Presence
 from ..errors import CoterieError
+from ..kernel.command_line import CommandLine
 from ..kernel.operations import Observer
 from ..kernel.runtime import Block, Ports, Runtime
 from ..kernel.settings.config import NodeConfig
@@ -63,7 +64,8 @@ async def open_runtime(
     if ports is None:
         require_engine(app, config)
     async with AsyncExitStack() as stack:
-        ports = await _open_ports(app, config, ports, stack, node=node)
+        with _suggesting_commands_of(app):
+            ports = await _open_ports(app, config, ports, stack, node=node)
         for engine in ports.engines:
             if isinstance(engine, HasSequences):
                 engine.on_sequences_behind = fail
@@ -82,8 +84,19 @@ async def open_runtime(
             fail=fail,
         )
         stack.push_async_callback(runtime.close)
-        await runtime.open()
+        with _suggesting_commands_of(app):
+            await runtime.open()
         yield runtime
+
+
+@contextmanager
+def _suggesting_commands_of(app: Extensible) -> Generator[None, None, None]:
+    """Let the hint of an error, such as `coterie migrate TARGET`, show what the app's operators type."""
+    try:
+        yield
+    except CoterieError as error:
+        error.hint = error.hint and app.state(CommandLine).suggest(error.hint)
+        raise
 
 
 async def _open_ports(

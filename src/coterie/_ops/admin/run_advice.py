@@ -11,6 +11,7 @@ from coterie._core.kernel.runtime import Runtime
 from coterie._core.replay.compatibility import Replayed
 from coterie._core.runs.client import Runs, StillEnding
 from coterie._core.runs.journal import read_detail
+from coterie._core.runs.ready_queues import EXTERNAL
 from coterie._core.runs.search import checked_filter, find_runs
 from coterie._core.runs.stalls import has_stalled_step, read_stalls
 from coterie._core.runs.state import RunRecord, Status
@@ -185,7 +186,9 @@ async def _ways_out(runs: Runs, inspected: Inspection) -> list[RunAction]:
 def _retry_action(runs: Runs, run: RunRecord, effect: str) -> RunAction:
     """Return the action `retry`, with a warning if the run may be a task without a journal."""
     definition = definitions_of(runs.runtime.app).get(run.workflow)
+    if run.routing.pool == EXTERNAL:
+        effect += "; a plain Celery task repeats its effects"
     # A web process need not have imported every task.
-    if definition is None or (isinstance(definition, TaskDefinition) and definition.repeatable):
-        effect += "; a repeatable or plain Celery task repeats its effects"
+    elif definition is None or (isinstance(definition, TaskDefinition) and definition.repeatable):
+        effect += "; a repeatable task repeats its effects"
     return RunAction("retry", effect)

@@ -98,7 +98,7 @@ async def prepare(database: PostgresDatabase, deadline: float) -> None:
         raise CorruptData(
             f"the stored procedures in the schema {config.schema} of {config.server_name} must have at least "
             f"revision {MIN_ROUTINES_REVISION}, but have revision {meta['routines']}. Nothing was changed",
-            hint="run `coterie migrate TARGET` or, in Django, `manage.py migrate`",
+            hint="run `coterie migrate TARGET`",
         )
     [[was_restored]] = await database.query(
         f"SELECT EXISTS (SELECT {_FUTURE_CHANGES} UNION ALL SELECT {_FUTURE_MARKS})"
