@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from ..codec.values import Codec
 
-__all__ = ["RemoteMethod", "describe_with", "remote_method"]
+__all__ = ["RemoteMethod", "describe_with", "method_of", "remote_method"]
 
 
 _DESCRIBE = "__coterie_method__"
@@ -44,3 +44,8 @@ def remote_method(method: object) -> RemoteMethod | None:
     if describe is not None and inspect.ismethod(method):
         return describe(method.__self__)
     return None
+
+
+def method_of(target: str) -> str:
+    """Return the method that a request is for: `Shop.buy` for the target `Shop.buy(order,count)`."""
+    return target.partition("(")[0]
