@@ -16,7 +16,7 @@ from coterie._core.concurrency.synchronous.blocking import Synchronous
 from coterie._core.concurrency.synchronous.plain import is_plain
 from coterie._core.effects.supervisor import RetryPolicy
 from coterie._core.kernel.declarations import checked_name
-from coterie._core.kernel.remote_methods import method_of
+from coterie._core.kernel.remote_methods import method_in
 from coterie._core.ranges import Count, Range, check_known, field_rules, in_seconds
 from coterie.access import Who, rule_of
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
@@ -159,7 +159,7 @@ class ActorSpec:
 
     def _method_at(self, target: str) -> ActorMethod:
         """Return the method that a target such as `Cart.add(sku)` names."""
-        return self._method(method_of(target).partition(".")[2])
+        return self._method(method_in(target).partition(".")[2])
 
     def _stub(self, method: ActorMethod) -> object:
         """Return a stub for the service, with the key parameter followed by the method's parameters."""

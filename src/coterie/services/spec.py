@@ -32,7 +32,7 @@ from coterie._core.codec.values import (
 )
 from coterie._core.codec.versions import canonical_digest
 from coterie._core.concurrency.synchronous.plain import is_plain
-from coterie._core.kernel.remote_methods import method_of
+from coterie._core.kernel.remote_methods import method_in
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound, RemoteError
 
 from .methods import method_of, substituted, typevars_of
@@ -338,7 +338,7 @@ def names_in(target: str) -> tuple[str, ...]:
 
 def with_names(target: str, names: Iterable[str]) -> str:
     """Replace the argument names in a request target such as `Shop.buy(order,count)`."""
-    return f"{method_of(target)}({','.join(names)}){target.partition(')')[2]}"
+    return f"{method_in(target)}({','.join(names)}){target.partition(')')[2]}"
 
 
 class ServiceSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):

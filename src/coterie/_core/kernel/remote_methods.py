@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from ..codec.values import Codec
 
-__all__ = ["RemoteMethod", "describe_with", "method_of", "remote_method"]
+__all__ = ["RemoteMethod", "describe_with", "method_in", "remote_method"]
 
 
 _DESCRIBE = "__coterie_method__"
@@ -46,6 +46,6 @@ def remote_method(method: object) -> RemoteMethod | None:
     return None
 
 
-def method_of(target: str) -> str:
+def method_in(target: str) -> str:
     """Return the method that a request is for: `Shop.buy` for the target `Shop.buy(order,count)`."""
     return target.partition("(")[0]

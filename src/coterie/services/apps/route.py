@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from coterie._core.effects.error_registry import ErrorRegistry
 from coterie._core.errors import error_of_code
-from coterie._core.kernel.remote_methods import method_of
+from coterie._core.kernel.remote_methods import method_in
 from coterie._core.kernel.settings.config import app_variable
 from coterie._core.ports.context import Metadata
 from coterie._ops.http.problems import NO_ROUTE
@@ -92,7 +92,7 @@ class ProviderRoute:
         self, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
     ) -> bytes:
         """Make a call. The contract is that of `Channel.request`."""
-        method = self._methods[method_of(target)]
+        method = self._methods[method_in(target)]
         request = request_of(method, target, body, metadata, timeout_s)
         with self._timed(method, timeout_s, _Silence()):
             async with self._transport().post(request) as response:
@@ -103,7 +103,7 @@ class ProviderRoute:
         self, target: str, body: bytes, *, timeout_s: float | None, metadata: Metadata | None
     ) -> AsyncGenerator[bytes, None]:
         """Call a streaming method. The contract is that of `Channel.stream`."""
-        method = self._methods[method_of(target)]
+        method = self._methods[method_in(target)]
         is_endless = timeout_s is None
         timeout_s = MAX_TIMEOUT_S if timeout_s is None else timeout_s
         request = request_of(method, target, body, metadata, timeout_s)

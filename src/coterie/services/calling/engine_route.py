@@ -19,7 +19,7 @@ from coterie._core.cluster.membership.membership import Membership
 from coterie._core.cluster.node_requests import PEER_SETTINGS_HINT, NodeRequest, is_reachable_peer
 from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.concurrency.stepping import within
-from coterie._core.kernel.remote_methods import method_of
+from coterie._core.kernel.remote_methods import method_in
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.wire import Channel, Failure, Handlers
@@ -86,7 +86,7 @@ class EngineRoute:
         self, owner: Member, target: str, body: bytes, *, timeout_s: float, metadata: Metadata | None
     ) -> bytes:
         """Send a message to `owner` and return the reply. Raises the same errors as `Channel.request`."""
-        self._check_size(f"the message for {method_of(target)}", body, Outcome.NOT_APPLIED)
+        self._check_size(f"the message for {method_in(target)}", body, Outcome.NOT_APPLIED)
         message = _Message(target, body, metadata or Metadata(), timeout_s)
         asking = asyncio.create_task(_MESSAGE.ask_member(self._runtime, owner, message, timeout_s=timeout_s))
         leaving = asyncio.create_task(self._wait_until_gone(owner))
@@ -108,7 +108,7 @@ class EngineRoute:
         request = _Request(message.target, message.body, self._time() + message.timeout_s, message.metadata)
         try:
             body = await within(handlers.request(request), request.deadline, partial(_late, message.target))
-            self._check_size(f"the reply of {method_of(message.target)}", body, Outcome.UNKNOWN)
+            self._check_size(f"the reply of {method_in(message.target)}", body, Outcome.UNKNOWN)
         except Exception as error:  # noqa: BLE001 - the sender raises it
             return _failed(handlers.failure(error))
         return _Reply(body)
@@ -159,7 +159,7 @@ class _NoStream(NamedTuple):
     async def __anext__(self) -> NoReturn:
         raise Failure(
             Unsupported.code,
-            f"the stream {method_of(self.target)} needs a direct connection to a node",
+            f"the stream {method_in(self.target)} needs a direct connection to a node",
             hint=f"read it on a node or over HTTP; or connect the nodes: {PEER_SETTINGS_HINT}",
             outcome=Outcome.NOT_APPLIED,
             refused=True,
@@ -170,7 +170,7 @@ class _NoStream(NamedTuple):
 
 
 def _late(target: str) -> DeadlineExceeded:
-    return DeadlineExceeded(f"{method_of(target)} did not answer before its deadline")
+    return DeadlineExceeded(f"{method_in(target)} did not answer before its deadline")
 
 
 def _failed(failure: Failure) -> _Reply:

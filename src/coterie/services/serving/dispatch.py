@@ -21,7 +21,7 @@ from coterie._core.effects.outcomes import correct_outcome
 from coterie._core.effects.steps import called_without_effects
 from coterie._core.errors import most_similar
 from coterie._core.kernel.operations import Operations
-from coterie._core.kernel.remote_methods import method_of
+from coterie._core.kernel.remote_methods import method_in
 from coterie._core.ports.bindings import Bindings
 from coterie._core.ports.clock import Clock
 from coterie._core.ports.context import CURRENT, Call, Metadata
@@ -433,7 +433,7 @@ class CallDispatcher:
 
     def _resolve(self, target: str, *, streaming: bool) -> Accepted | None:
         """Return and cache the method and the argument decoder for `target`. None for an unknown method."""
-        hosted = self._methods.get(method_of(target))
+        hosted = self._methods.get(method_in(target))
         if hosted is None or hosted.spec.streaming != streaming:
             return None
         try:
@@ -515,7 +515,7 @@ class CallDispatcher:
             raise Unavailable(message, outcome=Outcome.UNKNOWN) from error
 
     def _unknown(self, target: str, *, streaming: bool) -> Failure:
-        target = method_of(target)
+        target = method_in(target)
         hosted = self._methods.get(target)
         if hosted is not None:
             kind = "one result" if streaming else "a stream"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Self
 from msgspec.structs import replace
 
 from coterie._core.effects.error_registry import ErrorRegistry
-from coterie._core.kernel.remote_methods import method_of
+from coterie._core.kernel.remote_methods import method_in
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.wire import Failure
@@ -70,7 +70,7 @@ class CentreRoute(CentreOnly):
                 f"an edge node cannot call the centre for {who}: the call would have the edge's own rights",
                 hint="if that is what you want, call within `with acting_as(None):`",
             )
-        method = self._methods[method_of(target)]
+        method = self._methods[method_in(target)]
         try:
             async with asyncio.timeout(timeout_s):
                 response = await self._post(request_of(method, target, body, metadata, timeout_s))

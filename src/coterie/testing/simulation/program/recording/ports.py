@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from coterie._core.kernel.remote_methods import method_of
+from coterie._core.kernel.remote_methods import method_in
 from coterie._core.node import Ports
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.store import Change, ChangeBatch, Commit, Entry, Page, Store, StoreGuarantees, Watch
@@ -288,7 +288,7 @@ class _RecordedChannel:
             await self._gate.passed()
         history = self._history
         call = history.call(
-            self._host, method_of(target), self.address.partition(":")[0], quiet=self._quiet or _QUIET.get()
+            self._host, method_in(target), self.address.partition(":")[0], quiet=self._quiet or _QUIET.get()
         )
         counted = self._gate is not None
         if counted:
@@ -306,7 +306,7 @@ class _RecordedChannel:
                 history.leave()
         history.ok(call)
         if metadata is not None and metadata.idempotency_key is not None:
-            keyed = history.under(method_of(target), metadata.idempotency_key, metadata.principal)
+            keyed = history.under(method_in(target), metadata.idempotency_key, metadata.principal)
             keyed.replies.append((call, bytes(reply)))
         return reply
 
@@ -316,7 +316,7 @@ class _RecordedChannel:
         history = self._history
         streamed = None
         if not target.startswith("_"):
-            streamed = history.stream(self._host, method_of(target), self.address.partition(":")[0])
+            streamed = history.stream(self._host, method_in(target), self.address.partition(":")[0])
         packed = _with_number(streamed.number if streamed else 0, body)
         found = self._inner.stream(target, packed, timeout_s=timeout_s, metadata=metadata)
         try:
