@@ -18,9 +18,9 @@ Start reading at `base`, which defines `Actor`. `spec` builds the service and th
 `block` connects the parts on a node. The reasons are in docs/decisions 48 and 69.
 """
 
-from .base import Actor, reentrant
+from .base import Actor, group_commit, reentrant
 from .block import ActorBlock
 from .declarations import actor
 from .spec import ActorOptions, ActorSpec
 
-__all__ = ["Actor", "ActorBlock", "ActorOptions", "ActorSpec", "actor", "reentrant"]
+__all__ = ["Actor", "ActorBlock", "ActorOptions", "ActorSpec", "actor", "group_commit", "reentrant"]

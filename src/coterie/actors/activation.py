@@ -128,20 +128,17 @@ class Activation:
         here.execution = turn
         here.work = turn
         turn.instance = instance
-        if method.awaits:
-            _join_chain(turn, here)
+        _join_chain(turn, here)
+        if not method.group_commit:
             turn.prepare_intent(here)
         try:
-            calling = method.call(instance, *turn.arguments)
-            if method.awaits:
-                calling = _joining_threads_on_error(calling)
-            reply = method.spec.result.encode(await calling)
+            result = await _joining_threads_on_error(method.call(instance, *turn.arguments))
+            reply = method.spec.result.encode(result)
             if turn.execution is not None:
                 await turn.execution.end()
             state = codec.encode(instance.state)
             here.execution = turn.execution
-            if state != self._state or not turn.is_first_attempt or turn.effects or method.awaits:
-                self._stage(turn, state, reply)
+            self._stage(turn, state, reply)
         except BaseException as error:  # noqa: BLE001 - the actor's method may raise anything
             instance.state = codec.decode(self._state)
             self._state = codec.encode(instance.state)  # A set may have another order now.
@@ -226,7 +223,7 @@ class Activation:
 
     def _would_leak(self, turn: Turn) -> bool:
         """Return whether a turn could pass unsaved state to others, through the calls that it makes."""
-        return turn.method.awaits and self._saver is not None
+        return self._saver is not None and not turn.method.group_commit
 
     async def _prepare(self, turn: Turn, here: Call) -> bytes | None:
         """Activate the actor if necessary. Return the reply if the message has been handled already."""

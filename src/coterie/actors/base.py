@@ -12,7 +12,7 @@ from coterie.events import Topic
 
 from .turns import effects_of
 
-__all__ = ["Actor", "reentrant"]
+__all__ = ["Actor", "group_commit", "reentrant"]
 
 E = TypeVar("E")
 F = TypeVar("F", bound=Callable[..., object])
@@ -126,4 +126,15 @@ def reentrant(method: F) -> F:
     The method sees the last saved state. If it changes the state, the call raises `InvalidArgument`.
     """
     method.__coterie_reentrant__ = True  # type: ignore[attr-defined]
+    return method
+
+
+def group_commit(method: F) -> F:
+    """Let a method of an actor begin while earlier changes are being saved, so that a burst shares commits.
+
+    Without it, each message waits for the commit of the previous one. The caller gets its reply only after
+    the commit either way. The method may see state that a crash will undo, so it must keep that state to
+    itself: it may set reminders and emit events, but any other effect raises `InvalidArgument`.
+    """
+    method.__coterie_group_commit__ = True  # type: ignore[attr-defined]
     return method

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dis
 import inspect
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
@@ -88,11 +87,8 @@ class ActorMethod(msgspec.Struct, frozen=True, eq=False):
     """Calls the method. It takes the actor, followed by all arguments positionally."""
     reentrant: bool
     deduplicated: bool
-    awaits: bool
-    """False if the method contains no `await`.
-
-    Such a method cannot call other services, so it may safely see state that has not been saved yet.
-    """
+    group_commit: bool
+    """Whether the method may run on state that is not saved yet."""
 
 
 class ActorSpec:
@@ -149,12 +145,9 @@ class ActorSpec:
             outer = getattr(self.cls, name)
             reentrant = hasattr(outer, "__coterie_reentrant__")
             deduplicated = not reentrant and spec.keeps_replies == spec.idempotent
-            awaits = (
-                reentrant
-                or outer is not function
-                or any(op.opname == "SEND" for op in dis.get_instructions(outer))
-            )
-            self._methods[name] = ActorMethod(name, spec, _positional(outer), reentrant, deduplicated, awaits)
+            group_commit = hasattr(outer, "__coterie_group_commit__")
+            call = _positional(outer)
+            self._methods[name] = ActorMethod(name, spec, call, reentrant, deduplicated, group_commit)
         return self._methods[name]
 
     def _method_at(self, target: str) -> ActorMethod:

@@ -148,10 +148,15 @@ class Turn(msgspec.Struct, eq=False):
         return self.effects
 
     def scope(self) -> Execution | Step | None:
-        """Return the scope that journals the method's next operation, or rejects it in a read-only turn."""
+        """Return the scope that journals the method's next operation, or one that rejects its effects."""
         read_only = self.read_only_scope
         if read_only is not None:
             return read_only
+        if self.method.group_commit:
+            return NoEffects(
+                f"{self.method.spec.target} has @group_commit, so it cannot have effects outside its actor",
+                "remove @group_commit, or use self.emit or self.remind",
+            )
         return self.open(new=True).scope()
 
     def forked(self, task: asyncio.Future[object]) -> None:

@@ -10,7 +10,7 @@ from virtual import FaultyCluster, simulate, until
 from coterie import App, StrongMap
 from coterie._core.node import Node
 from coterie._core.ports.store import Entry
-from coterie.actors import Actor, actor, admin, reentrant
+from coterie.actors import Actor, actor, admin, group_commit, reentrant
 from coterie.services import client
 
 
@@ -98,6 +98,7 @@ class Pads(ActorCluster):
 
         @actor(app, **options)
         class Pad(Actor[Notes]):
+            @group_commit
             async def add(self, item: str, *, refuse: bool = False) -> list[str]:
                 self.state.items.append(item)
                 if refuse or item in broken:

@@ -13,7 +13,7 @@ from coterie import App, Principal, acting_as, deadline
 from coterie._ops.admin.maps import delete_entry, put_entry
 from coterie._ops.doctor.doctor import doctor
 from coterie.access import Role, grant
-from coterie.actors import Actor, actor, admin
+from coterie.actors import Actor, actor, admin, group_commit
 from coterie.actors.records import partition_of
 from coterie.errors import (
     CallCycle,
@@ -51,6 +51,28 @@ async def test_a_burst_shares_commits_and_each_message_gets_its_own_reply() -> N
         assert isinstance(replies.pop(7), Refused)
         assert list(map(len, replies)) == list(range(1, 200))
         assert len(c.writes) < 10
+
+
+@virtual
+async def test_a_method_with_group_commit_may_read_elsewhere_but_has_no_effects() -> None:
+    app = App("tallies")
+    counts = app.map("counts", int)
+
+    @actor(app)
+    class Tally(Actor[int]):
+        @group_commit
+        async def add(self, also_outside: bool) -> int:
+            self.state += await counts.get("step") or 1
+            if also_outside:
+                await counts.put("total", self.state)
+            return self.state
+
+    async with ActorCluster(app):
+        tally = client(app, Tally).for_key("a")
+        with pytest.raises(InvalidArgument, match="has @group_commit"):
+            await tally.add(True)
+        assert await tally.add(False) == 1
+        assert await counts.get("total") is None
 
 
 @virtual
