@@ -78,6 +78,11 @@ def test_journals_of_the_oldest_python_replay_right_or_park(version: str, tmp_pa
 
 
 @each_version
+def test_retries_tell_branches_apart_on_each_python_version(version: str, tmp_path: Path) -> None:
+    run_tests(version, tmp_path, "-mnot exhaustive", "tests/core/effects/test_ordinary_code.py")
+
+
+@each_version
 def test_the_sync_api_passes_on_each_python_version(version: str, tmp_path: Path) -> None:
     run_tests(version, tmp_path, "tests/core/concurrency/test_sync.py")
 
