@@ -19,9 +19,12 @@ from commands import Ran, coterie
 from confluent_kafka.admin import AdminClient, NewTopic
 from previous_release import BOOKSHOP, begin, dump, environment, execute, finish, restore
 
+from coterie import App
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.node.engines import open_engine
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.engines.api import Commit, Put, Store
+from coterie.errors import CoterieError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -134,6 +137,16 @@ def test_a_release_that_is_two_away_is_refused_with_the_way_forward(
     refused = run(url, *command.split())
     assert refused.returncode != 0
     assert way_forward in " ".join(refused.stderr.split())
+
+
+@pytest.mark.in_ci
+def test_a_web_process_names_the_command_as_its_operators_type_it(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/bookshop.db"
+    store(url, {"format/4": b""})
+    app = App("bookshop")
+    app.state(CommandLine).launcher = "python manage.py"
+    with pytest.raises(CoterieError, match=r"`python manage\.py coterie migrate`"), app.sync.connect(url):
+        pass
 
 
 @pytest.mark.in_ci
