@@ -53,7 +53,7 @@ async def play(world: World, payments: Payments) -> None:
         for number in range(10):
             await asyncio.sleep(random.uniform(0.5, 2.5))
             key = f"{me()}/{number}"
-            with recorder.operation(me(), "add", value=100):
+            with recorder.operation(me(), "transfer", value={"from": "client", "to": "shop", "amount": 100}):
                 while True:
                     try:
                         await ask("bank", [key, 100])
@@ -66,8 +66,9 @@ async def play(world: World, payments: Payments) -> None:
     await weather(world, 20.0)
     await world.wait("client")
     recorder.invoke("auditor", "read")
-    recorder.ok("auditor", await ask("bank", None))
-    judge(recorder, "counter")
+    total = await ask("bank", None)
+    recorder.ok("auditor", {"client": -total, "shop": total})
+    judge(recorder, "bank", initial={"client": 0, "shop": 0}, allow_negative=True)
 
 
 async def broken(world: World) -> None:

@@ -78,15 +78,13 @@ class Watermark:
 async def play(world: World, memory: Window | Watermark) -> None:
     recorder = recorder_of(world)
     broker = Broker()
-    for number in range(MESSAGES):
-        recorder.invoke("broker", "enqueue", value=number)
-        recorder.ok("broker")
+    applied: list[int] = []
 
     async def apply(number: Any) -> Any:
         """Do what the message says, unless it was done."""
         if memory.is_new(number):
-            recorder.invoke("database", "dequeue")
-            recorder.ok("database", number)
+            with recorder.operation("database", "add", value=number):
+                applied.append(number)
 
     async def consume() -> None:
         while True:
@@ -104,7 +102,9 @@ async def play(world: World, memory: Window | Watermark) -> None:
     await world.start("database", lambda: serve(apply))
     await world.start("consumer", consume)
     await weather(world, 20.0)
-    judge(recorder, "queue", ordered=False)
+    recorder.invoke("auditor", "read")
+    recorder.ok("auditor", list(applied))
+    judge(recorder, "set")
 
 
 async def broken(world: World) -> None:

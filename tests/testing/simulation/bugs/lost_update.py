@@ -24,6 +24,8 @@ from coterie.testing.simulation import World
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 
+SALE = {"from": "shelf", "to": "sold", "amount": 1}
+
 app = App("shop")
 sold = app.map("sold", int)
 
@@ -47,7 +49,7 @@ async def play(world: World, count: Callable[[], Awaitable[None]]) -> None:
             for _ in range(10):
                 await asyncio.sleep(random.uniform(0.5, 2.5))
                 try:
-                    with recorder.operation(me(), "add", value=1):
+                    with recorder.operation(me(), "transfer", value=SALE):
                         await count()
                 except CoterieError:
                     pass  # Recorded, as not applied or as unknown.
@@ -55,7 +57,8 @@ async def play(world: World, count: Callable[[], Awaitable[None]]) -> None:
     async def look() -> None:
         async with connected(engine, app):
             with recorder.operation(me(), "read") as reading:
-                reading.result = await sold.get("tea", 0)
+                number = await sold.get("tea", 0)
+                reading.result = {"sold": number, "shelf": -number}
 
     for name in ("a", "b", "c"):
         await world.start(name, sell)
@@ -64,7 +67,7 @@ async def play(world: World, count: Callable[[], Awaitable[None]]) -> None:
         await world.wait(name)
     await world.start("auditor", look)
     await world.wait("auditor")
-    judge(recorder, "counter", exact=False)
+    judge(recorder, "bank", initial={"shelf": 0, "sold": 0}, allow_negative=True)
 
 
 async def broken(world: World) -> None:
