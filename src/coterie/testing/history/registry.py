@@ -14,10 +14,8 @@ from .checkers.append import check_append
 from .checkers.bank import check_bank
 from .checkers.causal import check_causal
 from .checkers.convergence import check_convergence
-from .checkers.counter import check_counter
 from .checkers.logs import check_log
 from .checkers.mutex import check_mutex
-from .checkers.queues import check_queue
 from .checkers.register import check_map, check_register
 from .checkers.register_operations import DELETES, READS, SWAPS, WRITES
 from .checkers.sets import check_set
@@ -63,22 +61,10 @@ _ALL = (
         Evidence(_READ, frozenset({"add"})),
     ),
     Model(
-        "queue",
-        "what is enqueued comes out once and in order: enqueue, dequeue, drain",
-        check_queue,
-        Evidence(frozenset({"dequeue", "drain"}), frozenset({"enqueue"})),
-    ),
-    Model(
         "log",
         "one offset for each record, in order, and readers skip none: append, read",
         check_log,
         Evidence(frozenset({"read", "poll"}), frozenset({"append", "send", "publish"}), needs_content=True),
-    ),
-    Model(
-        "counter",
-        "each read is the sum of what was added before: add, subtract, read",
-        check_counter,
-        Evidence(_READ, frozenset({"add", "increment", "subtract", "decrement"})),
     ),
     Model(
         "mutex",

@@ -89,7 +89,7 @@ def test_options_are_passed_to_the_model(run) -> None:
         (("--model", "regster"), "regster"),
         (("--model", "register", "-o", "initial"), "has no value"),
         (("--model", "register", "-o", "f=1"), "has no option 'f'"),
-        (("--model", "queue"), "does not fit the model"),
+        (("--model", "set"), "does not fit the model"),
         ((), "--model"),
     ],
 )
@@ -109,5 +109,5 @@ def test_a_missing_file_exits_2(tmp_path: Path, capsys: pytest.CaptureFixture[st
 def test_the_models_can_be_listed(capsys: pytest.CaptureFixture[str]) -> None:
     main(["check-history", "--list-models"])
     out = capsys.readouterr().out
-    for model in ("register", "map", "set", "queue", "log", "counter", "mutex", "append", "bank", "causal"):
+    for model in ("register", "map", "set", "log", "mutex", "append", "bank", "causal"):
         assert model in out

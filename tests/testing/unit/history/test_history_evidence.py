@@ -14,9 +14,7 @@ CHANGES = {
     "register": ("write", 1, None),
     "map": ("put", 1, None),
     "set": ("add", 1, None),
-    "queue": ("enqueue", 1, None),
     "log": ("append", 1, 0),
-    "counter": ("add", 1, None),
     "mutex": ("release", None, None),
     "append": ("txn", [["append", "x", 1]], [["append", "x", 1]]),
     "bank": ("transfer", {"from": "a", "to": "b", "amount": 1}, None),
@@ -27,9 +25,7 @@ CHANGES = {
 }
 READS = {
     "set": ("read", None, []),
-    "queue": ("dequeue", None, None),
     "log": ("read", None, []),
-    "counter": ("read", None, 0),
     "mutex": ("release", None, None),
     "append": ("txn", [["r", "x", None]], [["r", "x", []]]),
     "bank": ("read", None, {"a": 5}),
@@ -69,7 +65,7 @@ def test_reads_that_see_an_unknown_write_count_as_evidence() -> None:
     ("model", "row"),
     [
         ("register", (0, "write", "x", 1, False)),
-        ("queue", (0, "enqueue", "x", 1, False)),
+        ("topic", (0, "publish", "x", [1], False)),
         ("bank", (0, "transfer", None, {"from": "a", "to": "b", "amount": 1}, False)),
         ("register", (0, "cas", "x", [1, 2], 17)),
     ],

@@ -1,4 +1,4 @@
-"""Sets, counters and locks: anomalies by hand, all orders tried, and broken systems."""
+"""Sets and locks: anomalies by hand, all orders tried, and broken systems."""
 
 from __future__ import annotations
 
@@ -111,68 +111,6 @@ def test_a_set_agrees_with_trying_every_order(seed: int) -> None:
     other = changed(random, right, lambda seen: list({*seen} ^ {random.choice(added)}))
     verdict = decide(other, "set")
     assert verdict.ok == brute_force(other.intervals, frozenset(), set_step), str(verdict)
-
-
-# --- counters -------------------------------------------------------------------------------------
-
-
-def a_counter(
-    *, lose: float = 0.0, twice: float = 0.0, amounts: tuple[int, ...] = (1, 1, 2, -1)
-) -> tuple[Any, Any]:
-    total = [0]
-    broken = Random(1)
-
-    def apply(f: str, key: Any, argument: Any) -> tuple[bool, Any]:
-        if f == "add":
-            times = 0 if broken.random() < lose else 2 if broken.random() < twice else 1
-            total[0] += times * argument
-        return True, total[0] if f == "read" else None
-
-    def draw(random: Random) -> tuple[str, Any, Any]:
-        return ("read", None, None) if random.random() < 0.5 else ("add", None, random.choice(amounts))
-
-    return draw, apply
-
-
-def counter_step(state: Any, op: Interval) -> tuple[Any] | None:
-    if op.f == "add":
-        return (state + op.argument,)
-    return (state,) if op.outcome == "unknown" or op.result == state else None
-
-
-@pytest.mark.slow
-@pytest.mark.in_ci
-@settings(max_examples=400, deadline=None)
-@given(seeds)
-def test_a_counter_agrees_with_trying_every_order(seed: int) -> None:
-    random = Random(seed)
-    right = simulate(random, *a_counter(), operations=random.randint(2, 8), unknown=random.choice([0, 0.3]))
-    assert decide(right, "counter").ok
-    other = changed(random, right, lambda seen: seen + random.choice([-1, 1]))
-    expected = brute_force(other.intervals, 0, counter_step)
-    verdict = decide(other, "counter")
-    assert verdict.ok == expected, str(verdict)
-    if verdict.status == "violated":
-        assert not brute_force(verdict.witness, 0, counter_step), "the witness proves the violation"
-    if expected:
-        assert decide(other, "counter", exact=False).ok, "the bounds are necessary"
-
-
-@pytest.mark.parametrize(("fault", "anomaly"), [("lose", "lost-update"), ("twice", "unadded-amount")])
-def test_a_counter_that_loses_or_repeats_is_caught(fault: str, anomaly: str) -> None:
-    caught = []
-    for seed in range(20):
-        draw, apply = a_counter(**{fault: 0.2}, amounts=(1,))
-        verdict = check(simulate(Random(seed), draw, apply, operations=40), "counter", exact=False)
-        caught.append(verdict.anomaly)
-    assert set(caught) <= {anomaly, ""}
-    assert caught.count(anomaly) >= 15
-
-
-def test_a_long_search_for_a_counter_is_inconclusive() -> None:
-    long = simulate(Random(3), *a_counter(), operations=200, processes=8)
-    assert check(long, "counter", max_steps=3).status == "inconclusive"
-    assert check(long, "counter", max_steps=3, exact=False).ok
 
 
 # --- locks ----------------------------------------------------------------------------------------

@@ -129,7 +129,7 @@ def shrink(
 def find_inversion(numbered: Iterable[tuple[Interval, int]]) -> tuple[Interval, Interval] | None:
     """Return two operations of which the first ended before the second began, but has a higher number.
 
-    For numbers that must rise in real time: fencing tokens, offsets, places in a queue. O(n log n).
+    For numbers that must rise in real time: fencing tokens and offsets. O(n log n).
     """
     by_start = sorted(numbered, key=lambda item: item[0].start)
     by_end = sorted(by_start, key=lambda item: item[0].end)

@@ -1,4 +1,4 @@
-"""Computes bounds on the value that a read of a counter may return during concurrent updates."""
+"""Computes bounds on the value that a read of a balance may return during concurrent updates."""
 
 from __future__ import annotations
 
