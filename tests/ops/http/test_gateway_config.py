@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from coterie._ops.http import GatewayConfig
+from coterie._ops.http.config import _warn_of_deprecated
 from coterie.errors import InvalidConfiguration
 
 
@@ -41,6 +42,37 @@ def test_the_table_of_the_file_sets_all_but_address_and_token() -> None:
     for wrong, named in wrongs:
         with pytest.raises(InvalidConfiguration, match=named):
             GatewayConfig.from_table(wrong, token="")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("allow_cross_site", True),
+        ("body_timeout_s", 7),
+        ("head_timeout_s", 7),
+        ("heartbeat_s", 7),
+        ("linger_s", 7),
+        ("max_head_bytes", 7000),
+        ("stall_timeout_s", 7),
+    ],
+)
+def test_a_deprecated_setting_keeps_working_with_one_warning(
+    name: str, value: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    _warn_of_deprecated.cache_clear()
+    for _ in range(2):
+        config = GatewayConfig.from_table({name: value, "session_s": 60}, token="")
+        assert getattr(config, name) == value
+    assert caplog.messages == [
+        f"the setting {name} in [gateway] is deprecated, and Coterie 0.6 will not accept it"
+    ]
+
+
+@pytest.mark.parametrize("unknown", ["lingers_s", "xyz"])
+def test_no_hint_suggests_a_deprecated_setting(unknown: str) -> None:
+    with pytest.raises(InvalidConfiguration, match=unknown) as raised:
+        GatewayConfig.from_table({unknown: 1}, token="")
+    assert "linger_s" not in str(raised.value)
 
 
 def test_a_token_is_never_shown() -> None:
