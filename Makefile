@@ -72,7 +72,7 @@ test-all: $(call installed,dev) ## Every test, with all seeds, engines, Pythons 
 universe: $(call installed,run) ## Run the example shop in 200 simulated universes of faults (ARGS=--help)
 	@$(BIN)/coterie sim examples/shop.py --checks lab.judges --universes 200 $(ARGS)
 
-bench: $(call installed,dev peers previous-release system-packages $(addprefix server-,etcd patroni pgbouncer)) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
+bench: $(call installed,dev peers previous-release system-packages $(addprefix server-,etcd patroni pgbouncer valkey)) ## Benchmarks side by side with peers and the raw limit; prints a table, saves JSON
 	$(BIN)/python -m benchmarks $(ARGS)
 
 docs: $(call installed,dev) ## The docs site, in build/docs (ARGS=--serve shows it on this machine)
@@ -82,7 +82,7 @@ screenshots: $(call installed,dev system-packages) ## Take the pictures of the c
 	PYTHONPATH=.:tests $(BIN)/python tests/ops/console/screenshots.py
 
 dist: export COTERIE_LAB_HOME ?= $(abspath .venv)/share/coterie/lab
-dist: $(call installed,release-tools) ## The source archive and the wheel, tested with the lowest dependencies
+dist: $(call installed,release-tools server-valkey) ## The source archive and the wheel, tested with the lowest dependencies
 	.venv/release/conda/bin/actionlint
 	rm -rf dist
 	.venv/release/bin/uv build --quiet --python .venv/release/bin/python
