@@ -22,7 +22,7 @@ FOR_SLOW := console-tools previous-release system-packages tls-servers $(lastwor
   $(addprefix server-,pgbouncer redis)
 FOR_ALL := $(FOR_SLOW) more-system-packages $(PYTHONS) anvil celery-tests celery-versions client-generators \
   compose containers integrations ledger-verifiers oldest-sqlalchemy promtool varnish \
-  $(addprefix server-,cassandra consul etcd etcdutl hadoop kafka lambda patroni rabbitmq spark valkey zookeeper)
+  $(addprefix server-,cassandra consul etcd hadoop kafka lambda patroni rabbitmq spark valkey zookeeper)
 FOR_RUN := run $(addprefix server-,$(if $(findstring :,$(ENGINE)),,$(filter-out sqlite,$(subst +, ,$(ENGINE)))))
 
 # `make test-all POSTGRES=14` tests that major version. By default, the tests use the newest one.

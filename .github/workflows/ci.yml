@@ -26,11 +26,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - uses: actions/setup-go@v6
-        if: matrix.target == 'test-slow'
-        with:
-          go-version: stable
-          cache: false
       - uses: mamba-org/setup-micromamba@v2
         if: matrix.target == 'test-slow' || matrix.target == 'dist'
       # Root installs the system's packages, and makes network namespaces.

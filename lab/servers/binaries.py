@@ -18,7 +18,7 @@ from coterie.testing.postgres.programs import newest_first
 
 from .errors import LabError
 
-__all__ = ["Binary", "Recipe", "home", "locate", "unpacked", "version_of"]
+__all__ = ["Binary", "Recipe", "home", "locate", "unpacked"]
 
 _VERSION = re.compile(r"\d+(?:\.\d+)+")
 
@@ -46,7 +46,6 @@ class Recipe:
     conda: str | None = None
     version: str | None = None
     globs: tuple[str, ...] = ()
-    note: str = ""
     by_hand: str = ""
     """Instructions for installing the program manually, if the lab cannot install it."""
     read_version: Callable[[Path], str] | None = None
@@ -141,7 +140,7 @@ def locate(engine: str, recipe: Recipe, *, tls: bool) -> Binary:
         if tls and not speaks_tls:
             continue
         if path.is_file() and os.access(path, os.X_OK):
-            version = recipe.read_version(path) if recipe.read_version else version_of(path, libraries)
+            version = recipe.read_version(path) if recipe.read_version else _version_of(path, libraries)
             return Binary(engine=engine, path=path, origin=origin, version=version, libraries=libraries)
         if origin.startswith("COTERIE_LAB_"):
             raise LabError(f"{origin}={path} is not an executable program")
@@ -160,11 +159,11 @@ def _environment(libraries: tuple[Path, ...]) -> dict[str, str]:
     return {"LD_LIBRARY_PATH": os.pathsep.join(map(str, libraries))} if libraries else {}
 
 
-def version_of(path: Path, libraries: tuple[Path, ...] = (), option: str = "--version") -> str:
+def _version_of(path: Path, libraries: tuple[Path, ...]) -> str:
     """Ask a program for its version. Raises `LabError` if it does not run."""
     try:
         done = subprocess.run(  # noqa: S603 - the program that the caller is about to run
-            [str(path), option],
+            [str(path), "--version"],
             capture_output=True,
             text=True,
             timeout=10,

@@ -55,15 +55,13 @@ def install(engine: str, *, tls: bool = False, report: Callable[[str], None] = l
         return find(engine, tls=tls)
     with suppress(LabError):
         return find(engine, tls=tls)
-    if recipe.go_module is not None and shutil.which("go") is not None:
+    if recipe.go_module is not None:
         _build(engine, recipe, report)
     elif recipe.jars:
         _download_jars(engine, recipe, report)
     elif recipe.conda is not None:
         _create_environment(engine, recipe, report)
     elif recipe.wheel is not None and (recipe.wheel_speaks_tls or not tls):
-        if recipe.note:
-            report(f"# {recipe.note}")
         _pip_install(recipe.wheel, report)
     else:
         _unpack(engine, recipe, report)

@@ -62,10 +62,10 @@ async def transferring(url: str) -> AsyncIterator[int]:
         await node.close()
 
 
-async def run(beginning: str, server: lab.Cluster, folder: Path, tool: lab.Binary | None = None) -> None:
+async def run(beginning: str, server: lab.Cluster, folder: Path) -> None:
     """Run the command of the page that has this beginning."""
     [command] = re.findall(f"`({beginning} [^`]*)`", PAGE)
-    path = f"{(tool or server.binary).path.parent}:{os.environ['PATH']}"
+    path = f"{server.binary.path.parent}:{os.environ['PATH']}"
     if not shutil.which(command.split()[0], path=path):
         not_tested(f"{command.split()[0]} is not installed")
     env = {
@@ -110,12 +110,11 @@ async def test_a_redis_backup_can_be_restored(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.servers("etcd", "etcdutl")
+@pytest.mark.servers("etcd")
 async def test_an_etcd_backup_can_be_restored(tmp_path: Path) -> None:
     """`etcdctl snapshot save` uses this request."""
-    etcdutl = lab.find("etcdutl")
-    if etcdutl.version == "3.5.1":
-        not_tested("the etcdutl of the wheel cannot bump revisions; with Go, the lab builds a newer one")
+    if lab.find("etcd").version.startswith("3.4."):
+        not_tested("etcd 3.4 has no etcdutl; set COTERIE_LAB_ETCD to etcd 3.6, with etcdutl beside it")
     async with (
         lab.start("etcd") as old,
         transferring(old.url) as before,
@@ -124,7 +123,7 @@ async def test_an_etcd_backup_can_be_restored(tmp_path: Path) -> None:
         reply = await web.post(f"http://{old.addresses[0]}/v3/maintenance/snapshot", json={}, timeout=60)
     parts = [base64.b64decode(json.loads(line)["result"]["blob"]) for line in reply.text.splitlines()]
     (tmp_path / "backup").write_bytes(b"".join(parts))
-    await run("etcdutl", old, tmp_path, etcdutl)
+    await run("etcdutl", old, tmp_path)
     async with (
         lab.start("etcd", settings={"data-dir": str(tmp_path / "restored")}) as new,
         transferring(new.url) as after,
