@@ -32,6 +32,7 @@ EXTRAS += ["aiohttp", "click", "cryptography", "httpx", "opentelemetry", "pydant
 EXTRAS += [
     "agents",
     "celery",
+    "cronsim",
     "django",
     "eth_account",
     "eth_utils",

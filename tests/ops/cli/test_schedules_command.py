@@ -103,7 +103,7 @@ def test_the_schedules_command_shows_schedules_while_they_run_and_afterwards(pla
     assert 0 <= failed["took_s"] < 60
     assert abs(failed["started"] - failed["tick"]) < 60
     assert found["leap_day"]["when"] == {
-        "words": "at 03:00, on day 29 of the month, in February, Europe/Berlin",
+        "words": "at 03:00 on February 29, Europe/Berlin",
         "cron": "0 3 29 2 *",
         "tz": "Europe/Berlin",
     }

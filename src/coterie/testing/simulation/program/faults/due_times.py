@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
 from coterie._core.ports.store import Commit, Put
 from coterie._core.ranges import DAY_S
-from coterie._core.schedules.cron import Cron, Every
+from coterie._core.schedules.cron import Cron, Every, due
 from coterie._core.schedules.policy import ScheduleRecord, read_record
 from coterie._core.schedules.schedule import Schedule
 from coterie._core.schedules.stored import Schedules, StoredSchedule
@@ -132,5 +133,12 @@ def _gap_s(schedule: Schedule) -> float:
     """Return the mean time between a schedule's ticks, on a day on which it runs."""
     timing = schedule._timing
     if isinstance(timing, Cron):
-        return DAY_S / len(timing.sets[0]) / len(timing.sets[1])
+        minute, hour, *_ = timing.fields
+        return DAY_S / _ticks_per_day(minute, hour)
     return timing.seconds if isinstance(timing, Every) else DAY_S
+
+
+@lru_cache(maxsize=256)
+def _ticks_per_day(minute: str, hour: str) -> int:
+    ticks, _ = due(Cron(f"{minute} {hour} * * *"), 0, DAY_S, most=24 * 60)
+    return len(ticks)
