@@ -15,7 +15,7 @@ from coterie.engines.api import Entropy
 from coterie.errors import CoterieError, InvalidConfiguration, Outcome, Overloaded, Unavailable
 
 from .config import EtcdConfig
-from .messages import RANGE, credentials, first_text, range_request
+from .messages import RANGE, AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse
 from .refusals import FailedCall, failed_call
 from .watchdog import Watchdog
 
@@ -112,6 +112,10 @@ class EtcdClient:
             if self.pending_calls == 0:
                 self._idle.set()
 
+    async def read(self, request: RangeRequest, *, once: bool = False) -> RangeResponse:
+        """Read a key or a range of keys, as `call` does."""
+        return RangeResponse.FromString(await self.call(RANGE, request.SerializeToString(), once=once))
+
     async def _call(self, method: str, request: bytes, idempotent: bool, once: bool, stream: bool) -> bytes:
         config = self.config
         deadline = self._loop.time() + config.operation_timeout_s
@@ -189,11 +193,11 @@ class EtcdClient:
 
         The read is a stale one, for which the member does not ask the leader.
         """
-        request = range_request(f"{self.config.prefix}/k/".encode(), keys_only=True, stale=True)
+        request = RangeRequest(key=f"{self.config.prefix}/k/".encode(), keys_only=True, serializable=True)
         try:
             metadata = await self.metadata(member)
             response: bytes = await self._method(member, RANGE)(
-                request, timeout=_TERM_TIMEOUT_S, metadata=metadata
+                request.SerializeToString(), timeout=_TERM_TIMEOUT_S, metadata=metadata
             )
         except (grpc.aio.AioRpcError, grpc.aio.UsageError):
             return b""
@@ -250,16 +254,16 @@ class EtcdClient:
         await asyncio.shield(self._logging_in)
 
     async def _authenticate(self, member: int) -> None:
-        request = credentials(self.config.user, self.config.password)
+        request = AuthenticateRequest(name=self.config.user, password=self.config.password)
         try:
             response = await self._method(member, _AUTHENTICATE)(
-                request, timeout=self.config.attempt_timeout_s
+                request.SerializeToString(), timeout=self.config.attempt_timeout_s
             )
         except grpc.aio.AioRpcError as error:
             if "authentication is not enabled" in (error.details() or ""):
                 return
             raise
-        self._token = first_text(response, 2)
+        self._token = AuthenticateResponse.FromString(response).token
 
     def _method(self, member: int, method: str) -> grpc.aio.UnaryUnaryMultiCallable:
         found = self._methods.get((member, method))

@@ -13,7 +13,7 @@ from collections import deque
 from coterie.errors import CoterieError
 
 from .client import EtcdClient
-from .messages import RANGE, compact_request, range_request, read_range
+from .messages import CompactionRequest, RangeRequest
 from .refusals import Compacted
 
 __all__ = ["Compactor"]
@@ -50,9 +50,11 @@ class Compactor:
                 _log.debug("the history of etcd cannot be compacted: %s", error)
 
     async def _revision(self) -> int:
-        request = range_request(f"{self._client.config.prefix}/k/".encode(), keys_only=True)
-        return read_range(await self._client.call(RANGE, request)).revision
+        request = RangeRequest(key=f"{self._client.config.prefix}/k/".encode(), keys_only=True)
+        found = await self._client.read(request)
+        return found.header.revision
 
     async def _compact(self, revision: int) -> None:
-        await self._client.call("/etcdserverpb.KV/Compact", compact_request(revision))
+        request = CompactionRequest(revision=revision, physical=True)
+        await self._client.call("/etcdserverpb.KV/Compact", request.SerializeToString())
         self.compacted = revision

@@ -18,7 +18,7 @@ from .client import EtcdClient
 from .compaction import Compactor
 from .config import EtcdConfig
 from .guarantees import guarantees
-from .messages import RANGE, first_text, members_of, range_request
+from .messages import MemberListResponse, RangeRequest, StatusResponse
 from .store import EtcdStore
 
 __all__ = ["EtcdEngine", "open_engine"]
@@ -45,14 +45,15 @@ class EtcdEngine:
         client = EtcdClient(config, entropy)
         try:
             # A read needs a leader and the login: if it succeeds, other calls will.
-            request = range_request(f"{config.prefix}/k/".encode(), keys_only=True)
-            await client.call(RANGE, request, once=True)
-            version = first_text(await _call_if_permitted(client, _STATUS), 2)
-            members = members_of(await _call_if_permitted(client, _MEMBERS))
+            request = RangeRequest(key=f"{config.prefix}/k/".encode(), keys_only=True)
+            await client.read(request, once=True)
+            status = StatusResponse.FromString(await _call_if_permitted(client, _STATUS))
+            listed = MemberListResponse.FromString(await _call_if_permitted(client, _MEMBERS))
         except BaseException:
             await client.close()
             raise
-        return cls(client, EtcdStore(client, guarantees(members, version)))
+        voters = sum(not member.is_learner for member in listed.members)
+        return cls(client, EtcdStore(client, guarantees(voters, status.version)))
 
     def queues(self) -> Iterable[Usage]:
         """Return the length and the limit of each request queue."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from coterie.engines.api import Fence
 from coterie.errors import Fenced
 
-from .messages import KeyValue, compare_absent, compare_mod, put_op
+from .messages import Compare, KeyValue, RequestOp, compare_absent, compare_mod, put_op
 
 __all__ = ["Fences"]
 
@@ -36,7 +36,7 @@ class Fences:
         """Return the key of a fence."""
         return self._prefix + name.encode()
 
-    def operations(self, fences: Sequence[Fence]) -> tuple[list[bytes], list[bytes]]:
+    def operations(self, fences: Sequence[Fence]) -> tuple[list[Compare], list[RequestOp]]:
         """Return the comparisons that check a commit's fences, and the puts that raise their tokens."""
         compares = []
         puts = []

@@ -17,21 +17,19 @@ from .client import EtcdClient
 from .fences import Fences
 from .keys import EtcdKeys
 from .messages import (
-    RANGE,
+    Compare,
     KeyValue,
+    LeaseGrantRequest,
+    LeaseRequest,
+    LeaseResponse,
+    RangeRequest,
+    TxnRequest,
     TxnResponse,
     compare_mod,
     compare_older,
     delete_op,
-    first_number,
-    lease_request,
     put_op,
     range_op,
-    range_request,
-    read_range,
-    read_txn,
-    ttl_of,
-    txn_request,
 )
 from .watch import EtcdWatch
 
@@ -67,12 +65,13 @@ class EtcdStore(BaseStore):
 
     async def _get_all(self, keys: list[str], _deadline: float) -> list[Entry | None]:
         """Read several keys in one transaction."""
-        requests = [range_request(self._keys.encode(key)) for key in keys]
-        if len(requests) == 1:
-            ranges = [read_range(await self.client.call(RANGE, requests[0]))]
+        encoded = [self._keys.encode(key) for key in keys]
+        if len(encoded) == 1:
+            ranges = [await self.client.read(RangeRequest(key=encoded[0]))]
         else:
-            request = txn_request((), [range_op(request) for request in requests])
-            ranges = read_txn(await self.client.call(_TXN, request)).ranges
+            request = TxnRequest(success=[range_op(key) for key in encoded])
+            response = await self._transact(request, idempotent=True)
+            ranges = [each.response_range for each in response.responses]
         return [self._entry(found.kvs[0]) if found.kvs else None for found in ranges]
 
     async def _scan(self, prefix: str, after: str, limit: int) -> Page:
@@ -82,9 +81,9 @@ class EtcdStore(BaseStore):
         if start >= end:
             start = self._keys.encode("")
             end = start + b"\0"  # An empty range, for the revision.
-        found = read_range(await self.client.call(RANGE, range_request(start, end, limit=limit)))
+        found = await self.client.read(RangeRequest(key=start, range_end=end, limit=limit))
         entries = tuple(self._entry(kv) for kv in found.kvs)
-        return Page(entries, found.revision, more=found.more)
+        return Page(entries, found.header.revision, more=found.more)
 
     async def _commit(self, commit: Commit) -> int:
         compares = [compare_mod(self._keys.encode(check.key), check.version) for check in commit.checks]
@@ -92,27 +91,29 @@ class EtcdStore(BaseStore):
         writes = [put_op(self._keys.encode(put.key), put.value, put.lease) for put in commit.puts]
         writes += [delete_op(self._keys.encode(key)) for key in commit.deletes]
         # If a comparison fails, the transaction reads what was compared.
-        reads = [
-            range_op(range_request(self._keys.encode(check.key), keys_only=True)) for check in commit.checks
-        ]
-        reads += [range_op(range_request(self._fences.key(fence.name))) for fence in commit.fences]
-        before: list[bytes] | None = None
+        reads = [range_op(self._keys.encode(check.key), keys_only=True) for check in commit.checks]
+        reads += [range_op(self._fences.key(fence.name)) for fence in commit.fences]
+        before: list[Compare] | None = None
         for _ in range(_MAX_TRIES):
             fenced, tokens = self._fences.operations(commit.fences)
             if commit.ranges and fenced == before:
                 raise Conflict("a key was added to a range that the transaction read")
             before = fenced
-            request = txn_request(compares + fenced, writes + tokens, reads)
-            response = read_txn(await self.client.call(_TXN, request, idempotent=not (writes or tokens)))
+            request = TxnRequest(compare=compares + fenced, success=writes + tokens, failure=reads)
+            response = await self._transact(request, idempotent=not (writes or tokens))
             if response.succeeded:
-                self._fences.committed(commit.fences, response.revision)
-                return response.revision
+                self._fences.committed(commit.fences, response.header.revision)
+                return response.header.revision
             self._check_refusal(commit, response)
         raise Unavailable(
             f"other clients changed the fences of a commit {_MAX_TRIES} times", outcome=Outcome.NOT_APPLIED
         )
 
-    def _compare_range(self, read: KeyRange) -> bytes:
+    async def _transact(self, request: TxnRequest, *, idempotent: bool) -> TxnResponse:
+        response = await self.client.call(_TXN, request.SerializeToString(), idempotent=idempotent)
+        return TxnResponse.FromString(response)
+
+    def _compare_range(self, read: KeyRange) -> Compare:
         start, end = self._keys.range_of(read.prefix)
         if read.last:
             end = self._keys.encode(read.last) + b"\0"
@@ -120,7 +121,8 @@ class EtcdStore(BaseStore):
 
     def _check_refusal(self, commit: Commit, response: TxnResponse) -> None:
         """Raise `Fenced` or `Conflict` if a failed commit has a stale token or a wrong version of a key."""
-        found = [read.kvs[0] if read.kvs else None for read in response.ranges]
+        ranges = [each.response_range for each in response.responses]
+        found = [read.kvs[0] if read.kvs else None for read in ranges]
         checked = found[: len(commit.checks)]
         fenced = found[len(commit.checks) :]
         for fence, entry in zip(commit.fences, fenced, strict=True):
@@ -131,17 +133,20 @@ class EtcdStore(BaseStore):
                 raise Conflict(f"{check.key!r} is at version {version}, not {check.version}")
 
     async def _grant(self, ttl_s: float) -> int:
-        request = lease_request(ttl_s=math.ceil(ttl_s))
+        request = LeaseGrantRequest(ttl=math.ceil(ttl_s))
         # The call may be repeated: the server expires a lease whose id was lost.
-        return first_number(await self.client.call(_GRANT, request), 2)
+        response = await self.client.call(_GRANT, request.SerializeToString())
+        return LeaseResponse.FromString(response).id
 
     async def _renew(self, lease: int) -> None:
-        if not ttl_of(await self.client.call(_KEEP_ALIVE, lease_request(lease), stream=True)):
+        request = LeaseRequest(id=lease)
+        response = await self.client.call(_KEEP_ALIVE, request.SerializeToString(), stream=True)
+        if LeaseResponse.FromString(response).ttl <= 0:
             raise lease_lost(lease)
 
     async def _revoke(self, lease: int) -> None:
         with suppress(LeaseLost):
-            await self.client.call(_REVOKE, lease_request(lease))
+            await self.client.call(_REVOKE, LeaseRequest(id=lease).SerializeToString())
 
     def _watch(self, prefix: str) -> EtcdWatch:
         return EtcdWatch(self.client, self._keys, prefix, running=self.watches, check=self.check)

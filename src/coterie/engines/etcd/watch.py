@@ -16,7 +16,7 @@ from coterie.errors import CoterieError, Unavailable
 
 from .client import EtcdClient
 from .keys import EtcdKeys
-from .messages import RANGE, KeyValue, WatchResponse, range_request, read_range, read_watch, watch_request
+from .messages import DELETE, Event, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse
 from .refusals import Compacted, failed_call
 
 __all__ = ["EtcdWatch"]
@@ -108,9 +108,9 @@ class EtcdWatch(Watch):
         revision = 0
         changes = []
         while True:
-            request = range_request(start, end, limit=_PAGE, revision=revision)
-            found = read_range(await self._client.call(RANGE, request))
-            revision = revision or found.revision
+            request = RangeRequest(key=start, range_end=end, limit=_PAGE, revision=revision)
+            found = await self._client.read(request)
+            revision = revision or found.header.revision
             changes += [Change(self._keys.decode(kv.key), kv.value, kv.mod_revision) for kv in found.kvs]
             if not found.more:
                 return ChangeBatch(revision, tuple(changes), snapshot=True)
@@ -125,17 +125,18 @@ class EtcdWatch(Watch):
         client = self._client
         member = client.member
         start, end = self._keys.range_of(self._prefix)
+        create = WatchCreateRequest(key=start, range_end=end, start_revision=(self._revision or 0) + 1)
         try:
             metadata = await client.metadata(member)
             stream = client.open_stream(member, _WATCH, metadata)
             try:
-                await stream.write(watch_request(start, end, (self._revision or 0) + 1))
+                await stream.write(WatchRequest(create_request=create).SerializeToString())
                 while (data := await stream.read()) is not grpc.aio.EOF:
-                    message = read_watch(data)
+                    message = WatchResponse.FromString(data)
                     if message.compact_revision:
                         raise Compacted
                     if message.canceled:
-                        raise Unavailable(f"etcd ended a watch: {message.reason}")
+                        raise Unavailable(f"etcd ended a watch: {message.cancel_reason}")
                     for batch in self._batches(message):
                         await self._put(batch)
                 failure = failed_call(
@@ -155,13 +156,14 @@ class EtcdWatch(Watch):
     def _batches(self, message: WatchResponse) -> list[ChangeBatch]:
         # A message holds one or more whole commits, in order.
         batches = []
-        for revision, events in groupby(message.events, key=lambda event: event[1].mod_revision):
-            changes = tuple(self._change(deleted, kv) for deleted, kv in events)
+        for revision, events in groupby(message.events, key=lambda event: event.kv.mod_revision):
+            changes = tuple(self._change(event) for event in events)
             batches.append(ChangeBatch(revision, changes))
         return batches
 
-    def _change(self, deleted: bool, kv: KeyValue) -> Change:
-        return Change(self._keys.decode(kv.key), None if deleted else kv.value, kv.mod_revision)
+    def _change(self, event: Event) -> Change:
+        kv = event.kv
+        return Change(self._keys.decode(kv.key), None if event.type == DELETE else kv.value, kv.mod_revision)
 
     async def _put(self, batch: ChangeBatch) -> None:
         while len(self._ready) >= _MAX_READY:

@@ -14,7 +14,7 @@ import grpc.aio
 
 from coterie._core.concurrency.background import Background
 
-from .messages import term_of
+from .messages import Response
 
 __all__ = ["PendingCall", "Watchdog"]
 
@@ -68,15 +68,20 @@ class Watchdog:
             now = self._loop.time()
             slow = {sent.member for sent in self._sent if now - sent.since > _SLOW_S}
             for member in slow:
-                self._check(member, term_of(await self._probe(member)), probed_at=now)
+                self._check(member, _term_of(await self._probe(member)), probed_at=now)
 
     def _check(self, member: int, term: int, *, probed_at: float) -> None:
         """Cancel slow calls from an earlier term. Each is spared once, as its response may be in transit."""
         for sent in tuple(self._sent):
             if sent.member != member or sent.since >= probed_at - _SLOW_S:
                 continue
-            if term > term_of(sent.last_response):
+            if term > _term_of(sent.last_response):
                 if sent.suspected:
                     sent.given_up = True
                     sent.call.cancel()
                 sent.suspected = True
+
+
+def _term_of(response: bytes) -> int:
+    """Return the Raft term in the header of a response, or 0 for an empty response."""
+    return Response.FromString(response).header.raft_term

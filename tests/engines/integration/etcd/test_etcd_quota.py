@@ -6,13 +6,14 @@ import asyncio
 
 import pytest
 from etcd_tools import engine_at
+from google.protobuf.message import Message
 from lab import servers as lab
 
 from coterie._core.ports.store import Commit, Put
 from coterie.engines.etcd.compaction import Compactor
 from coterie.engines.etcd.engine import EtcdEngine
-from coterie.engines.etcd.messages import compact_request, first_number
-from coterie.engines.etcd.proto import fields, number
+from coterie.engines.etcd.messages import CompactionRequest
+from coterie.engines.etcd.proto import message, number
 from coterie.errors import Outcome, Unavailable
 
 pytestmark = pytest.mark.servers("etcd")
@@ -40,9 +41,22 @@ async def test_history_is_compacted_before_it_exceeds_the_quota(monkeypatch: pyt
                     await asyncio.sleep(0.01)
 
 
-def alarm_of(alarm: bytes) -> bytes:
-    """Return the member and the kind of an alarm as a request names them."""
-    return number(2, first_number(alarm, 1)) + number(3, first_number(alarm, 2))
+@message
+class AlarmMember(Message):
+    member_id: int = number(1)
+    alarm: int = number(2)
+
+
+@message
+class AlarmResponse(Message):
+    alarms: list[AlarmMember] = number(2)
+
+
+@message
+class AlarmRequest(Message):
+    action: int = number(1)
+    member_id: int = number(2)
+    alarm: int = number(3)
 
 
 async def test_the_quota_error_explains_how_to_recover() -> None:
@@ -57,9 +71,11 @@ async def test_the_quota_error_explains_how_to_recover() -> None:
         assert entry is not None
         # What these commands send.
         call = engine.client.call
-        await call("/etcdserverpb.KV/Compact", compact_request(entry.version))
+        compact = CompactionRequest(revision=entry.version, physical=True)
+        await call("/etcdserverpb.KV/Compact", compact.SerializeToString())
         await call("/etcdserverpb.Maintenance/Defragment", b"")
         raised = await call("/etcdserverpb.Maintenance/Alarm", b"")
-        for alarm in [alarm for field, _, alarm in fields(raised) if field == 2]:
-            await call("/etcdserverpb.Maintenance/Alarm", number(1, 2) + alarm_of(alarm))
+        for each in AlarmResponse.FromString(raised).alarms:
+            disarm = AlarmRequest(action=2, member_id=each.member_id, alarm=each.alarm)
+            await call("/etcdserverpb.Maintenance/Alarm", disarm.SerializeToString())
         await write(engine, 3)

@@ -11,7 +11,7 @@ from lab import servers as lab
 
 from coterie._core.ports import Durability
 from coterie._core.ports.store import Commit, Fence, Put
-from coterie.engines.etcd.proto import number
+from coterie.engines.etcd.messages import CompactionRequest
 from coterie.errors import Fenced, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
 
 pytestmark = pytest.mark.servers("etcd")
@@ -83,7 +83,8 @@ async def test_etcd_handles_limits_fences_and_compaction() -> None:
             watch._task = None
             revision = await other.store.commit(create("missed"))
             await other.store.commit(create("newest"))
-            await engine.client.call("/etcdserverpb.KV/Compact", number(1, revision + 1))
+            request = CompactionRequest(revision=revision + 1)
+            await engine.client.call("/etcdserverpb.KV/Compact", request.SerializeToString())
             batch = await anext(watch)
             assert batch.snapshot
             assert [change.key for change in batch.changes] == ["key", "missed", "newest"]

@@ -8,10 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from google.protobuf import descriptor_pool
 
 from coterie._core.engines import all_engines, find_engine, load_reference
 from coterie._core.node.engines import open_engine
 from coterie._core.system import SystemClock, SystemEntropy
+from coterie.engines.etcd.messages import RangeRequest
 from coterie.errors import InvalidConfiguration
 
 DESCRIPTOR = """
@@ -97,3 +99,21 @@ for engine in all_engines():
         f"'coterie[{name}]'"
         for name in ("cassandra", "etcd", "kafka", "postgres", "rabbitmq", "redis", "spanner")
     ]
+
+
+@pytest.mark.slow
+def test_etcd_without_protobuf_names_its_extra() -> None:
+    program = """
+import sys
+sys.modules["google.protobuf"] = None
+from coterie._core.engines import find_engine, load_reference
+
+engine = find_engine("etcd://here")
+load_reference(engine, engine.open)
+"""
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "pip install 'coterie[etcd]'" in ran.stderr
+
+
+def test_etcd_declares_nothing_in_the_global_pool_of_protobuf() -> None:
+    assert RangeRequest.DESCRIPTOR.file.pool is not descriptor_pool.Default()
