@@ -2,6 +2,8 @@
 
     python -m benchmarks.services.rpc [--quick] [--json]
 
+The goal holds for the newest Python. Python 3.11 has no eager tasks, so calls are slower there.
+
 `coterie` is a node and a caller as people run them: a typed client, the TCP wire, a service.
 `raw` is the limit: what one could write by hand for this one call and nothing else, with asyncio
 protocols, msgspec and the same framing. It has no names of methods, no deadlines, no cancelling, no

@@ -54,7 +54,7 @@ def test_the_main_job_balances_the_books(version: str, tmp_path: Path) -> None:
 def test_code_that_relies_on_python_internals_passes_on_each_version(version: str, tmp_path: Path) -> None:
     parts = ("parity", "loop", "tasks", "hosts", "modules", "files", "system")
     simulator = (f"tests/testing/simulation/test_{part}.py" for part in parts)
-    run_tests(version, tmp_path, *simulator, "tests/peers/unit/tcp/test_wire_steps.py")
+    run_tests(version, tmp_path, *simulator, "tests/peers/unit/tcp/test_tcp_portions.py")
 
 
 @each_version

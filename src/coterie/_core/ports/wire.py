@@ -99,7 +99,7 @@ class Handlers(msgspec.Struct, frozen=True, kw_only=True):
     """The callbacks with which a listener handles incoming requests, streams and datagrams."""
 
     request: Callable[[Request], Coroutine[Any, Any, bytes]]
-    """Handles a request. The Wire runs the coroutine inline, and creates a task only if it suspends."""
+    """Handles a request. The Wire may run the coroutine inline, or cancel it before its first step."""
     stream: Callable[[Request], AsyncGenerator[bytes, None]]
     """Handles a request for a stream. The Wire closes the generator when the caller goes away."""
     datagram: Callable[[bytes, str], None] | None = None

@@ -18,7 +18,6 @@ from coterie._core.ports.wire import Handlers, Link
 from .channel import CallingConnection, TcpChannel
 from .config import WireConfig
 from .connection import TcpConnection
-from .eager import EagerStarter
 from .listener import AcceptedConnection, TcpListener
 
 __all__ = ["TcpLinks"]
@@ -52,14 +51,13 @@ class TcpLinks:
     @asynccontextmanager
     async def answer(self, link: Link, handlers: Handlers) -> AsyncGenerator[asyncio.Future[None], None]:
         """Serve calls from `link` with `handlers`. Yields a future that completes on disconnection."""
-        listener = TcpListener(_CONFIG, handlers, EagerStarter(asyncio.get_running_loop()))
+        listener = TcpListener(_CONFIG, handlers)
         connection = AcceptedConnection(listener, b"")
         _LinkTransport(link, connection)
         try:
             yield asyncio.shield(connection.closed)
         finally:
             await listener.close()
-            await listener.starter.close()
 
 
 class _LinkChannel(TcpChannel):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Coroutine, Iterable
 from contextlib import aclosing
 from functools import partial
 from math import inf
@@ -47,7 +48,6 @@ from ._handshake import ListenerHandshake
 from .config import Address, WireConfig
 from .connection import TcpConnection
 from .deadlines import Deadlines
-from .eager import EagerStarter
 from .messages import Extend, Message, Reconnect
 from .tls import HANDSHAKE_RECORD, TlsStream
 
@@ -59,8 +59,19 @@ _UNWIND_S = 1.0
 """How long `close` waits for cancelled handlers to clean up."""
 
 
+def _start(work: Coroutine[Any, Any, object], loop: asyncio.AbstractEventLoop) -> object:
+    """Start a handler. Return its task, or its result if it has already finished.
+
+    Most handlers never suspend, and an eager task saves them two turns of the loop. See decision 3.
+    """
+    if sys.version_info >= (3, 12):
+        task = asyncio.Task(work, loop=loop, eager_start=True)
+        return task.result() if task.done() else task
+    return loop.create_task(work)
+
+
 class ServedCall:
-    """The state of a call whose handler has suspended, including its credit if it is a stream."""
+    """The state of a call whose handler has not finished, including its credit if it is a stream."""
 
     __slots__ = ("credit", "deadline", "refilled", "stream", "task", "unwanted")
 
@@ -93,9 +104,8 @@ class AcceptedConnection(TcpConnection):
         self.settled: bool = True
         """False while this caller may have calls in transit that a draining listener must wait for."""
         self.served: dict[int, ServedCall] = {}
-        """The calls in progress, except those whose handlers finished without suspending."""
+        """The calls in progress, except those whose handlers finished as they were started."""
         self._handler = listener.handlers.request
-        self._start = listener.starter.start
         self._deadlines = Deadlines(self.loop, self._sweep)
         self._max_body_bytes = self.limits.max_body_bytes
         self._nonce = nonce
@@ -203,7 +213,6 @@ class AcceptedConnection(TcpConnection):
         id_ = message.id
         served = self.served
         time = self._time
-        start = self._start
         handler = self._handler
         timeout_s = message.timeout_s
         deadline = None if timeout_s is None else self.arrived + timeout_s
@@ -221,13 +230,14 @@ class AcceptedConnection(TcpConnection):
         answer: Any
         try:
             if message.credit is None:
-                answer = start(handler(message))
+                answer = _start(handler(message), self.loop)
                 if not isinstance(answer, asyncio.Task):
                     self._reply(id_, answer)
                     return
             else:
                 stream = ServedCall(deadline, min(message.credit, self.limits.credit_items))
-                answer = start(self._send_stream(id_, self.listener.handlers.stream(message), stream))
+                items = self.listener.handlers.stream(message)
+                answer = _start(self._send_stream(id_, items, stream), self.loop)
                 if not isinstance(answer, asyncio.Task):
                     return
         except Exception as error:  # noqa: BLE001 - whatever a handler raises belongs to its caller
@@ -279,7 +289,7 @@ class AcceptedConnection(TcpConnection):
         self.send(Refusal(message.id, error.code, error.message))
 
     def _reply_when_done(self, id_: int, served: ServedCall, task: asyncio.Task[Any]) -> None:
-        """Track a call whose handler has suspended, and reply when `task` finishes."""
+        """Track a call whose handler has not finished, and reply when `task` finishes."""
         self.served[id_] = served
         served.task = task
         if served.deadline < self._deadlines.next:
@@ -372,9 +382,8 @@ class AcceptedConnection(TcpConnection):
 class TcpListener:
     """Accepts connections and serves calls at one address."""
 
-    def __init__(self, config: WireConfig, handlers: Handlers, starter: EagerStarter) -> None:
+    def __init__(self, config: WireConfig, handlers: Handlers) -> None:
         self.handlers = handlers
-        self.starter = starter
         self.connections: dict[AcceptedConnection, None] = {}
         """The open connections, oldest first. They are closed in this order."""
         self.draining: bool = False

@@ -13,7 +13,6 @@ from coterie._core.ports.wire import Handlers, WireGuarantees
 
 from .channel import TcpChannel
 from .config import Address, WireConfig
-from .eager import EagerStarter
 from .listener import AcceptedConnection, TcpListener
 
 __all__ = ["TcpWire"]
@@ -26,7 +25,6 @@ class TcpWire:
         self._config = config or WireConfig()
         self._entropy = entropy
         self._loop = asyncio.get_running_loop()
-        self._starter = EagerStarter(self._loop)
         self._closed = False
         self._listeners: list[TcpListener] = []
         self._channels: dict[TcpChannel, None] = {}  # In the order in which they were opened.
@@ -44,7 +42,7 @@ class TcpWire:
             raise Unavailable("this wire is closed", outcome=Outcome.NOT_APPLIED)
         if not where.loopback:
             self._require_protection(address)
-        listener = TcpListener(self._config, handlers, self._starter)
+        listener = TcpListener(self._config, handlers)
 
         def protocol() -> AcceptedConnection:
             return AcceptedConnection(listener, self._entropy.secret(16))
@@ -104,7 +102,6 @@ class TcpWire:
             await listener.close()
         self._channels.clear()
         self._listeners.clear()
-        await self._starter.close()
 
 
 def _reason(error: OSError) -> str:

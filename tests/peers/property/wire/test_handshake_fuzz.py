@@ -24,7 +24,6 @@ from coterie.errors import CoterieError
 from coterie.peers.tcp import WireConfig
 from coterie.peers.tcp._handshake import CallerHandshake, ListenerHandshake
 from coterie.peers.tcp.channel import CallingConnection, TcpChannel
-from coterie.peers.tcp.eager import EagerStarter
 from coterie.peers.tcp.listener import AcceptedConnection, TcpListener
 from coterie.peers.tcp.messages import decode, encode
 from coterie.peers.tls.credentials import KeyCredentials
@@ -125,10 +124,10 @@ async def test_fuzzed_connections_admit_only_members_and_leak_nothing(
         return WireConfig(credentials=credentials) if tls else WireConfig(cluster_key=key)
 
     caplog.set_level(logging.ERROR)
-    member, stranger, steps = config(KEY), config(OTHER), EagerStarter(asyncio.get_running_loop())
+    member, stranger = config(KEY), config(OTHER)
     if stranger.credentials is not None:
         stranger.credentials.contexts().client.verify_mode = 0  # It does not care whom it talks to.
-    listener = TcpListener(member, Handlers(request=None, stream=None), steps)
+    listener = TcpListener(member, Handlers(request=None, stream=None))
     admitted: Counter[str] = Counter()
     for number in range(INPUTS // (500 if tls else 50)):
         who, own = ("member", member) if number % 2 else ("stranger", stranger)
@@ -136,7 +135,6 @@ async def test_fuzzed_connections_admit_only_members_and_leak_nothing(
         converse(CallingConnection(TcpChannel("127.0.0.1:2", own, SystemEntropy()), own, A), accepted, rng)
         admitted[who] += accepted.greeted
         await asyncio.sleep(0)
-    await steps.close()
     assert admitted["stranger"] == 0 < admitted["member"]
     assert not listener.connections
     assert not listener.handshakes

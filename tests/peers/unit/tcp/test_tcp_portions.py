@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -11,14 +12,15 @@ import msgspec
 import pytest
 
 from coterie._core.codec.frames import PREFIX, FrameSplitter
-from coterie._core.engines.common.calls import CallReply, CallRequest
+from coterie._core.engines.common.calls import CallReply, CallRequest, Cancel
 from coterie._core.ports.wire import Handlers
 from coterie._core.ports.wire import Request as PortRequest
 from coterie._core.system import SystemEntropy
 from coterie.peers.tcp import TcpWire, WireConfig
-from coterie.peers.tcp.eager import EagerStarter
 from coterie.peers.tcp.listener import AcceptedConnection, TcpListener
 from coterie.peers.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, decode, encode
+
+IS_EAGER = sys.version_info >= (3, 12)  # tests/pythons runs this file on every version.
 
 
 class Line:
@@ -73,9 +75,8 @@ class Answering:
 
     def __init__(self) -> None:
         self.asked: list[int] = []
-        self.steps = EagerStarter(asyncio.get_running_loop())
         handlers = Handlers(request=self.answer, stream=no_stream)  # type: ignore[arg-type]
-        listener = TcpListener(WireConfig(), handlers, self.steps)
+        listener = TcpListener(WireConfig(), handlers)
         self.line = Line()
         self.connection = AcceptedConnection(listener, b"n" * 16)
         self.connection.connection_made(self.line)  # type: ignore[arg-type]
@@ -96,7 +97,6 @@ async def answering() -> AsyncIterator[Answering]:
     end = Answering()
     yield end
     end.connection.connection_lost(None)
-    await end.steps.close()
 
 
 async def turns(count: int) -> None:
@@ -106,11 +106,33 @@ async def turns(count: int) -> None:
 
 async def test_the_first_responses_are_sent_before_the_last_requests_are_processed() -> None:
     async with answering() as end:
-        end.ask(*range(100))
-        assert 0 < len(end.line.messages()) == len(end.asked) < 100
+        end.ask(*range(500))
+        if IS_EAGER:
+            assert len(end.line.messages()) == len(end.asked)
+        else:
+            await turns(3)  # To run the handlers, to collect their results, and to write them.
+        assert 0 < len(end.line.messages()) <= len(end.asked) < 500
+        await turns(20)
+        assert end.asked == list(range(500))
+        assert [message.id for message in end.line.messages()] == list(range(500))
+
+
+async def test_a_handler_is_started_at_once_where_python_has_eager_tasks() -> None:
+    async with answering() as end:
+        end.ask(7)
+        assert end.asked == ([7] if IS_EAGER else [])
         await turns(10)
-        assert end.asked == list(range(100))
-        assert [message.id for message in end.line.messages()] == list(range(100))
+        assert [message.id for message in end.line.messages()] == [7]
+
+
+async def test_a_call_that_is_cancelled_at_once_leaves_nothing_behind() -> None:
+    async with answering() as end:
+        end.connection.data_received(framed(CallRequest(7, "x", None, b"\x07"), Cancel(7)))
+        await turns(10)
+        answered = [7] if IS_EAGER else []  # An ordinary task is cancelled before its first step.
+        assert end.asked == answered
+        assert [message.id for message in end.line.messages()] == answered
+        assert not end.connection.served
 
 
 async def test_requests_that_arrive_during_a_backlog_are_processed_in_order() -> None:
@@ -125,7 +147,8 @@ async def test_no_request_is_processed_for_a_peer_that_does_not_read() -> None:
     async with answering() as end:
         end.ask(*range(100))
         end.connection.pause_writing()
-        taken = len(end.asked)
+        taken = len(end.asked) + len(end.connection.served)  # Without eager tasks, none has started yet.
+        assert taken < 100
         await turns(10)
         end.ask(100)  # A chunk that was on its way already.
         await turns(10)

@@ -315,7 +315,7 @@ async def test_a_busy_principal_waits_even_if_it_reconnects_and_others_do_not() 
 @pytest.mark.parametrize(
     "frame",
     [
-        [CallRequest(1, "x", None, b"", credit=1)] * 60,
+        [CallRequest(id_, "x", None, b"", credit=1) for id_ in range(60)],
         [Datagram(bytes(1 << 20)), CallRequest(1, "x", 0, b"")],
     ],
     ids=["many failures", "many bytes"],
