@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
 from io import BytesIO
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -17,8 +17,11 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import Headers
 from .event_types import TypeNames
-from .registry import prefix_of, split_prefix, versions_path
+from .registry import Schema, prefix_of, split_prefix
 from .schemas import SchemaFormat, check_kind, converted, import_extra
+
+if TYPE_CHECKING:
+    from confluent_kafka.schema_registry import SchemaRegistryClient
 
 __all__ = ["Avro"]
 
@@ -46,7 +49,8 @@ class Avro(SchemaFormat):
     written with the subject's latest version as of the process's first lookup.
 
     Args:
-        registry: A URL such as `https://user:password@registry:8081`.
+        registry: A URL such as `https://user:password@registry:8081`. Or your own `SchemaRegistryClient` of
+            confluent-kafka, with a `timeout`, for OAuth or client certificates.
         type: The full name of the record, such as `com.acme.Placed`. Another record becomes a dead letter.
             Or a mapping from names to the classes of the topic's union. An external topic then skips others.
             The default is the name in `schema`. Without either, any record whose fields fit is accepted.
@@ -57,18 +61,19 @@ class Avro(SchemaFormat):
 
     def __init__(
         self,
-        registry: str,
+        registry: str | SchemaRegistryClient,
         type: TypeNames = "",  # noqa: A002
         *,
         subject: str = "",
         schema: str | Mapping[str, object] = "",
     ) -> None:
         self._avro = import_extra("fastavro", "avro")
+        import_extra("confluent_kafka.schema_registry", "avro")
         self._schema = schema if isinstance(schema, str) else json.dumps(dict(schema))
         super().__init__(registry, type, subject)
         if schema:
             try:
-                own = self._parse({"schema": self._schema}, {})
+                own = self._parse(Schema(self._schema), {})
             except InvalidArgument as error:
                 raise InvalidConfiguration(error.message) from error
             if not type and not own.is_union:
@@ -110,8 +115,8 @@ class Avro(SchemaFormat):
         return name
 
     def _split(self, value: bytes, headers: Headers) -> tuple[_Schema, bytes]:
-        path, body = split_prefix(value, headers)
-        return self._registry.cached(path, lambda: self._parse(self._registry.request(path), {})), body
+        id_, body = split_prefix(value, headers)
+        return self._registry.cached(id_, lambda: self._parse(self._registry.schema(id_), {})), body
 
     def _read(self, body: bytes, schema: object) -> Any:
         try:
@@ -119,25 +124,29 @@ class Avro(SchemaFormat):
         except Exception as error:
             raise InvalidArgument(f"the event is not valid Avro: {error!r}") from error
 
-    def _load_writer(self, name: str, versions: str) -> tuple[bytes, _Schema]:
-        found = {"schema": self._schema} if self._schema else self._registry.request(f"{versions}/latest")
+    def _load_writer(self, name: str, subject: str) -> tuple[bytes, _Schema]:
+        if self._schema:
+            own = Schema(self._schema)
+            schema = self._parse_writer(own, name)
+            return prefix_of(self._registry.register(subject, own)), schema
+        id_, latest = self._registry.version(subject, "latest")
+        return prefix_of(id_), self._parse_writer(latest, name)
+
+    def _parse_writer(self, found: Schema, name: str) -> _Schema:
         schema = self._parse(found, {})
         if name and name not in schema.names:
             raise self._lacks_type(name)
-        if self._schema:
-            found = self._registry.request(versions, found)
-        return prefix_of(int(found["id"])), schema
+        return schema
 
-    def _parse(self, found: Mapping[str, Any], named: dict[str, object]) -> _Schema:
+    def _parse(self, found: Schema, named: dict[str, object]) -> _Schema:
         """Parse a schema from the registry, adding its types and those of its references to `named`."""
         check_kind(found, "AVRO")
-        for each in found.get("references") or ():
-            if each["name"] not in named:
-                self._parse(
-                    self._registry.request(f"{versions_path(each['subject'])}/{each['version']}"), named
-                )
+        for each in found.references:
+            if each.name not in named:
+                _, imported = self._registry.version(each.subject, each.version)
+                self._parse(imported, named)
         try:
-            field = {"name": "event", "type": json.loads(found["schema"])}
+            field = {"name": "event", "type": json.loads(found.text)}
             wrapper = self._avro.parse_schema({"type": "record", "name": "_", "fields": [field]}, named)
         except Exception as error:
             raise InvalidArgument(f"the Avro schema is invalid: {error!r}") from error

@@ -11,10 +11,11 @@ from coterie._core.codec.values import Codec
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import Headers
-from .registry import prefix_of, split_prefix, versions_path
+from .registry import Reference, Schema, prefix_of, split_prefix
 from .schemas import SchemaFormat, check_kind, converted, import_extra
 
 if TYPE_CHECKING:
+    from confluent_kafka.schema_registry import SchemaRegistryClient
     from google.protobuf.descriptor import FileDescriptor
     from google.protobuf.descriptor_pb2 import DescriptorProto
 
@@ -27,6 +28,8 @@ _Indexes = tuple[int, ...]
 
 _BUILT_IN = ("google/protobuf/", "google/type/", "confluent/")
 """The path prefixes of the `.proto` files that are built into a registry."""
+_SERIALIZED = "serialized"
+"""The format in which a registry returns a compiled `.proto` file, in base64."""
 _COMMENT_OR_STRING = re.compile(r"""//[^\n]*|/\*.*?\*/|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'""", re.DOTALL)
 
 
@@ -37,7 +40,8 @@ class Protobuf(SchemaFormat):
     as in Protobuf's JSON mapping.
 
     Args:
-        registry: A URL such as `https://user:password@registry:8081`.
+        registry: A URL such as `https://user:password@registry:8081`. Or your own `SchemaRegistryClient` of
+            confluent-kafka, with a `timeout`, for OAuth or client certificates.
         message: The message class that `protoc` has generated. Another message becomes a dead letter. Or a
             mapping from such classes to those of the topic's union. An external topic then skips others.
         subject: By default the name of the topic on its broker, followed by `-value`. If each type has its
@@ -49,7 +53,7 @@ class Protobuf(SchemaFormat):
 
     def __init__(
         self,
-        registry: str,
+        registry: str | SchemaRegistryClient,
         message: type[Any] | Mapping[type[Any], type],
         *,
         subject: str = "",
@@ -57,6 +61,7 @@ class Protobuf(SchemaFormat):
     ) -> None:
         self._json = import_extra("google.protobuf.json_format", "protobuf")
         self._file = import_extra("google.protobuf.descriptor_pb2", "protobuf").FileDescriptorProto
+        import_extra("confluent_kafka.schema_registry", "protobuf")
         self._register = register
         if isinstance(message, Mapping):
             self._messages = {_full_name(each): each for each in message}
@@ -96,47 +101,42 @@ class Protobuf(SchemaFormat):
 
     def _split(self, value: bytes, headers: Headers) -> tuple[str, bytes]:
         """Return the name of an event's message type, and the serialized message."""
-        path, body = split_prefix(value, headers)
-        names = self._registry.cached(path, lambda: self._names_in(self._fetch(path)))
+        id_, body = split_prefix(value, headers)
+        names = self._registry.cached(id_, lambda: self._names_in(self._registry.schema(id_, _SERIALIZED)))
         for indexes, name in names.items():
             if body.startswith(indexes):
                 return name, body[len(indexes) :]
-        raise InvalidArgument(f"the event names a message that the schema {path} does not have")
+        raise InvalidArgument(f"the event names a message that the schema {id_} does not have")
 
-    def _load_writer(self, name: str, versions: str) -> bytes:
+    def _load_writer(self, name: str, subject: str) -> bytes:
         if self._register:
-            found = self._register_file(self._messages[name].DESCRIPTOR.file, versions)
-            found |= self._fetch(f"schemas/ids/{found['id']}")
+            id_, _ = self._register_file(self._messages[name].DESCRIPTOR.file, subject)
+            found = self._registry.schema(id_, _SERIALIZED)
         else:
-            found = self._fetch(f"{versions}/latest")
+            id_, found = self._registry.version(subject, "latest", _SERIALIZED)
         for indexes, each in self._names_in(found).items():
             if each == name:
-                return prefix_of(found["id"]) + indexes
+                return prefix_of(id_) + indexes
         raise self._lacks_type(name)
 
-    def _register_file(self, file: FileDescriptor, versions: str) -> dict[str, Any]:
-        """Register a `.proto` file after the files that it imports. Return its `id` and `version`."""
+    def _register_file(self, file: FileDescriptor, subject: str) -> tuple[int, int]:
+        """Register a `.proto` file after the files that it imports. Return its id and its version."""
         references = []
         for imported in file.dependencies:
             if not imported.name.startswith(_BUILT_IN):
-                version = self._register_file(imported, versions_path(imported.name))["version"]
-                references.append({"name": imported.name, "subject": imported.name, "version": version})
-        text = b64encode(file.serialized_pb).decode()
-        schema = {"schemaType": "PROTOBUF", "schema": text, "references": references}
-        self._registry.request(versions, schema)
-        return self._registry.request(versions.removesuffix("/versions"), schema)
+                _, version = self._register_file(imported, imported.name)
+                references.append(Reference(imported.name, imported.name, version))
+        schema = Schema(b64encode(file.serialized_pb).decode(), "PROTOBUF", references)
+        id_ = self._registry.register(subject, schema)
+        return id_, self._registry.version_of(subject, schema)
 
-    def _fetch(self, path: str) -> dict[str, Any]:
-        found = self._registry.request(f"{path}?format=serialized")
-        check_kind(found, "PROTOBUF")
-        return found
-
-    def _names_in(self, found: Mapping[str, Any]) -> dict[bytes, str]:
+    def _names_in(self, found: Schema) -> dict[bytes, str]:
         """Return the full names of a schema's message types, by their encoded indexes."""
+        check_kind(found, "PROTOBUF")
         try:
-            file = self._file.FromString(b64decode(found["schema"], validate=True))
+            file = self._file.FromString(b64decode(found.text, validate=True))
         except ValueError:  # This registry only returns source code.
-            file = self._outline(found["schema"])
+            file = self._outline(found.text)
         names = {}
         for name, indexes in _messages(file.message_type, file.package, ()):
             if indexes == (0,):  # Most writers use this short form.

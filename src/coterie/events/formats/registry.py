@@ -1,37 +1,37 @@
-"""A client of a schema registry, and the wire format in which an event names its schema.
+"""Lookups at a schema registry through confluent-kafka's client, and how an event names its schema.
 
-Source: the REST API and the wire format of Confluent's Schema Registry, which other registries also offer.
+Source: the wire format of Confluent's Schema Registry, which other registries also offer.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
+import os
 import ssl
-from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
-from functools import partial
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
-from typing import Any, TypeVar
-from urllib.parse import quote, unquote, urlsplit
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from urllib.parse import unquote, urlsplit
 from uuid import UUID
 
+import msgspec
+
 from coterie._core.ports.engine import mask_url
-from coterie._core.ports.tls import strict_tls
 from coterie.engines.api.external import as_bytes
-from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
+from coterie.errors import CoterieError, InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 
 from .base import Headers, SchemaPending
 
-__all__ = ["Registry", "prefix_of", "split_prefix", "versions_path"]
+if TYPE_CHECKING:
+    from confluent_kafka.schema_registry import SchemaRegistryClient, SchemaRegistryError
+
+__all__ = ["Reference", "Registry", "Schema", "prefix_of", "split_prefix"]
 
 T = TypeVar("T")
 
 _ID_HEADER = "__value_schema_id"
 _TIMEOUT_S = 5.0
-_MAX_ANSWER_BYTES = 16 * 1024 * 1024
 _MAX_LOOKUPS = 1000
 _OUTAGE_S = 0.5
 """How long a failed schema lookup is cached if the registry was unavailable."""
@@ -39,6 +39,23 @@ _REFUSAL_S = 30.0
 """How long a failed schema lookup is cached if the registry rejected the request."""
 _NO_SUCH_SCHEMA = 40403
 _NO_SUCH_SUBJECT = (40401, 40402)
+_CHECK_ACCESS = "check its URL and the login"
+
+
+class Reference(msgspec.Struct, frozen=True):
+    """Says which version of which subject a schema imports under `name`."""
+
+    name: str
+    subject: str
+    version: int
+
+
+class Schema(msgspec.Struct, frozen=True, rename={"text": "schema", "kind": "schemaType"}):
+    """A schema in a registry. `kind` is its language."""
+
+    text: str
+    kind: str = "AVRO"
+    references: Sequence[Reference] = ()
 
 
 def prefix_of(schema_id: int) -> bytes:
@@ -46,41 +63,40 @@ def prefix_of(schema_id: int) -> bytes:
     return b"\0" + schema_id.to_bytes(4)
 
 
-def split_prefix(value: bytes, headers: Headers) -> tuple[str, bytes]:
-    """Return the registry's path of the schema that an event names, and the rest of the event."""
+def split_prefix(value: bytes, headers: Headers) -> tuple[int | UUID, bytes]:
+    """Return the id of the schema that an event names, and the rest of the event."""
     if _ID_HEADER in headers:  # The prefix has moved to a header.
         value = as_bytes(headers[_ID_HEADER]) + value
     if len(value) >= 5 and value[0] == 0 and value[1] < 0x80:
-        return f"schemas/ids/{int.from_bytes(value[1:5])}", value[5:]
+        return int.from_bytes(value[1:5]), value[5:]
     if len(value) >= 17 and value[0] == 1:
-        return f"schemas/guids/{UUID(bytes=value[1:17])}", value[17:]
+        return UUID(bytes=value[1:17]), value[17:]
     raise InvalidArgument(f"the value must begin with a schema id, got {value[:8]!r}")
 
 
-def versions_path(subject: str) -> str:
-    """Return the registry's path of the versions of `subject`."""
-    return f"subjects/{quote(subject, safe='')}/versions"
-
-
 class Registry:
-    """A caching client for the schema registry at a URL such as `https://user:password@host:8081`.
+    """Caches lookups at a schema registry, which is given by its URL or as the application's own client.
 
     Transactions encode events synchronously. So lookups run in threads, and callers retry on `SchemaPending`.
+
+    The methods other than `cached` block, and raise:
+        InvalidArgument: there is no schema with this id.
+        InvalidConfiguration: there is no such subject, or the registry rejected the schema.
+        Unavailable: anything else, even a wrong URL or password. The event is not to blame for it.
     """
 
-    def __init__(self, url: str) -> None:
-        self._url = urlsplit(url)
-        self._name = f"the schema registry at {mask_url(url)}"
-        if self._url.scheme not in {"http", "https"} or not self._url.hostname:
-            raise InvalidConfiguration(f"{self._name} has no HTTP URL", hint="write https://host:8081")
-        self._headers = {"Content-Type": "application/vnd.schemaregistry.v1+json"}
-        if self._url.username:
-            login = unquote(f"{self._url.username}:{self._url.password or ''}")
-            self._headers["Authorization"] = f"Basic {b64encode(login.encode()).decode()}"
+    def __init__(self, registry: str | SchemaRegistryClient) -> None:
+        if isinstance(registry, str):
+            self._name = f"the schema registry at {mask_url(registry)}"
+            _check_url(registry, self._name)
+        else:
+            _check_client(registry)
+            self._name = f"the schema registry at {mask_url(registry.config()['url'])}"
+        self._registry = registry
         self._threads = ThreadPoolExecutor(4, thread_name_prefix="schema-registry")
-        self._lookups: dict[str, tuple[Future[Any], float]] = {}
+        self._lookups: dict[Hashable, tuple[Future[Any], float]] = {}
 
-    def cached(self, key: str, load: Callable[[], T]) -> T:
+    def cached(self, key: Hashable, load: Callable[[], T]) -> T:
         """Return `load()`, which runs once per key in a thread. Raises `SchemaPending` meanwhile."""
         lookup, began = self._lookups.get(key) or self._start(key, load)
         if not lookup.done():
@@ -94,7 +110,7 @@ class Registry:
             raise error.with_traceback(None)
         raise SchemaPending(str(error), self._start(key, load)[0])
 
-    def _start(self, key: str, load: Callable[[], object]) -> tuple[Future[Any], float]:
+    def _start(self, key: Hashable, load: Callable[[], object]) -> tuple[Future[Any], float]:
         if len(self._lookups) >= _MAX_LOOKUPS:
             oldest = next(iter(self._lookups))
             lookup = self._lookups[oldest][0]
@@ -104,39 +120,116 @@ class Registry:
         started = self._lookups[key] = self._threads.submit(load), asyncio.get_running_loop().time()
         return started
 
-    def request(self, path: str, body: object = None) -> dict[str, Any]:
-        """Get `path`, or post `body` to it, and return the answer. This blocks.
+    def schema(self, id_: int | UUID, fmt: str | None = None) -> Schema:
+        """Return the schema with this id, in the format `fmt` if the registry has that."""
+        with self._request(f"read the schema {id_}") as client:
+            if isinstance(id_, UUID):
+                found = client.get_schema_by_guid(str(id_), fmt=fmt)
+            else:
+                found = client.get_schema(id_, fmt=fmt)
+            return msgspec.convert(found.to_dict(), Schema)
 
-        Raises:
-            InvalidArgument: there is no schema with this id.
-            InvalidConfiguration: there is no such subject, or the registry refuses the schema.
-            Unavailable: anything else, even a wrong URL or password. The event is not to blame for it.
-        """
-        connect: Callable[..., HTTPConnection] = HTTPConnection
-        if self._url.scheme == "https":
-            connect = partial(HTTPSConnection, context=strict_tls(ssl.create_default_context()))
-        method = "GET" if body is None else "POST"
-        data = None if body is None else json.dumps(body)
+    def version(
+        self, subject: str, version: int | Literal["latest"], fmt: str | None = None
+    ) -> tuple[int, Schema]:
+        """Return the id and the schema of a version of `subject`."""
+        with self._request(f"read the version {version} of {subject!r}") as client:
+            found = client.get_version(subject, version, fmt=fmt)
+            return int(found.schema_id), msgspec.convert(found.schema.to_dict(), Schema)
+
+    def register(self, subject: str, schema: Schema) -> int:
+        """Add `schema` to `subject` unless it is already there, and return its id."""
+        with self._request(f"register a schema for {subject!r}") as client:
+            return int(client.register_schema(subject, _for_client(schema)))
+
+    def version_of(self, subject: str, schema: Schema) -> int:
+        """Return the version under which `subject` has `schema`."""
+        with self._request(f"find a schema in {subject!r}") as client:
+            return int(client.lookup_schema(subject, _for_client(schema)).version)
+
+    @contextmanager
+    def _request(self, action: str) -> Iterator[SchemaRegistryClient]:
+        """Yield a client, and translate its errors. They are not chained, as they may quote credentials."""
+        from confluent_kafka.schema_registry import SchemaRegistryError
+
+        failure = f"cannot {action}: {self._name}"
         try:
-            with closing(connect(self._url.netloc.rpartition("@")[2], timeout=_TIMEOUT_S)) as connection:
-                connection.request(method, f"{self._url.path.rstrip('/')}/{path}", data, self._headers)
-                with connection.getresponse() as response:
-                    status = response.status
-                    text = response.read(_MAX_ANSWER_BYTES)
-        except (OSError, HTTPException) as error:
-            raise Unavailable(
-                f"{self._name} did not respond: {error}", outcome=Outcome.NOT_APPLIED
-            ) from error
-        try:
-            answer = dict(json.loads(text))
-        except (ValueError, TypeError):
-            answer = {}
-        expected_field = "schema" if body is None else "id"
-        if status == 200 and expected_field in answer:
-            return answer
-        message = f"{self._name} answers {path} with {status}: {answer.get('message', text[:100])}"
-        if answer.get("error_code") == _NO_SUCH_SCHEMA:
-            raise InvalidArgument(message)
-        if answer.get("error_code") in _NO_SUCH_SUBJECT or status in {409, 422}:
-            raise InvalidConfiguration(message, hint="check subject=, and register a compatible schema")
-        raise Unavailable(message, hint="are its URL and the login right?", outcome=Outcome.NOT_APPLIED)
+            with self._open() as client:
+                yield client
+        except SchemaRegistryError as error:
+            raise _rejection(failure, error) from None
+        except Exception as error:  # noqa: BLE001 - the errors of the client's libraries have no common base
+            message = f"{failure} gave no valid response: {_reason(error)}"
+            raise Unavailable(message, hint=_CHECK_ACCESS, outcome=Outcome.NOT_APPLIED) from None
+
+    def _open(self) -> AbstractContextManager[SchemaRegistryClient]:
+        """Return the application's client, or else one for a single request: a format is never closed."""
+        from confluent_kafka.schema_registry import SchemaRegistryClient
+
+        if not isinstance(self._registry, str):
+            return nullcontext(self._registry)
+        return closing(SchemaRegistryClient(_settings(self._registry)))
+
+
+def _check_url(url: str, name: str) -> None:
+    parts = urlsplit(url)
+    if parts.scheme not in {"http", "https"} or not parts.hostname:
+        raise InvalidConfiguration(f"{name} has no HTTP URL", hint="write https://host:8081")
+
+
+def _check_client(client: object) -> None:
+    from confluent_kafka.schema_registry import SchemaRegistryClient
+
+    if not isinstance(client, SchemaRegistryClient):
+        raise InvalidConfiguration(
+            f"registry must be a URL or a SchemaRegistryClient, got {type(client).__name__}",
+            hint="pass the blocking client of confluent_kafka.schema_registry; Coterie calls it in threads",
+        )
+    if client.config().get("timeout") is None:
+        raise InvalidConfiguration(
+            "the SchemaRegistryClient has no timeout, so a lookup could wait forever",
+            hint='add "timeout": 5 to its settings',
+        )
+
+
+def _settings(url: str) -> dict[str, object]:
+    """Return the client's settings for a URL such as `https://user:password@host:8081`."""
+    parts = urlsplit(url)
+    address = parts.netloc.rpartition("@")[2]  # The client logs its URL, so that must not hold the login.
+    path = parts.path.replace(",", "%2C")  # To the client, a comma separates URLs.
+    settings: dict[str, object] = {
+        "url": f"{parts.scheme}://{address}{path}",
+        "timeout": _TIMEOUT_S,
+        "max.retries": 0,
+    }
+    if parts.username:
+        settings["basic.auth.user.info"] = unquote(f"{parts.username}:{parts.password or ''}")
+    if "SSL_CERT_DIR" not in os.environ:  # The client would trust certifi's authorities, not the system's.
+        system = ssl.get_default_verify_paths()
+        settings["ssl.ca.location"] = system.cafile or system.capath
+    return settings
+
+
+def _for_client(schema: Schema) -> object:
+    from confluent_kafka import schema_registry
+
+    return schema_registry.Schema.from_dict(msgspec.to_builtins(schema))
+
+
+def _rejection(failure: str, error: SchemaRegistryError) -> CoterieError:
+    message = f"{failure} responded with {error.http_status_code}: {error.error_message!s:.1000}"
+    if error.error_code == _NO_SUCH_SCHEMA:
+        return InvalidArgument(message)
+    if error.error_code in _NO_SUCH_SUBJECT or error.http_status_code in {409, 422}:
+        return InvalidConfiguration(message, hint="check subject=, and register a compatible schema")
+    return Unavailable(message, hint=_CHECK_ACCESS, outcome=Outcome.NOT_APPLIED)
+
+
+def _reason(error: BaseException) -> str:
+    """Return the network error behind `error`, or else only its type: its text may quote a token."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, OSError):
+            return str(cause)
+        cause = cause.__cause__ or cause.__context__
+    return type(error).__name__

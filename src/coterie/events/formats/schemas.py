@@ -5,11 +5,10 @@ from __future__ import annotations
 import copy
 import importlib
 from abc import abstractmethod
-from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from types import ModuleType
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import msgspec
 
@@ -19,7 +18,10 @@ from coterie.errors import InvalidArgument, InvalidConfiguration
 
 from .base import TypedFormat, when_ready
 from .event_types import EventTypes, TypeNames
-from .registry import Registry, versions_path
+from .registry import Registry, Schema
+
+if TYPE_CHECKING:
+    from confluent_kafka.schema_registry import SchemaRegistryClient
 
 __all__ = ["SchemaFormat", "check_kind", "converted", "import_extra"]
 
@@ -31,7 +33,7 @@ class SchemaFormat(TypedFormat):
 
     uses_registry = True
 
-    def __init__(self, registry: str, declared: TypeNames, subject: str) -> None:
+    def __init__(self, registry: str | SchemaRegistryClient, declared: TypeNames, subject: str) -> None:
         self._registry = Registry(registry)
         self._declared = declared
         self.subject: str = subject
@@ -50,12 +52,12 @@ class SchemaFormat(TypedFormat):
                 await when_ready(self._writer, name)
 
     def _writer(self, name: str) -> Any:
-        versions = versions_path(self.subject.replace("{type}", name))
-        return self._registry.cached(f"{versions} {name}", partial(self._load_writer, name, versions))
+        subject = self.subject.replace("{type}", name)
+        return self._registry.cached((subject, name), partial(self._load_writer, name, subject))
 
     @abstractmethod
-    def _load_writer(self, name: str, versions: str) -> object:
-        """Fetch what `encode` needs for the type `name`. `versions` is the path of its subject's versions."""
+    def _load_writer(self, name: str, subject: str) -> object:
+        """Fetch what `encode` needs for the type `name`, whose schema is in `subject`."""
 
     def _lacks_type(self, name: str) -> InvalidConfiguration:
         return InvalidConfiguration(
@@ -64,11 +66,10 @@ class SchemaFormat(TypedFormat):
         )
 
 
-def check_kind(found: Mapping[str, object], expected: str) -> None:
+def check_kind(schema: Schema, expected: str) -> None:
     """Raise `InvalidArgument` unless a schema from the registry has the `expected` language."""
-    kind = found.get("schemaType") or "AVRO"
-    if kind != expected:
-        raise InvalidArgument(f"the schema in the registry is {kind}, not {expected}")
+    if schema.kind != expected:
+        raise InvalidArgument(f"the schema in the registry is {schema.kind}, not {expected}")
 
 
 def converted(codec: Codec[E], plain: object) -> E:

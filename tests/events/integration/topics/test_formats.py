@@ -8,10 +8,12 @@ from __future__ import annotations
 import asyncio
 import importlib
 import json
+import logging
 import sys
 import threading
+import traceback
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -35,12 +37,16 @@ from coterie import App, Retry
 from coterie._core.engines import find_engine
 from coterie._core.ports.log import Record
 from coterie.engines.api.external import as_bytes, as_text
-from coterie.errors import InvalidArgument, InvalidConfiguration, Unavailable
+from coterie.errors import InvalidArgument, InvalidConfiguration, Outcome, Unavailable
 from coterie.events import Avro, CloudEvents, Format, Protobuf, Raw, Topic
 from coterie.events.formats.base import when_ready
 from coterie.testing import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # `make test` does not install what this file imports.
+
+
+def basic(login: str) -> str:
+    return f"Basic {b64encode(login.encode()).decode()}"
 
 
 class Registry(HTTPServer):
@@ -51,6 +57,7 @@ class Registry(HTTPServer):
         self.url = f"http://ann:secret@127.0.0.1:{self.server_port}"
         self.schemas: list[dict[str, Any]] = []
         self.failure = self.requests = 0
+        self.authorization = basic("ann:secret")
 
     def answer(self, path: list[str], body: dict[str, Any] | None) -> tuple[int, object]:
         if path[0] == "schemas":
@@ -74,7 +81,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"] or 0)) or "null")
-        known = self.headers["Authorization"] == f"Basic {b64encode(b'ann:secret').decode()}"
+        known = self.headers["Authorization"] == self.server.authorization
         failure = self.server.failure if known else 401
         path = [unquote(each) for each in urlsplit(self.path).path.split("/")[1:]]
         status, answer = (failure, {}) if failure else self.server.answer(path, body)
@@ -230,9 +237,67 @@ async def test_registry_and_configuration_errors_are_not_blamed_on_the_event(reg
         with pytest.raises(Unavailable, match="schema registry") as raised:
             await topic_of(Order, Avro(url))._decoded(good)
         assert "wrong" not in str(raised.value)
+    assert "refused" in str(raised.value)
 
 
-@pytest.mark.parametrize("status", [404, 503])
+@pytest.mark.parametrize("login", ["ann:s%40e,c%2Fret", "ann"])
+async def test_the_login_in_a_url_is_sent_but_not_logged(
+    registry: Registry, login: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    registry.authorization = basic("ann:s@e,c/ret" if ":" in login else "ann:")
+    url = f"HTTP://{login}@127.0.0.1:{registry.server_port}/"
+    await when_ready(topic_of(Order, Avro(url, schema=avro_record(FIELDS)))._outgoing, ORDER)
+    assert "/subjects/orders-value" in caplog.text
+    assert "//ann" not in caplog.text
+
+
+def oauth_client(registry: Registry, fetch_token: Callable[[], str]) -> Any:
+    def fields(_: object) -> dict[str, str]:
+        return {"bearer.auth.token": fetch_token(), "bearer.auth.logical.cluster": "lsrc-1"}
+
+    return plain.SchemaRegistryClient(
+        {
+            "url": f"http://127.0.0.1:{registry.server_port}",
+            "timeout": 60,
+            "max.retries": 0,
+            "bearer.auth.credentials.source": "CUSTOM",
+            "bearer.auth.custom.provider.function": fields,
+            "bearer.auth.custom.provider.config": {},
+        }
+    )
+
+
+@pytest.mark.parametrize("kind", ["avro", "protobuf"])
+async def test_the_applications_own_client_is_called_in_threads(
+    registry: Registry, generated: Any, kind: str
+) -> None:
+    registry.authorization = "Bearer t0ken"
+    threads = set()
+
+    def fetch_token() -> str:
+        threads.add(threading.current_thread())
+        return "t0ken"
+
+    with oauth_client(registry, fetch_token) as own:
+        if kind == "avro":
+            topic = topic_of(Order, Avro(own, schema=avro_record(FIELDS)))
+        else:
+            topic = topic_of(Order, Protobuf(own, generated.Order, register=True))
+        assert await topic._decoded(await when_ready(topic._outgoing, ORDER)) == ORDER
+    assert threads
+    assert threading.current_thread() not in threads
+
+
+@pytest.mark.parametrize("token", ["t0ken", "t0ken\n"], ids=["rejected", "malformed"])
+async def test_an_error_of_the_applications_client_shows_no_token(registry: Registry, token: str) -> None:
+    with oauth_client(registry, lambda: token) as own, pytest.raises(Unavailable) as raised:
+        await when_ready(topic_of(Order, Avro(own))._outgoing, ORDER)
+    assert raised.value.outcome is Outcome.NOT_APPLIED
+    assert "t0ken" not in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize("status", [200, 404, 503])
 async def test_events_wait_while_the_registry_is_down(registry: Registry, status: int) -> None:
     app, handled = App("shop"), asyncio.Queue[Order]()
     orders = Topic(app, "orders", Order, partitions=1, format=Avro(registry.url, schema=avro_record(FIELDS)))
@@ -359,6 +424,15 @@ def test_impossible_formats_are_refused(monkeypatch: pytest.MonkeyPatch) -> None
     with pytest.raises(InvalidConfiguration, match="schema is invalid"):
         Avro("http://registry", schema={"type": "nothing"})
     with pytest.raises(InvalidConfiguration, match="protoc"):
+        Protobuf("http://registry", Order)
+    with pytest.raises(InvalidConfiguration, match="got AsyncSchemaRegistryClient"):
+        Avro(plain.AsyncSchemaRegistryClient({"url": "http://registry", "timeout": 5}))
+    with pytest.raises(InvalidConfiguration, match="has no timeout"):
+        Avro(plain.SchemaRegistryClient({"url": "http://registry"}))
+    monkeypatch.setitem(sys.modules, "confluent_kafka.schema_registry", None)
+    with pytest.raises(InvalidConfiguration, match=r"pip install 'coterie\[avro\]'"):
+        Avro("http://registry")
+    with pytest.raises(InvalidConfiguration, match=r"pip install 'coterie\[protobuf\]'"):
         Protobuf("http://registry", Order)
     monkeypatch.setitem(sys.modules, "fastavro", None)
     with pytest.raises(InvalidConfiguration, match="fastavro is not installed"):

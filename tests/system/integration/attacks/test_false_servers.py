@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import subprocess
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -56,7 +57,7 @@ async def connect(scheme: str, address: str, folder: Path) -> None:
     url = f"{scheme}://ann:{PASSWORD}@{address}"
     with pytest.raises(CoterieError):  # noqa: PT012 - one of the two
         if scheme == "https":
-            await asyncio.to_thread(Registry(url).request, "schemas/ids/1")
+            await asyncio.to_thread(Registry(url).schema, 1)
         else:
             async with App("shop").connect(engine=f"{url}?ca_file={folder / 'ca.crt'}"):
                 pass
@@ -70,4 +71,17 @@ async def test_nothing_is_sent_to_a_server_without_a_valid_certificate(
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
     async with posing(certify(tmp_path, flaw)) as (address, heard):
         await connect(scheme, address, tmp_path)
-    assert any(heard) == (not flaw)
+    # confluent-kafka's client has no setting for strict checks, which are the default from Python 3.13 on.
+    is_tolerated = (scheme, flaw) == ("https", "no key usage") and sys.version_info < (3, 13)
+    assert any(heard) == (not flaw or is_tolerated)
+
+
+async def test_a_schema_registry_may_have_a_certificate_that_only_the_system_trusts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    system = ssl.get_default_verify_paths()._replace(cafile=str(tmp_path / "ca.crt"))
+    monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: system)
+    monkeypatch.delenv("SSL_CERT_DIR", raising=False)
+    async with posing(certify(tmp_path, "")) as (address, heard):
+        await connect("https", address, tmp_path)
+    assert any(heard)
