@@ -134,7 +134,8 @@ def group_commit(method: F) -> F:
 
     Without it, each message waits for the commit of the previous one. The caller gets its reply only after
     the commit either way. The method may see state that a crash will undo, so it must keep that state to
-    itself: it may set reminders and emit events, but any other effect raises `InvalidArgument`.
+    itself: it may set reminders and emit events, but any other effect, and any call of a service or an
+    actor, raises `InvalidArgument`.
     """
     method.__coterie_group_commit__ = True  # type: ignore[attr-defined]
     return method

@@ -154,8 +154,10 @@ class Turn(msgspec.Struct, eq=False):
             return read_only
         if self.method.group_commit:
             return NoEffects(
-                f"{self.method.spec.target} has @group_commit, so it cannot have effects outside its actor",
+                f"{self.method.spec.target} has @group_commit, so it can neither make calls nor have effects "
+                "outside its actor",
                 "remove @group_commit, or use self.emit or self.remind",
+                may_call=False,
             )
         return self.open(new=True).scope()
 

@@ -88,7 +88,7 @@ async def call_in_scope(
     """
     scope = current_scope()
     if isinstance(scope, NoEffects):  # Only the callee knows whether it has side effects.
-        if binding.is_foreign and not method.is_naturally_idempotent:
+        if not scope.may_call or (binding.is_foreign and not method.is_naturally_idempotent):
             raise scope.refusal()
         return await send(_with_caller(binding, here, Caller()))
     if not isinstance(scope, Execution):
@@ -227,7 +227,10 @@ async def stream_in_scope(
     items.
     """
     execution = recording()
-    if execution is not None or isinstance(current_scope(), NoEffects):
+    scope = current_scope()
+    if isinstance(scope, NoEffects) and not scope.may_call:
+        raise scope.refusal()
+    if execution is not None or isinstance(scope, NoEffects):
         here = _with_caller(binding, here, Caller())
     ask = OperationId(f"an item of {method.target}", digest_of(arguments))
     replayed = deque[bytes]()

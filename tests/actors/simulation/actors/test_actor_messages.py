@@ -54,7 +54,7 @@ async def test_a_burst_shares_commits_and_each_message_gets_its_own_reply() -> N
 
 
 @virtual
-async def test_a_method_with_group_commit_may_read_elsewhere_but_has_no_effects() -> None:
+async def test_a_method_with_group_commit_may_read_maps_but_passes_nothing_on() -> None:
     app = App("tallies")
     counts = app.map("counts", int)
 
@@ -67,10 +67,16 @@ async def test_a_method_with_group_commit_may_read_elsewhere_but_has_no_effects(
                 await counts.put("total", self.state)
             return self.state
 
+        @group_commit
+        async def compare(self, other: str) -> bool:
+            return self.state > await client(app, Tally).for_key(other).add(False)
+
     async with ActorCluster(app):
         tally = client(app, Tally).for_key("a")
         with pytest.raises(InvalidArgument, match="has @group_commit"):
             await tally.add(True)
+        with pytest.raises(InvalidArgument, match="compare has @group_commit"):
+            await tally.compare("b")
         assert await tally.add(False) == 1
         assert await counts.get("total") is None
 
