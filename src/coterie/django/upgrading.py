@@ -11,6 +11,7 @@ from typing import TypeVar
 from django.core.management import CommandError
 from django.db.migrations import Migration
 
+from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.default_engine import default_file
 from coterie._core.node.settings import configured, resolve
@@ -54,7 +55,8 @@ def _includes_engine(using: str) -> bool:
 
 def _run(work: Coroutine[object, None, T]) -> T:
     try:
-        with ThreadPoolExecutor(1) as thread:  # The calling thread may have an event loop.
+        # The calling thread may have an event loop.
+        with app.state(CommandLine).rewriting_hints(), ThreadPoolExecutor(1) as thread:
             return thread.submit(asyncio.run, work).result()
     except CoterieError as error:
         raise CommandError(f"Coterie cannot prepare its engine: {error}") from error

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+
+from ..errors import CoterieError
 
 __all__ = ["CommandLine"]
 
@@ -39,3 +42,12 @@ class CommandLine:
         if text.startswith("coterie "):  # Its arguments may be untrusted, and must keep their quoting.
             return _COMMAND.sub(rewrite, text, count=1)
         return _COMMAND.sub(rewrite, text)
+
+    @contextmanager
+    def rewriting_hints(self) -> Generator[None, None, None]:
+        """Apply `suggest` to the hint of an error that the block raises."""
+        try:
+            yield
+        except CoterieError as error:
+            error.hint = error.hint and self.suggest(error.hint)
+            raise

@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import msgspec
@@ -64,7 +64,7 @@ async def open_runtime(
     if ports is None:
         require_engine(app, config)
     async with AsyncExitStack() as stack:
-        with _suggesting_commands_of(app):
+        with app.state(CommandLine).rewriting_hints():
             ports = await _open_ports(app, config, ports, stack, node=node)
         for engine in ports.engines:
             if isinstance(engine, HasSequences):
@@ -84,19 +84,9 @@ async def open_runtime(
             fail=fail,
         )
         stack.push_async_callback(runtime.close)
-        with _suggesting_commands_of(app):
+        with app.state(CommandLine).rewriting_hints():
             await runtime.open()
         yield runtime
-
-
-@contextmanager
-def _suggesting_commands_of(app: Extensible) -> Generator[None, None, None]:
-    """Let the hint of an error, such as `coterie migrate TARGET`, show what the app's operators type."""
-    try:
-        yield
-    except CoterieError as error:
-        error.hint = error.hint and app.state(CommandLine).suggest(error.hint)
-        raise
 
 
 async def _open_ports(
