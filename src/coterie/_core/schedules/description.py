@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 
 from ..ranges import DAY_S
 from .cron import Cron, Every, Timing
@@ -30,6 +31,7 @@ def _every(seconds: float) -> str:
     return f"every {seconds:.6g} seconds"
 
 
+@lru_cache(maxsize=1024)
 def _cron(cron: Cron) -> str:
     from cronsim import CronSim
 
@@ -41,6 +43,8 @@ def _cron(cron: Cron) -> str:
     words = CronSim(f"{minute} {hour} {day} {month} {weekday}", cron.at(0)).explain()
     # The day `*/15` is the 1st, the 16th and the 31st, which "every 15th day of month" does not say.
     words = re.sub(r"(every \w+ day of month)(?! from)", r"\1 from 1 through 31", words)
+    words = re.sub(r"(every \w+ month)(?! from)", r"\1 from January", words)
+    words = re.sub(r"(every \w+ day of week)(?! from)", r"\1 from Sunday", words)
     # cronsim writes "21th".
     words = re.sub(r"(?<=[2-5])([123])th", lambda found: found[1] + _SUFFIXES[found[1]], words)
     return f"{words[0].lower()}{words[1:]}, {cron.zone}"

@@ -39,7 +39,7 @@ _REFUSAL_S = 30.0
 """How long a failed schema lookup is cached if the registry rejected the request."""
 _NO_SUCH_SCHEMA = 40403
 _NO_SUCH_SUBJECT = (40401, 40402)
-_CHECK_ACCESS = "check its URL and the login"
+_CHECK_ACCESS = "check its URL, the login, and variables such as HTTPS_PROXY and SSL_CERT_FILE"
 
 
 class Reference(msgspec.Struct, frozen=True):
@@ -226,10 +226,10 @@ def _rejection(failure: str, error: SchemaRegistryError) -> CoterieError:
 
 
 def _reason(error: BaseException) -> str:
-    """Return the network error behind `error`, or else only its type: its text may quote a token."""
+    """Return the network or import error behind `error`, or only its type: its text may quote a token."""
     cause: BaseException | None = error
     while cause is not None:
-        if isinstance(cause, OSError):
+        if isinstance(cause, OSError | ImportError):
             return str(cause)
         cause = cause.__cause__ or cause.__context__
     return type(error).__name__
