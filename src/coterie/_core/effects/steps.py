@@ -352,7 +352,7 @@ class NoEffects(Step):
 
     def __init__(self, why: str, hint: str, after: Scope | None = None, *, may_call: bool = True) -> None:
         self.may_call: bool = may_call
-        """Whether the code may call services and actors, which then may only read too."""
+        """Whether the code may call the methods of services, which then may only read too."""
         self.is_over: bool = False
         """Whether the code has returned. Tasks that outlive the code belong to the scope `after`."""
         self._why = why
