@@ -134,7 +134,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Some nodes of {{ $labels.job }} get no answer from others."
+          summary: "Some nodes of {{ $labels.job }} get no response from others."
           description: "Check the network between them. Run `coterie doctor APP`."
       - alert: CoterieReplicaBehind
         expr: max by (job, map) (coterie_replication_lag_seconds) > 60

@@ -10,7 +10,7 @@ spec:
   port: wire
   proxyProtocol: opaque
 ---
-# Only nodes may use the wire, and only with mutual TLS. With tls = "mesh", nothing else keeps plain text out.
+# Only nodes may open peer connections, and only with mutual TLS. With tls = "mesh", nothing else keeps plain text out.
 apiVersion: policy.linkerd.io/v1alpha1
 kind: AuthorizationPolicy
 metadata:

@@ -110,7 +110,7 @@ async def check_that_the_doctor_names_the_wrong_url(platform: ShopPlatform) -> N
     finding = await wait_for_finding(platform.coterie_of_returns, "the app 'inventory'")
     assert "the run take_back/tea" in finding["summary"]
     assert "http://127.0.0.1:8020" in finding["summary"]
-    assert "check that the app is running, and that its URL is right" in finding["summary"]
+    assert "check that the app is running, and that its URL is correct" in finding["summary"]
 
 
 async def test_the_books_balance(tmp_path: Path) -> None:

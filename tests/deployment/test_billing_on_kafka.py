@@ -249,7 +249,7 @@ async def check_the_commands(project: Project) -> None:
     assert GROUP in await project.manage("coterie", "topics")
     report = json.loads(await project.manage("coterie", "topics", "--json"))
     assert [topic["dead_letters"] for topic in report["topics"]] == [0, 0]
-    assert "Nothing needs your attention. 2 nodes answered." in await project.manage("coterie", "doctor")
+    assert "No problems found. 2 nodes answered." in await project.manage("coterie", "doctor")
 
 
 async def run_nodes_through_faults(

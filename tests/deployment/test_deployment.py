@@ -181,7 +181,7 @@ async def check_operators_tools(deployment: Deployment) -> None:
     platform = deployment.platform
     nodes = json.loads(await platform.manage("coterie", "status", "--json"))["nodes"]
     assert [node["facts"]["ready"] for node in nodes] == [True, True]
-    assert "Nothing needs your attention. 2 nodes answered." in await platform.manage("coterie", "doctor")
+    assert "No problems found. 2 nodes answered." in await platform.manage("coterie", "doctor")
     for worker in deployment.workers:
         assert "cannot reach" not in worker.log.read_text()
 

@@ -289,3 +289,26 @@ def test_no_commit_names_a_machine() -> None:
         if pattern.search(text):
             found.append(path.relative_to(ROOT).as_posix())
     assert not found
+
+
+LOG_LEVELS = {"debug", "info", "warning", "error", "exception", "critical", "log"}
+LOG_VALUE = re.compile(r"%(?:\(\w+\))?[\d.]*[a-z]")
+
+
+def log_formats(tree: ast.AST) -> Iterator[str]:
+    """Yield the formats that are written in the calls of loggers."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in LOG_LEVELS:
+            constants = (each.value for each in node.args[:2] if isinstance(each, ast.Constant))
+            yield from (each for each in constants if isinstance(each, str))
+
+
+def test_a_log_format_with_two_values_has_four_words_to_search_for() -> None:
+    terse = [
+        f"{name}: {text}"
+        for name, tree in trees().items()
+        if name != "_core/telemetry/audit.py"  # Its lines are records for programs.
+        for text in log_formats(tree)
+        if len(LOG_VALUE.findall(text)) >= 2 and len(re.findall(r"[A-Za-z']+", LOG_VALUE.sub("", text))) < 4
+    ]
+    assert not terse

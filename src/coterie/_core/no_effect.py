@@ -1,6 +1,7 @@
-"""Reports an option that would have no effect where it is given.
+"""Reports an option that would have no effect where it is given, or that is given by its former name.
 
-Such an option is refused. If the previous release accepted it, it causes a warning for one release first.
+An option without effect is refused. If the previous release accepted it, it causes a warning for one
+release first.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import logging
 
 from .errors import InvalidConfiguration
 
-__all__ = ["refuse_option", "warn_of_option"]
+__all__ = ["refuse_option", "warn_of_old_name", "warn_of_option"]
 
 _log = logging.getLogger("coterie")
 
@@ -24,3 +25,9 @@ def refuse_option(option: str, where: str, *, hint: str) -> None:
 def warn_of_option(option: str, where: str, *, hint: str) -> None:
     """Like `refuse_option`, but log a warning, once. In the next release, each caller will refuse."""
     _log.warning("%s has no effect %s, and the next release will not accept it; %s", option, where, hint)
+
+
+@functools.cache
+def warn_of_old_name(old: str, new: str, kind: str = "setting") -> None:
+    """Log once that a setting, or another `kind` of thing, has been given by its former name."""
+    _log.warning("the %s %s was renamed to %s, and the next release will not accept it", kind, old, new)

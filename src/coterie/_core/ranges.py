@@ -280,7 +280,7 @@ def check_known(name: str, known: Collection[str], problem: str) -> None:
     """Raise `InvalidConfiguration(problem)` unless `name` is in `known`. The hint suggests a valid name."""
     if name not in known:
         near = most_similar(name, known)
-        hint = f"did you mean {near!r}?" if near else f"there are: {', '.join(known)}"
+        hint = f"did you mean {near!r}?" if near else f"choose from: {', '.join(known)}"
         raise InvalidConfiguration(problem, hint=hint)
 
 

@@ -144,7 +144,7 @@ class _Data:
         """Raise `Conflict` if any node of the app is still a member of the cluster."""
         if (await self.store.scan(f"{self.app}/member/", limit=1)).entries:
             raise Conflict(
-                f"nodes of the app run on {self.name}, or did until a moment ago",
+                f"nodes of the app are still running on {self.name}, or stopped only a moment ago",
                 hint="stop them; a node that was killed is removed after a few seconds",
             )
 

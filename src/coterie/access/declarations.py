@@ -85,7 +85,7 @@ def restrict(app: App, declaration: object = None, /, **rules: Unpack[_Rules]) -
     unknown = rules.keys() - actions
     if unknown:
         raise InvalidConfiguration(
-            f"{name!r} has no rule {min(unknown)}=", hint=f"it has {' and '.join(actions)}"
+            f"{name!r} has no rule {min(unknown)}=", hint=f"its rules are {' and '.join(actions)}"
         )
     for action, who in rules.items():
         permissions_of(app).restrict(action, name, cast("Who | None", who))

@@ -246,5 +246,7 @@ class Permissions(Authorizer):
         except Exception:  # noqa: BLE001 - a broken condition denies
             if question.target not in self._logged_failures:
                 self._logged_failures.add(question.target)
-                _log.exception("the condition of the rule for %s failed, so it denies", question.target)
+                _log.exception(
+                    "the condition of the rule for %s raised an error, so access is denied", question.target
+                )
             return False

@@ -146,7 +146,8 @@ class Grant:
             kind, _, name = pattern.partition(":")
             if kind not in _KINDS or not name:
                 raise InvalidConfiguration(
-                    f"{pattern!r} matches nobody", hint=f"write KIND:NAME; the kinds are {', '.join(_KINDS)}"
+                    f"{pattern!r} cannot match any principal",
+                    hint=f"write KIND:NAME; the kinds are {', '.join(_KINDS)}",
                 )
 
 

@@ -208,7 +208,7 @@ class Activation:
     def _full(self) -> Overloaded:
         self._resources.count("overloaded")
         return Overloaded(
-            f"the mailbox of {self.actor.name} is full: {self.pending} messages are unanswered",
+            f"the mailbox of {self.actor.name} is full: {self.pending} messages are pending",
             hint="spread the work over more keys, or raise @actor(app, mailbox=...)",
             retry_after_s=0.05,
         )

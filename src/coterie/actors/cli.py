@@ -49,7 +49,7 @@ def overview(program: CliProgram) -> None:
             why = "they are moving" if each.nodes else "no node runs it"
             echo(f"{each.unowned} of the {each.partitions} partitions of {each.name} have no owner: {why}.")
     if found.silent:
-        echo(f"No answer from {', '.join(found.silent)}.")
+        echo(f"No response from {', '.join(found.silent)}.")
 
 
 @view(actor)

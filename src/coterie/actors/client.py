@@ -134,7 +134,7 @@ class ActorRemote(Remote):
             raise too_late(call.plan.method, Outcome.NOT_APPLIED)
         owner = call.owner
         if owner is None:
-            raise Moved("no node owns its partition")
+            raise Moved("no node owns the actor's partition")
         if owner.id == self._runtime.id:
             return await self._request_here(call, callee(call.here, self._time() + timeout_s, metadata))
         if is_reachable_peer(self._runtime, owner):

@@ -125,7 +125,7 @@ class ActorHost:
             here = CURRENT.get()
             metadata = here.metadata
             if metadata is None or metadata.message is None:
-                raise InvalidArgument(f"{spec.name} is an actor, and was called as a service")
+                raise InvalidArgument(f"{spec.name} is an actor, so it cannot be called as a service")
             activation = self.activation_for_message(key)
             turn = Turn(
                 activation.actor,

@@ -202,7 +202,9 @@ class Reminders:
             resources.count("reminded")
             return
         if verdict.error is not None and needs_new_activation(verdict.error):
-            raise Interrupted(f"the next activation of {actor.name} runs the reminder")
+            raise Interrupted(
+                f"the reminder was interrupted, and will run when {actor.name} is activated again"
+            )
         # An attempt with an effect would be an unfinished message, so the next period can safely run.
         is_skipped = (
             isinstance(verdict, Failed) and reminder.every_s is not None and verdict.tries.deaths < SUSPECT

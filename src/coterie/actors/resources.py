@@ -105,7 +105,7 @@ class Resources:
             self.count("parked")
         _log.log(
             logging.WARNING if verdict.tries.outages else logging.ERROR,
-            "%s failed, and is %s: %s: %s",
+            "%s failed with an error, and is %s: %s: %s",
             what, consequence,
             type(error).__name__, error,
             exc_info=unexpected(error) if error else None,
@@ -124,4 +124,4 @@ class Resources:
         except (Interrupted, Moved):
             pass
         except Exception:  # noqa: BLE001 - the actor's code may raise anything
-            _log.exception("%s failed", what)
+            _log.exception("%s failed with an unexpected error", what)

@@ -201,7 +201,7 @@ def _tagged(value: object) -> tuple[str, object]:
     if value is None or type(value) in {bool, int, float, str}:
         return "scalar", value
     raise FinalError(
-        f"a tool's Command holds a {type(value).__name__}, which cannot be stored",
+        f"a tool's Command contains a {type(value).__name__}, which cannot be stored",
         hint="put only messages and JSON values into it",
     )
 

@@ -127,7 +127,7 @@ class TopicDefinition(Generic[E]):
                 return self._codec.validate(None)
             except InvalidArgument:
                 hint = f"declare the topic with the type {type_name(self.type)} | None"
-                raise InvalidArgument("it is a tombstone, which has no value", hint=hint) from None
+                raise InvalidArgument("the event is a tombstone, which has no value", hint=hint) from None
         if WITHOUT_REGISTRY in record.headers:
             return self._codec.decode(record.value)
         return self.format.decode(self._codec, record.value, dict(record.headers))
@@ -150,7 +150,7 @@ class TopicDefinition(Generic[E]):
         except CoterieError:
             raise
         except Exception as error:  # From the program's own type or format. One event must not stop a reader.
-            raise InvalidArgument(f"decoding it raised {type(error).__name__}") from error
+            raise InvalidArgument(f"decoding the event raised {type(error).__name__}") from error
 
 
 def check_plain_functions(owner: str, **functions: object) -> None:

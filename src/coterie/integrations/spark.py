@@ -137,7 +137,7 @@ class _Reader(DataSourceReader):
         declared = app.declared(StrongMap) if self.kind == "map" else app.declared(Topic)
         if name not in declared:
             what = "strong map" if self.kind == "map" else self.kind
-            hint = f"there are: {', '.join(declared) or 'none'}"
+            hint = f"declared: {', '.join(declared) or 'none'}"
             raise InvalidConfiguration(f"the app {app.name!r} declares no {what} {name!r}", hint=hint)
         return declared[name]
 

@@ -233,7 +233,9 @@ class Yarn:
                     method, where, params=query | self._user, json=body, follow_redirects=True
                 )
             if reply.is_client_error and reply.status_code != HTTPStatus.TOO_MANY_REQUESTS:
-                raise RemoteError(f"{name} refuses with {reply.status_code}: {reply.text[:300]}")
+                raise RemoteError(
+                    f"{name} rejected the request with status {reply.status_code}: {reply.text[:300]}"
+                )
             return reply.raise_for_status().json()
         except (httpx.HTTPError, ValueError) as error:
             raise Unavailable(

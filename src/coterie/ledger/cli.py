@@ -72,7 +72,7 @@ def prove(program: CliProgram, name: str, id_: str, file: File, *, position: boo
         coterie ledger prove shop:app sales sale-17 sale-17.json
     """
     if position and not id_.isdecimal():
-        raise InvalidArgument(f"{id_!r} is not a position")
+        raise InvalidArgument(f"a position must be a whole number, got {id_!r}")
     ledger = _named(program, name)
     receipt = program.run(lambda _: ledger.prove(int(id_) if position else id_))
     write_private(file, receipt.data)

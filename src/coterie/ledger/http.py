@@ -33,7 +33,7 @@ class LedgerPages:
         if unknown:
             raise InvalidConfiguration(
                 f"[ledger] ledgers: the app has no ledger {min(unknown)!r}",
-                hint=f"it has: {', '.join(declared) or 'none'}",
+                hint=f"declared ledgers: {', '.join(declared) or 'none'}",
             )
         self._ledgers: dict[str, BaseLedger[Any]] = {name: declared[name] for name in names}
         self._runtime = runtime

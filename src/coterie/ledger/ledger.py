@@ -111,7 +111,7 @@ class BaseLedger(Generic[E]):
         proof = Proof(record.extra, position, hashes, checkpoint.text)
         is_sealed = proof.leads_to(checkpoint, entry_of(record.extra, record.data))
         if not is_sealed or id not in {position, record.id}:
-            raise self._storage.tree.tampered(f"{_named(record)} is not what was sealed")
+            raise self._storage.tree.tampered(f"{_named(record)} differs from what was sealed")
         return Receipt(record.data, str(proof))
 
     async def checkpoint(self) -> Checkpoint | None:
@@ -198,7 +198,7 @@ class BaseLedger(Generic[E]):
             await storage.tree.verify(size, self._leaves(size, (await storage.head()).size, gone), ())
             gone &= earlier
         if gone:
-            raise storage.tree.tampered(f"the record of entry {min(gone)} is gone, and was not erased")
+            raise storage.tree.tampered(f"the record of entry {min(gone)} is missing, but was not erased")
         if seal.alarm:
             raise CorruptData(
                 f"all {size:,} entries of {self!r} are intact, but it is not sealed: {seal.alarm}"
@@ -270,12 +270,12 @@ class BaseLedger(Generic[E]):
         if position is None or position >= (await storage.head()).size:
             raise NotFound(
                 f"{self!r} has no event {id_!r:.60} after {wait_s:g} s",
-                hint="publish it with id=, or declare the ledger with id=; if you have, `coterie doctor` "
-                "says whether no node runs, or an earlier event holds the ledger up",
+                hint="publish it with id=, or declare the ledger with id=; if you have, "
+                "`coterie doctor` says whether no node is running, or an earlier event blocks the ledger",
             )
         raise Unavailable(
             f"entry {position} of {self!r} was not sealed within {wait_s:g} s",
-            hint="no node runs, or too few witnesses answer: see `coterie doctor`",
+            hint="no node is running, or too few witnesses respond: see `coterie doctor`",
             outcome=Outcome.NOT_APPLIED,
         )
 

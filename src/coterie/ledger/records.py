@@ -135,7 +135,7 @@ class LedgerStorage:
             return None
         last = found[0].key.removeprefix(binding.prefix)
         if not re.fullmatch("[0-9]{16}", last):
-            raise self.tree.tampered(f"found the foreign key {last!r:.60} among its records")
+            raise self.tree.tampered(f"the key {last!r:.60} among its records was written by another program")
         return int(last), self.pages._decode(found[0])
 
     async def record_at(self, position: int) -> LedgerRecord | None:

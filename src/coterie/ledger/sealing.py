@@ -176,7 +176,7 @@ class Sealer:
                 responses[key] = await client.cosign(self._signed)
             except Conflict as refusal:
                 responses[key] = refusal
-                _log.warning("a witness refuses %s: %s", self._origin, refusal.message)
+                _log.warning("a witness rejected the checkpoint of %s: %s", self._origin, refusal.message)
             self._has_response.set()
 
     async def _watch(self) -> None:

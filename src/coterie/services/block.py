@@ -147,7 +147,8 @@ class ServiceBlock(Extension):
         settings = config.of(ServiceSettings)
         if settings.grpc != "off" and config.http == "off":
             raise InvalidConfiguration(
-                "grpc needs the gateway, but http is off", hint="--http 127.0.0.1:0 keeps it to this host"
+                "the setting grpc requires the HTTP gateway, but the setting http is off",
+                hint="--http 127.0.0.1:0 keeps it to this host",
             )
         return config
 

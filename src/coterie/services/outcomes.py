@@ -96,7 +96,7 @@ def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, cal
         return
     token = CURRENT.set(call)  # A stream fails in the context of its reader.
     try:
-        _log.error("%s failed: %s: %s", target, type(error).__name__, error, exc_info=error)
+        _log.error("the method %s failed with %s: %s", target, type(error).__name__, error, exc_info=error)
         mark_logged(error)
     finally:
         CURRENT.reset(token)

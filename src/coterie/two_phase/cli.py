@@ -44,7 +44,7 @@ def list_transactions(program: CliProgram) -> None:
         others = [{"database": database, "name": name} for database, name in unknown]
         print_json({"transactions": transactions, "unknown": others})
         return
-    print_rows(map(_row, records, records.values()), "" if unknown else "Nothing is in doubt.")
+    print_rows(map(_row, records, records.values()), "" if unknown else "No transactions are in doubt.")
     for database, name in unknown:
         echo(
             f"{database}: this cluster has no record of the prepared transaction {name}. If no other "
@@ -66,7 +66,7 @@ def _row(id_: str, record: GlobalTransaction) -> OutputRow:
 
 @command("data in-doubt forget", acts=True)
 def forget(program: CliProgram, id: str) -> None:  # noqa: A002 - the log line names it so
-    """Forget the transaction ID, which somebody had ended by hand in one database. Repair the data first.
+    """Forget the transaction ID, which was ended by hand in one database. Repair the data first.
 
     Examples:
         coterie data in-doubt forget shop:app 01MABFWRTYXP62SPAEH31JZ3SV

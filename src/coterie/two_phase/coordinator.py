@@ -260,7 +260,7 @@ class Coordinator:
             record = msgspec.structs.replace(record, error=_describe_mismatch(record, ended))
             with suppress(Conflict):  # Another node has recorded the same outcome.
                 await self._store.commit(self._records.put(pending, record, expect=row.version))
-            _log.error("the transaction %s of %s: %s", pending, record.name, record.error)
+            _log.error("the transaction %s of %s needs a repair: %s", pending, record.name, record.error)
         raise HeuristicOutcome(
             f"the transaction {pending} of {record.name}: {record.error}",
             hint=f"repair the data by hand, then: coterie data in-doubt forget TARGET {pending}",
@@ -348,7 +348,11 @@ class Coordinator:
         return self._runtime.ports.clock.time() > record.began + _CLIENT_TIMEOUT_S
 
 
-_ENDS = {True: "has committed it", False: "has rolled it back", None: "does not know any more how it ended"}
+_ENDS = {
+    True: "has committed it",
+    False: "has rolled it back",
+    None: "no longer has a record of how it ended",
+}
 
 
 def _describe_mismatch(record: GlobalTransaction, ended: Mapping[str, bool | None]) -> str:

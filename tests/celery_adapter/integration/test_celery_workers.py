@@ -187,7 +187,7 @@ def test_a_second_signal_or_a_cold_shutdown_does_not_wait_for_a_task_of_coterie(
             until(lambda: worker.process.terminate() or worker.process.poll() is not None)
         worker.process.wait(PATIENCE_S)
         assert has_exited(worker.node)
-    assert has_logged("steps start over: hold_natively/")
+    assert has_logged("steps will start over: hold_natively/")
 
 
 @pytest.mark.exhaustive

@@ -40,7 +40,7 @@ def test_large_frames_are_views_and_small_ones_copies() -> None:
 
 def test_a_frame_of_the_limit_passes_and_one_byte_more_does_not() -> None:
     assert list(FrameSplitter(5).feed(framed(b"12345"))) == [b"12345"]
-    with pytest.raises(ProtocolError, match="a frame of 6 bytes; the limit is 5"):
+    with pytest.raises(ProtocolError, match="at most 5 bytes, got 6"):
         list(FrameSplitter(5).feed(framed(b"123456")))
 
 

@@ -10,7 +10,7 @@ from coterie.errors import CorruptData
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\xa1a", b"\xa1\xff", b"\x01\x01"])
 def test_an_unreadable_record_raises_corrupt_data(data: bytes) -> None:
-    with pytest.raises(CorruptData, match="the record of a sequence is not readable"):
+    with pytest.raises(CorruptData, match="the record of a sequence cannot be decoded"):
         record_decoder(int, "a sequence")(data)
 
 

@@ -458,7 +458,7 @@ async def test_code_may_stop_waiting_for_a_run_and_go_on(host: Host) -> None:
         assert await contents(seen) == {"run": "still running"}
 
 
-@pytest.mark.parametrize(("start", "said"), [(False, "cannot be read"), (True, "is not readable")])
+@pytest.mark.parametrize(("start", "said"), [(False, "cannot be read"), (True, "cannot be decoded")])
 @virtual
 async def test_a_step_whose_journal_is_damaged_is_parked(start: bool, said: str) -> None:
     app = App("damaged")

@@ -13,7 +13,7 @@ from coterie._ops.admin.locks import release_lock
 from coterie.errors import InvalidArgument, NotFound
 
 
-def queue(name: str, *owners: str, places: int = 1, shared: str = "") -> LockQueueState:
+def queue(name: str, *owners: str, permits: int = 1, shared: str = "") -> LockQueueState:
     return LockQueueState(
         "lock",
         name,
@@ -25,7 +25,7 @@ def queue(name: str, *owners: str, places: int = 1, shared: str = "") -> LockQue
                     node="n",
                     owner=owner,
                     task=owner,
-                    places=places,
+                    permits=permits,
                     mode=Mode.SHARED if owner in shared else Mode.EXCLUSIVE,
                 ),
             )
@@ -43,8 +43,8 @@ def queue(name: str, *owners: str, places: int = 1, shared: str = "") -> LockQue
         # d waits for the cycle, and is no part of it.
         ([queue("x", "a", "b", "d"), queue("y", "b", "a")], ["ab"]),
         # A semaphore with a place that will be free is no trap; one held by the stuck is.
-        ([queue("s", "a", "c", "b", places=2), queue("y", "b", "a")], []),
-        ([queue("s", "a", "a", "b", places=2), queue("y", "b", "a")], ["ab"]),
+        ([queue("s", "a", "c", "b", permits=2), queue("y", "b", "a")], []),
+        ([queue("s", "a", "a", "b", permits=2), queue("y", "b", "a")], ["ab"]),
         # A waiter is in the way as well as a holder.
         ([queue("x", "a", "b", "c"), queue("y", "c", "b")], ["bc"]),
         # Readers do not wait for readers.
@@ -123,12 +123,12 @@ async def test_a_lock_can_be_force_released(place: Place) -> None:
 
 @in_memory
 async def test_force_releasing_a_lock_that_is_not_held_is_refused(place: Place) -> None:
-    with pytest.raises(NotFound, match="nobody holds the lock 'x'"):
+    with pytest.raises(NotFound, match="the lock 'x' is not held"):
         await release_lock(await place.operator(), "x")
     with pytest.raises(InvalidArgument, match="the kind must be one of"):
         await release_lock(await place.operator(), "x", kind="look")
     async with on(await place.node()), app.lock("x"):
-        with pytest.raises(NotFound, match="there are: lock x"):
+        with pytest.raises(NotFound, match="currently held: lock x"):
             await release_lock(await place.operator(), "y")
         with pytest.raises(NotFound, match="token 99"):
             await release_lock(await place.operator(), "x", token=99)

@@ -21,11 +21,11 @@ from coterie._core.locks.lock_machine import (
 from coterie.errors import CorruptData
 
 
-def queue(*modes: str, places: int = 1) -> list[Queued]:
+def queue(*modes: str, permits: int = 1) -> list[Queued]:
     """Return a queue in its order: x is exclusive, s is shared."""
     kinds = {"x": Mode.EXCLUSIVE, "s": Mode.SHARED}
     return [
-        Queued(str(n), 10 + n, LockRequest(mode=kinds[mode], places=places)) for n, mode in enumerate(modes)
+        Queued(str(n), 10 + n, LockRequest(mode=kinds[mode], permits=permits)) for n, mode in enumerate(modes)
     ]
 
 
@@ -46,7 +46,7 @@ def test_readers_hold_together_and_wait_for_the_last_writer_before_them() -> Non
 
 
 def test_a_semaphore_has_as_many_holders_as_slots() -> None:
-    line = queue("x", "x", "x", "x", places=2)
+    line = queue("x", "x", "x", "x", permits=2)
     assert [decide(line, str(n)) for n in range(4)] == [Granted(3), Granted(2), Waiting(None), Waiting(None)]
 
 
@@ -57,7 +57,7 @@ def test_a_request_that_is_not_in_the_queue_is_reported_as_removed() -> None:
 
 def test_an_entry_that_cannot_be_read_is_named() -> None:
     assert read_request("a", 3, msgspec.msgpack.encode(LockRequest(node="n"))).request.node == "n"
-    with pytest.raises(CorruptData, match="'a' was not written by this version"):
+    with pytest.raises(CorruptData, match="'a' cannot be read"):
         read_request("a", 3, b"\xc1")
 
 
@@ -75,16 +75,16 @@ def test_the_order_of_reading_lock_requests_does_not_matter(modes: list[str], ch
 @pytest.mark.slow
 @given(QUEUES, st.integers(1, 3), st.data())
 def test_the_lock_queue_is_exclusive_fair_and_always_makes_progress(
-    modes: list[str], places: int, data: st.DataObject
+    modes: list[str], permits: int, data: st.DataObject
 ) -> None:
     """Let holders and waiters leave in any order: the promises hold at each step."""
-    line = queue(*modes, places=places)
+    line = queue(*modes, permits=permits)
     done = 0
     while line:
         held = holders(line)
         assert held, "somebody always holds"
-        if places > 1:
-            assert held == line[:places]
+        if permits > 1:
+            assert held == line[:permits]
         elif any(place.request.mode is Mode.EXCLUSIVE for place in held):
             assert len(held) == 1, "a writer is alone"
         gone = data.draw(st.sampled_from(line))

@@ -12,6 +12,7 @@ from coordination_place import LEASE_S, Place, app, in_memory, numbers, on, star
 from virtual import virtual
 
 from coterie import CoterieError, Lease, deadline
+from coterie._core.no_effect import warn_of_old_name
 from coterie._core.ports.guarantees import Consistency
 from coterie._core.ports.store import Commit, Fence
 from coterie._ops.admin.locks import release_lock
@@ -522,10 +523,10 @@ async def test_readers_share_and_writers_do_not(place: Place) -> None:
     assert await place.left_behind() == []
 
 
-@pytest.mark.parametrize("places", [1, 3])
+@pytest.mark.parametrize("permits", [1, 3])
 @in_memory
-async def test_a_semaphore_lets_so_many_in(place: Place, places: int) -> None:
-    gate = app.semaphore("gate", places)
+async def test_a_semaphore_lets_so_many_in(place: Place, permits: int) -> None:
+    gate = app.semaphore("gate", permits)
     inside, most, served = 0, 0, 0
     was_full = asyncio.Event()
 
@@ -534,7 +535,7 @@ async def test_a_semaphore_lets_so_many_in(place: Place, places: int) -> None:
         async with gate:
             inside += 1
             most = max(most, inside)
-            if inside == places:
+            if inside == permits:
                 was_full.set()
             await was_full.wait()
             await asyncio.sleep(0.002)
@@ -543,7 +544,7 @@ async def test_a_semaphore_lets_so_many_in(place: Place, places: int) -> None:
 
     nodes = [await place.node(name, lease_s=60.0) for name in "abc"]
     await asyncio.gather(*(start(node, work) for node in nodes for _ in range(8)))
-    assert (most, served) == (places, 24)
+    assert (most, served) == (permits, 24)
     assert await place.left_behind() == []
 
 
@@ -573,10 +574,17 @@ def test_lock_names_that_cannot_be_keys_are_refused(name: Any) -> None:
         app.lock(name)
 
 
+def test_the_former_name_of_permits_still_works_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    warn_of_old_name.cache_clear()
+    gate = app.semaphore("former", places=3)
+    assert (gate.permits, gate.places) == (3, 3)
+    assert [" was renamed to permits" in each for each in caplog.messages] == [True, True]
+
+
 def test_invalid_semaphore_sizes_are_refused() -> None:
-    for places in (0, 501, 1.5):
-        with pytest.raises(InvalidArgument, match="places"):
-            app.semaphore("gate", places)  # type: ignore[arg-type]
+    for permits in (0, 501, 1.5):
+        with pytest.raises(InvalidArgument, match="permits"):
+            app.semaphore("gate", permits)  # type: ignore[arg-type]
     with pytest.raises(InvalidArgument, match="wait_s"):
         app.lock("x", wait_s=-1)
 

@@ -34,7 +34,7 @@ SCENARIOS: list[Callable[..., object]] = [
     locks.test_a_lost_answer_leaves_no_ghost_in_the_queue,
     locks.test_a_commit_that_arrives_late_takes_no_lock,
     locks.test_readers_share_and_writers_do_not,
-    partial(unwrap(locks.test_a_semaphore_lets_so_many_in), places=3),
+    partial(unwrap(locks.test_a_semaphore_lets_so_many_in), permits=3),
     elections.test_everybody_may_look_up_who_leads,
     elections.test_a_watch_tells_each_change_of_the_leader,
 ]

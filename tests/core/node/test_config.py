@@ -9,8 +9,9 @@ import msgspec
 import pytest
 
 from coterie import App
+from coterie._core.no_effect import warn_of_old_name
 from coterie._core.node import Node, NodeConfig
-from coterie._core.node.settings import resolve, warn_of_old_name
+from coterie._core.node.settings import resolve
 from coterie._ops.cli.up import node_config
 from coterie.errors import InvalidConfiguration
 

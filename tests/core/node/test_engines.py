@@ -29,7 +29,7 @@ async def test_an_engine_is_found_by_its_scheme() -> None:
 async def test_an_unknown_engine_is_explained() -> None:
     with pytest.raises(InvalidConfiguration, match=r"'sqlte'.*did you mean 'sqlite'"):
         await opened("sqlte:///x.db")
-    with pytest.raises(InvalidConfiguration, match=r"'quux'.*there are: sqlite, memory"):
+    with pytest.raises(InvalidConfiguration, match=r"'quux'.*choose from: sqlite, memory"):
         await opened("quux://x")
 
 

@@ -69,16 +69,16 @@ def test_valid_commits_are_accepted(commit: Commit) -> None:
         (Commit((Put("", b""),)), InvalidArgument, "non-empty"),
         (Commit((Put("a", "text"),)), InvalidArgument, "must be bytes, got str"),  # type: ignore[arg-type]
         (Commit((Put("a", b"x" * 9),)), TooLarge, "9 bytes; the limit is 8"),
-        (Commit((Put("a", b""), Put("a", b""))), InvalidArgument, "twice"),
-        (Commit((Put("a", b""),), ("a",)), InvalidArgument, "twice"),
-        (Commit((), ("a", "a")), InvalidArgument, "twice"),
+        (Commit((Put("a", b""), Put("a", b""))), InvalidArgument, "duplicate key 'a'"),
+        (Commit((Put("a", b""),), ("a",)), InvalidArgument, "duplicate key 'a'"),
+        (Commit((), ("a", "a")), InvalidArgument, "duplicate key 'a'"),
         (Commit((), ("\0",)), InvalidArgument, "NUL"),
         (Commit(checks=(Check("", 0),)), InvalidArgument, "non-empty"),
         (Commit(fences=(Fence("x" * 9, 0),)), TooLarge, "the limit is 8"),
         (
             Commit((Put("a", b""),), ("b",), (Check("c", 0),), (Fence("d", 0), Fence("e", 0))),
             TooLarge,
-            "5 keys",
+            "4 keys, got 5",
         ),
     ],
 )

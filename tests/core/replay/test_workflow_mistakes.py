@@ -147,7 +147,7 @@ MISTAKES = {
     declared(opens_a_connection): r"uses I/O or a thread \(create_connection\)",
     declared(waits_for_nobody): "waits for something that is not a step, timer or signal",
     declared(is_woken_by_its_step): "woken from outside",
-    declared(spins): "spins without waiting",
+    declared(spins): "loops without waiting",
     declared(has_a_pivot_in_a_task): "cannot be a pivot inside",
     declared(continues_in_a_task): "continue_as_new belongs in the body itself",
     declared(hides_an_item_in_a_lambda): "is a lambda.* a key that names the item",
@@ -155,7 +155,7 @@ MISTAKES = {
     declared(hides_an_item_in_an_object): "'str.upper' is a bound method.* a key that names the item",
     declared(hides_a_read): "used StrongMap.* directly",
     declared(calls_with_too_little): "double does not take the arguments of the step: missing",
-    declared(passes_a_result): "step got 3, not a function",
+    declared(passes_a_result): "must be a function, got 3",
     declared(cannot_undo): "undo_nothing does not take the arguments of the step: too many",
     declared(becomes_another): "cannot continue as 'other'",
 }

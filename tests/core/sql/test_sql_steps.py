@@ -179,7 +179,7 @@ async def test_the_type_of_the_session_need_not_be_imported(urls: Urls) -> None:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ("DROP TABLE coterie_step", "(?s)lacks.*CREATE TABLE coterie_step"),
+        ("DROP TABLE coterie_step", "(?s)missing.*CREATE TABLE coterie_step"),
         ("ALTER TABLE coterie_outbox ADD x int", "newer"),
     ],
 )

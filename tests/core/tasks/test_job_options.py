@@ -246,7 +246,7 @@ def test_options_that_make_no_sense_are_refused() -> None:
     for options in wrong:
         with pytest.raises(InvalidConfiguration, match=next(iter(options))):
             app.task(**options)(job)
-    with pytest.raises(InvalidArgument, match="needs an id"):
+    with pytest.raises(InvalidArgument, match="requires an id"):
         app.task(job).options(unique=True)
 
 

@@ -292,7 +292,7 @@ MISTAKES: dict[str, Callable[[], Any]] = {
     "debounce_s or unique": lambda: step(throttled.options(id="a", debounce_s=1)),
     "lose the signal": lambda: catch.options(id="a", unique=True).with_signal(go, True),
     "no time zone": lambda: sleep(now().replace(tzinfo=None)),
-    "needs a key": lambda: step(void, 1, key=""),
+    "requires a key": lambda: step(void, 1, key=""),
 }
 
 

@@ -413,7 +413,7 @@ async def test_a_caller_that_stops_waiting_does_not_affect_the_run() -> None:
 
     async with declared(body) as workflow:
         run = await workflow.start()
-        with pytest.raises(DeadlineExceeded, match="has not ended in time"), deadline(0.02):
+        with pytest.raises(DeadlineExceeded, match="timed out waiting"), deadline(0.02):
             await run.result()
         waiting = asyncio.create_task(run.result())
         await asyncio.sleep(0)

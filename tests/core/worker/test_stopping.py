@@ -125,7 +125,7 @@ async def test_drain_s_cuts_a_task_off_and_that_is_logged_and_counted(
         await run.result()
         assert await interruptions(cluster) == [1]
     assert calls == ["began", "began", "ended"]
-    assert any("steps start over: export/ledger" in message for message in caplog.messages)
+    assert any("steps will start over: export/ledger" in message for message in caplog.messages)
 
 
 @virtual

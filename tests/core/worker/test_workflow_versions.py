@@ -38,7 +38,11 @@ async def without_order(gift: bool) -> None: ...
     [
         (without_gift, (Order("tea"),), None),
         (checkout, (Order("tea", 2), True), None),
-        (with_a_note, (Noted("tea", note="x"),), "have a field 'note', which is not known here"),
+        (
+            with_a_note,
+            (Noted("tea", note="x"),),
+            "have a field 'note', which this version of the program does not declare",
+        ),
         (with_a_tip, (Order("tea"), 1), "unknown field `tip`"),
         (without_order, (True,), "missing required field `order`"),
     ],

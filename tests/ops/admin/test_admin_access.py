@@ -65,7 +65,7 @@ async def test_without_a_login_only_a_local_browser_gets_in() -> None:
 async def test_the_console_is_off_on_a_publicly_reachable_address(settings: dict[str, Any]) -> None:
     async with serving(**settings) as (node, api):
         api.http.headers["authorization"] = f"Bearer {TOKEN}"
-        assert "the console is off" in (await api.post("about")).text
+        assert "the console is disabled" in (await api.post("about")).text
         assert not node.console_address
 
 

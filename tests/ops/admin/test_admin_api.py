@@ -96,7 +96,7 @@ async def test_the_admin_api_controls_runs_singly_and_in_bulk() -> None:
         assert [each["run"] for each in (await api("list_runs", search="thr"))["runs"]] == ["ask/three"]
         await api("signal_runs", name="approved", value="true", paths=["ask/one"])
         assert await first.result()
-        assert "which runs?" in (await api.post("cancel_runs")).text
+        assert "no runs were selected" in (await api.post("cancel_runs")).text
         forked = await api("fork_runs", paths=["ask/one", "ask/none"], from_step="is_fixed")
         assert forked["message"].startswith("Started 1 run; 1 refused")
         await api("cancel_runs", paths=["ask/two", "ask/three", *forked["result"]["changed"]])

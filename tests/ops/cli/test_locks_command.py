@@ -106,7 +106,7 @@ def test_the_locks_command_lists_locks_names_a_deadlock_and_force_releases(depot
     assert "--force" in err
     code, out, err = depot.coterie("locks", "release", "depot.py", "boss", "--kind", "election", "--force")
     assert (code, "was taken from leader on caller" in out, "warning" in err) == (0, True, True)
-    assert depot.line() == "lost: somebody released it by force, or a failover lost it"
+    assert depot.line() == "lost: it was released by force, or a failover lost it"
     code, _, err = depot.coterie("locks", "release", "depot.py", "nothing", "--force", "--json")
     assert code == 1
 
@@ -115,4 +115,4 @@ def test_the_locks_command_lists_locks_names_a_deadlock_and_force_releases(depot
 def test_locks_list_reports_that_no_lock_is_held(tmp_path: Path) -> None:
     (tmp_path / "depot.py").write_text(PROGRAM)
     ran = coterie("locks", "list", "depot.py", cwd=tmp_path)
-    assert (ran.returncode, ran.stdout) == (0, "Nothing is held.\n")
+    assert (ran.returncode, ran.stdout) == (0, "No locks are held.\n")

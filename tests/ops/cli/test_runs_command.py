@@ -116,7 +116,7 @@ def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
         ("undo charge", "undone"),
     ]
     shown = run("show", target, "buy/13")
-    assert "parked, and waits for you: the body raised KeyError" in shown
+    assert "parked, and needs an operator: the body raised KeyError" in shown
     assert "cannot continue it yet, for the same reason" in shown
     assert "undo charge:\n    coterie runs cancel" in shown
 
@@ -204,7 +204,7 @@ def test_the_signal_command_wakes_a_waiting_run(run: Run) -> None:
     (waits,) = run(target, "--json")["runs"]
     assert waits["note"] == "waits for the signal 'answered'"
     assert f"signal {target} answered VALUE ask/1" in run("show", target, "ask/1")
-    assert run("signal", target, "answered", "true", "ask/1") == "ask/1 has the signal 'answered'\n"
+    assert run("signal", target, "answered", "true", "ask/1") == "ask/1 was sent the signal 'answered'\n"
     asyncio.run(work(until_done=True))
 
 
@@ -241,7 +241,7 @@ def test_a_bulk_change_by_filter_needs_confirmation(run: Run, monkeypatch: pytes
     target = "flows_for_commands.py"
     park(1101, attributes={"customer": "ada"})
     assert "There are more than 100" in run(target)
-    assert "which runs?" in run("retry", target, fails=2)
+    assert "no runs were selected" in run("retry", target, fails=2)
     assert "not both" in run("retry", target, "buy/1", "--all", fails=2)
     assert "add --yes" in run("retry", target, "--all", fails=2)
     assert "'ada' has no value" in run("retry", target, "--attribute", "ada", fails=2)

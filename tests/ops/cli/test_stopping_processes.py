@@ -92,7 +92,7 @@ def test_a_second_signal_stops_a_node_that_waits_for_a_task(folder: Path, server
         node.terminate()
         until(lambda: "waits for these runs: export/ledger" in (folder / "log").read_text())
         node.terminate()
-        until(lambda: "steps start over: export/ledger" in (folder / "log").read_text())
+        until(lambda: "steps will start over: export/ledger" in (folder / "log").read_text())
         node.wait()
 
     (folder / "waiting").unlink()

@@ -527,7 +527,9 @@ def test_an_observer_logs_in_gets_no_buttons_and_is_told_when_the_node_hangs(
         pid = shop.starts("shop-1")[-1]["pid"]
         os.kill(pid, signal.SIGSTOP)
         try:
-            expect(page.locator(".banner")).to_contain_text("shop-1, which serves this page, does not answer")
+            expect(page.locator(".banner")).to_contain_text(
+                "shop-1, which serves this page, is not responding"
+            )
             expect(row(page, "orders")).to_be_visible()
         finally:
             os.kill(pid, signal.SIGCONT)

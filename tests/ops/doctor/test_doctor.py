@@ -288,7 +288,7 @@ async def test_the_doctor_reports_failing_calls() -> None:
         await clinic.add()
         with suppress(CoterieError):
             await bank.refund()
-        await clinic.finds("errors", "Bank.refund failed: KeyError")
+        await clinic.finds("errors", "Bank.refund failed with KeyError")
         while not {"retry_budget", "breaker_open", "overload"} <= {*await clinic.checks()}:
             await asyncio.gather(bank.charge(), bank.charge(), return_exceptions=True)
         healthy.set()
@@ -352,7 +352,7 @@ async def test_runs_wait_in_a_queue_that_no_node_serves(tmp_path: Path) -> None:
 
 
 def test_an_engine_that_only_answers_reads_may_be_full_without_saying_so() -> None:
-    found = diagnose(Facts(0, [], {}, unwritable="it did not answer in time"))
+    found = diagnose(Facts(0, [], {}, unwritable="it did not respond in time"))
     assert "disk may be full" in found[0].summary
 
 

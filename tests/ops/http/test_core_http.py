@@ -63,8 +63,8 @@ async def test_a_node_without_extensions_serves_health_and_metrics_and_nothing_e
         for path in ("/", "/openapi.json", "/workflows/double/start", "/made/up"):
             answer = await web.get(path)
             assert answer.status_code == 404
-            assert answer.json()["hint"] == "there are: /healthz, /readyz, /metrics"
-        assert "the console is off" in (await web.get("/console/")).text
+            assert answer.json()["hint"] == "available paths: /healthz, /readyz, /metrics"
+        assert "the console is disabled" in (await web.get("/console/")).text
         metrics = (await web.get("/metrics")).text
     assert 'coterie_http_requests_total{route="/healthz",status="200"} 1' in metrics
     assert 'coterie_http_requests_total{route="",status="404"} 5' in metrics

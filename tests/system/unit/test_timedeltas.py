@@ -267,7 +267,7 @@ async def arrival(send: Awaitable[object]) -> None:
 
 
 async def timeout(wait: Awaitable[object]) -> None:
-    with pytest.raises(CoterieError, match=r"not ended in time|took longer"):
+    with pytest.raises(CoterieError, match=r"timed out waiting|took longer"):
         await wait
 
 

@@ -84,7 +84,7 @@ def slow_down(world: World, host: str, *others: str) -> None:
 
 FAULTS: dict[str, tuple[Callable[[World], object], float, str, str]] = {
     "a node is killed": (lambda w: w.kill("b"), 20, "node_dead", "b died"),
-    "a node is paused": (lambda w: w.pause("b"), 3, "node_silent", "no answer from b"),
+    "a node is paused": (lambda w: w.pause("b"), 3, "node_silent", "no response from b"),
     "nodes are cut apart": (lambda w: w.partition({"b"}, {"a", "c"}), 10, "partition", "cannot reach b"),
     "a node's links are slow": (lambda w: slow_down(w, "b", "a", "c"), 20, "node_slow", "b takes"),
     "the engine is killed": (lambda w: w.kill("engine"), 20, "engine_unreachable", "a, b and c cannot"),

@@ -48,7 +48,7 @@ class FrameSplitter:
         while length - position >= 4:
             (size,) = _unpack(data, position)
             if size > self.max_bytes:
-                raise ProtocolError(f"a frame of {size} bytes; the limit is {self.max_bytes}")
+                raise ProtocolError(f"a message frame must have at most {self.max_bytes} bytes, got {size}")
             start = position + 4
             end = start + size
             if end > length:

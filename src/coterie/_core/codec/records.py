@@ -26,7 +26,7 @@ def record_decoder(kind: type[T], what: str) -> Callable[[bytes], T]:
             return decode(value)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise CorruptData(
-                f"the record of {what} is not readable: {error}",
+                f"the record of {what} cannot be decoded: {error}",
                 hint="check whether a newer version of Coterie or another program wrote it. For data of an "
                 "older version, run `coterie migrate`",
             ) from error

@@ -65,7 +65,9 @@ class Screen:
         # Innermost first, because the members of a set may themselves be sets.
         for members in reversed(large):
             if any(self._collide(members, each) for each in self._hashed):
-                raise msgspec.DecodeError(f"more than {_MAX_SAME_HASH} members or keys have the same hash")
+                raise msgspec.DecodeError(
+                    f"a set or a dict in the value has more than {_MAX_SAME_HASH} items with the same hash"
+                )
 
     def _collide(self, members: _Container, tp: Any) -> bool:
         """Return whether too many different `members` would have the same hash as values of `tp`."""

@@ -56,7 +56,9 @@ async def connect_to_any(
             attempt.add_done_callback(partial(_close_if_opened, close))
     if refusals:
         raise refusals[min(refusals)]
-    raise ExceptionGroup("no host accepts the connection", [errors[index] for index in sorted(errors)])
+    raise ExceptionGroup(
+        "none of the hosts accepted the connection", [errors[index] for index in sorted(errors)]
+    )
 
 
 def _close_if_opened(close: Callable[[C], object], attempt: asyncio.Task[C]) -> None:

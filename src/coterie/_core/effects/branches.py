@@ -192,7 +192,7 @@ async def _without_exit(coroutine: Coroutine[Any, Any, object]) -> object:
     try:
         return await coroutine
     except SystemExit as error:
-        raise RuntimeError(f"a task raised {error!r}") from error
+        raise RuntimeError(f"an asyncio task raised {error!r}") from error
 
 
 def install_task_factory() -> None:

@@ -43,7 +43,7 @@ def digest_of_key(key: object, of: str) -> bytes:
     digest = digest_of(key) if is_fit and key != "" else b""
     if not digest:
         raise InvalidArgument(
-            f"{of} needs a key, and got {key!r:.60}: {_NAME_THE_ITEM}",
+            f"{of} requires a key, got {key!r:.60}: {_NAME_THE_ITEM}",
             hint="a key is a non-empty string, an integer, a UUID, or a tuple of those",
         )
     return digest

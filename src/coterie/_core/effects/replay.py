@@ -385,13 +385,13 @@ class Replay:
                 "to clean up after a step, give it an `undo`",
             )
         if operation_id is END:
-            return diverged(f"the code ends without {record.name!r}, which an earlier attempt has done")
+            return diverged(f"the code returned without {record.name!r}, which an earlier attempt performed")
         if operation_id.name in {record.name, record.name.removeprefix(WRITES_OF)}:
             return diverged(
                 f"the code repeats {operation_id.name!r} of an earlier attempt, but with other values"
             )
         return diverged(
-            f"the code asks for {operation_id.name!r}, where an earlier attempt has done {record.name!r}"
+            f"the code performs {operation_id.name!r}, where an earlier attempt performed {record.name!r}"
         )
 
 
@@ -399,6 +399,6 @@ def diverged(what: str) -> Diverged:
     """Return the error for code that does not do what it did before."""
     return Diverged(
         what,
-        hint="take times, random values and answers of other systems with `await remember(key, function)`; "
-        "or, if the code is safe to run again from the top, declare it with repeatable=True",
+        hint="get times, random values and responses of other systems with `await remember(key, "
+        "function)`; or, if the code is safe to run again from the top, declare it with repeatable=True",
     )

@@ -65,7 +65,7 @@ def find_engine(url: str) -> EngineDescriptor:
             return engine
         schemes += engine.schemes
     near = most_similar(scheme, schemes)
-    hint = f"did you mean {near!r}?" if near else f"there are: {', '.join(schemes)}"
+    hint = f"did you mean {near!r}?" if near else f"choose from: {', '.join(schemes)}"
     if re.fullmatch(r"[\w+.-]*", scheme):
         raise InvalidConfiguration(f"unknown engine {scheme!r}", hint=hint)
     raise InvalidConfiguration("the engine must be a URL", hint=hint)

@@ -223,7 +223,7 @@ class Inbox:
 
     async def _handle(self, request: _Request) -> _Response:
         if request.target not in self._handlers:
-            return _Response(error=f"the node does not answer {request.target!r}")
+            return _Response(error=f"the node has no handler for {request.target!r}")
         hook = self._payload_hook if request.has_payloads else PLAIN_PAYLOADS
         try:
             response = await self._handlers[request.target](hook.decode(request.body))

@@ -216,4 +216,4 @@ def _notify(method: Callable[..., None], *arguments: object) -> None:
     try:
         method(*arguments)
     except Exception:  # noqa: BLE001 - an observer's bug must not fail the operation
-        _log.exception("an observer failed at %s", arguments[0])
+        _log.exception("an observer failed while it was notified of %s", arguments[0])

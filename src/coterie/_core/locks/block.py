@@ -41,7 +41,7 @@ class CoordinationBlock(Block):
     def collect(self) -> Iterable[Family]:
         yield counter(
             "coterie_lock_leases_lost_total",
-            "Locks, leaderships and places in their queues that the node lost because its lease expired.",
+            "Locks, leaderships and positions in their queues that the node lost because its lease expired.",
             self.coordination.queues.node_leases.lost,
         )
 

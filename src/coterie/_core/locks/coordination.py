@@ -82,7 +82,7 @@ class Coordination:
         owner = self._owner()
         owner.leases = [(other, lease) for other, lease in owner.leases if not lease._over]
         same = sum(other.path == spec.path and not lease.lost for other, lease in owner.leases)
-        if same >= spec.places:
+        if same >= spec.permits:
             raise InvalidArgument(
                 f"this task already holds {spec}, so it would wait for itself",
                 hint="locks are not reentrant: pass the lease to the code that needs it",
@@ -114,7 +114,7 @@ class Coordination:
             check_attempt()  # The next attempt would mistake this attempt for another holder.
             lease = await take()
         else:
-            mark = self.entropy.identifier().encode() if spec.places == 1 else b""
+            mark = self.entropy.identifier().encode() if spec.permits == 1 else b""
             try:
                 lease = await begin_section(execution, str(spec), mark, take_marked)
             except BaseException:

@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import TypeVar
 
 from ..kernel.declarations import Declarations, checked_function, checked_name
+from ..no_effect import warn_of_old_name
 from .coordination import WaitTime
 from .election import Election
 from .leaders import LeaderFunction
@@ -51,16 +52,22 @@ class CoordinationDeclarations(Declarations):
         lock.read._presence = lock.write._presence = self._presence
         return self._named("read-write lock", lock)
 
-    def semaphore(self, name: str, places: int, *, wait_s: WaitTime | timedelta = "auto") -> Semaphore:
-        """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`.
+    def semaphore(
+        self, name: str, permits: int = 0, *, wait_s: WaitTime | timedelta = "auto", places: int | None = None
+    ) -> Semaphore:
+        """Return the semaphore `name`, which up to `permits` tasks can hold concurrently. See `Semaphore`.
 
         Args:
             name: Identifies the semaphore in the cluster.
-            places: How many tasks may hold it at a time.
+            permits: How many tasks may hold it at a time, from 1 to 500. Required.
             wait_s: The most seconds to wait. None means no limit. `"auto"` is a minute, or two leases if that
                 is longer.
+            places: The former name of `permits`, which Coterie 0.6 will not accept.
         """
-        return self._named("semaphore", Semaphore(name, places, wait_s=wait_s))
+        if places is not None:
+            warn_of_old_name("places of app.semaphore", "permits", "parameter")
+            permits = places
+        return self._named("semaphore", Semaphore(name, permits, wait_s=wait_s))
 
     def election(self, name: str, *, wait_s: float | timedelta | None = None) -> Election:
         """Return the election `name`: `async with election as lease:` waits until this task leads.

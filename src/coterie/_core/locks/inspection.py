@@ -97,7 +97,7 @@ def deadlocks(queues: Sequence[LockQueueState]) -> list[LockCycle]:
 
 def _will_be_granted(queued: Queued, queue: LockQueueState, stuck: set[str]) -> bool:
     blockers = [other for other in queue.ahead(queued) if other.request.owner in stuck]
-    return len(blockers) < queued.request.places
+    return len(blockers) < queued.request.permits
 
 
 def _cycles(stuck: set[str], waits: Mapping[str, list[tuple[Queued, LockQueueState]]]) -> list[LockCycle]:
@@ -139,7 +139,9 @@ async def force_release(
     queue = next((each for each in queues if (each.kind, each.name) == (kind, name)), None)
     if queue is None:
         others = ", ".join(f"{each.kind} {each.name}" for each in queues[:5])
-        raise NotFound(f"nobody holds the {kind} {name!r}", hint=f"there are: {others}" if others else None)
+        raise NotFound(
+            f"the {kind} {name!r} is not held", hint=f"currently held: {others}" if others else None
+        )
     chosen = queue.holders if token is None else [each for each in queue.requests if each.version == token]
     if not chosen:
         raise NotFound(f"the queue of the {queue} has no request with the token {token}")

@@ -7,7 +7,7 @@ token, so tokens increase in the order in which the lock is held.
 
     exclusive   granted if no request is ahead             else it waits for the request before it
     shared      granted if no exclusive request is ahead   else it waits for the last exclusive one ahead
-    semaphore   granted if fewer than `places` are ahead   else it waits until any request ahead is gone
+    semaphore   granted if fewer than `permits` are ahead   else it waits until any request ahead is gone
 
 The first two rows are the lock recipes of Hunt et al., "ZooKeeper: Wait-free coordination for Internet-scale
 systems" (2010): each waiter watches one entry, so a release wakes only the waiters that can continue.
@@ -48,7 +48,7 @@ class LockRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc
     """The value of an entry in a lock's queue: which task wants the lock, and in which mode."""
 
     mode: Mode = Mode.EXCLUSIVE
-    places: int = 1
+    permits: int = 1
     """How many requests may hold the lock concurrently. Greater than 1 for a semaphore."""
     node: str = ""
     owner: str = ""
@@ -96,8 +96,8 @@ def decide(queue: Iterable[Queued], id_: str) -> Granted | Waiting | Removed:
     request = ordered[index].request
     before = ordered[:index]
     behind = len(ordered) - index - 1
-    if request.places > 1:
-        return Granted(behind) if index < request.places else Waiting(None)
+    if request.permits > 1:
+        return Granted(behind) if index < request.permits else Waiting(None)
     if request.mode is Mode.SHARED:
         before = [each for each in before if each.request.mode is Mode.EXCLUSIVE]
     return Waiting(before[-1].id) if before else Granted(behind)
@@ -121,7 +121,9 @@ def read_request(id_: str, version: int, value: bytes) -> Queued:
     try:
         return Queued(id_, version, _decode(value))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise CorruptData(f"the queue entry {id_!r} was not written by this version: {error}") from error
+        raise CorruptData(
+            f"the lock's queue entry {id_!r} cannot be read by this version of Coterie: {error}"
+        ) from error
 
 
 def apply_batch(queue: dict[str, Queued], batch: ChangeBatch, prefix: str) -> None:

@@ -12,6 +12,7 @@ from ..concurrency.synchronous.forwarding import leave_block
 from ..concurrency.synchronous.portal import calling_thread
 from ..concurrency.synchronous.transactions import is_in_transaction
 from ..errors import InvalidArgument
+from ..no_effect import warn_of_old_name
 from ..ranges import in_seconds
 from .coordination import WaitTime, bound
 from .lease import Lease
@@ -22,7 +23,7 @@ from .sections import end_section
 
 __all__ = ["Lock", "Lockable", "ReadWriteLock", "Semaphore"]
 
-_MAX_PLACES = 500
+_MAX_PERMITS = 500
 
 
 class Lockable(Synchronous):
@@ -152,16 +153,22 @@ class ReadWriteLock(Synchronous):
 
 
 class Semaphore(Lockable):
-    """A lock that up to `places` tasks in the cluster can hold concurrently.
+    """A lock that up to `permits` tasks in the cluster can hold concurrently.
 
     A semaphore's leases have no `Fence`, because a later holder does not displace an earlier one. A write
     with `fence=lease` is refused only once that lease itself has ended.
     """
 
-    def __init__(self, name: str, places: int, *, wait_s: WaitTime | timedelta = "auto") -> None:
-        if type(places) is not int or not 1 <= places <= _MAX_PLACES:
-            raise InvalidArgument(f"a semaphore must have 1 to {_MAX_PLACES} places, got {places!r}")
-        self.places: int = places
+    def __init__(self, name: str, permits: int, *, wait_s: WaitTime | timedelta = "auto") -> None:
+        if type(permits) is not int or not 1 <= permits <= _MAX_PERMITS:
+            raise InvalidArgument(f"a semaphore must have 1 to {_MAX_PERMITS} permits, got {permits!r}")
+        self.permits: int = permits
         """How many tasks may hold it at a time."""
-        spec = QueueSpec("semaphore", checked_name("a semaphore", name), Mode.EXCLUSIVE, places, mixed=True)
+        spec = QueueSpec("semaphore", checked_name("a semaphore", name), Mode.EXCLUSIVE, permits, mixed=True)
         super().__init__(spec, wait_s)
+
+    @property
+    def places(self) -> int:
+        """The former name of `permits`, which Coterie 0.6 will remove."""
+        warn_of_old_name("Semaphore.places", "permits", "attribute")
+        return self.permits

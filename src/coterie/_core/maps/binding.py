@@ -299,7 +299,8 @@ class MapBinding(Generic[V]):
                 if error.code != Conflict.code:
                     raise  # For example `Fenced`, which no retry can fix.
         raise Conflict(
-            f"entries of the map {self.values.name!r} changed during each of {Attempts.MAX} attempts",
+            f"cannot update the map {self.values.name!r}: "
+            f"too many concurrent changes in {Attempts.MAX} attempts",
             hint="spread the writes over several keys",
         )
 
@@ -340,8 +341,8 @@ class _Expectation(Generic[V]):
     def _conflict(self) -> Conflict:
         entry = f"{self.binding.values.name}[{self.key!r}]"
         return Conflict(
-            f"{entry} is not at version {self.version}" if self.version else f"{entry} exists",
-            hint="read it again and decide again, or use update(key, fn)",
+            f"{entry} is not at version {self.version}" if self.version else f"{entry} already exists",
+            hint="read the entry again before you retry, or use update(key, fn)",
         )
 
 

@@ -199,7 +199,9 @@ class _Attempt(MemberDraft):
         if (self.puts or self.deletes or self.outgoing or step.is_final) and not self.refused:
             return await self.commit_as(step, result, Commit(), lambda part: acting(turn.commit(self, part)))
         if not await self.reads_are_consistent():
-            raise Overtaken("the transaction read a value whose commit then failed")
+            raise Overtaken(
+                "the transaction read a value from another transaction, which then failed to commit"
+            )
         await self.end_unchanged(step)
         return 0
 

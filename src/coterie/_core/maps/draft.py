@@ -120,7 +120,7 @@ class Draft:
         """Raise `InvalidArgument` if the transaction's function has already finished."""
         if self.ended:
             raise InvalidArgument(
-                "the transaction is over: its function has ended, so nothing can be added to its commit",
+                "the transaction's function has already returned, so nothing can be added to its commit",
                 hint="await everything that uses `txn` before the function returns",
             )
 

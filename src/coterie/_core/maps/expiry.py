@@ -129,7 +129,7 @@ class Expiry:
             else:
                 return None
         raise Conflict(
-            f"an entry of the map {self.name!r} expired during each attempt to change it",
+            f"cannot change an entry of the map {self.name!r}: it keeps expiring before the commit",
             hint="use a longer ttl_s",
         )
 

@@ -105,7 +105,7 @@ async def _check_of_holder(store: Store, queue: str, token: int) -> Check:
 def _lease_ended(token: int) -> Fenced:
     return Fenced(
         f"the lease with the token {token} has ended: the writer no longer holds it",
-        hint="take the lock again, read again, and decide again",
+        hint="acquire the lock again, and read the data again before you write",
     )
 
 

@@ -15,7 +15,7 @@ def declarations_prefix(app: str) -> str:
 def wrong_map_kind_error(name: str, ours: str, theirs: str) -> InvalidConfiguration:
     """Return the error for a map that would look empty because its data belongs to another kind of map."""
     return InvalidConfiguration(
-        f"the map {name!r} is {ours} here, but its data is {theirs}",
+        f"the map {name!r} is declared as {ours}, but its stored data is {theirs}",
         hint="restore the declaration and its settings, or use a new name and copy the values",
     )
 

@@ -101,7 +101,7 @@ class MapValues(Generic[V]):
             raise CorruptData(
                 f"the entry {entry.key!r} of the map {self.name!r} is "
                 f"not a valid {type_name(self.type)}: {error}",
-                hint="was the map's type changed? give new fields defaults, or use a new map name",
+                hint="if the map's type has changed, give the new fields defaults, or use a new map name",
             ) from error
         if self._codec.has_objects:
             self._unknown.note(entry.key, written, value)

@@ -202,7 +202,7 @@ class Node:
     def _fail(self, error: CoterieError) -> None:
         if self._failure is not None:
             return
-        _log.error("the node stops: %s", error)  # A server in which it is mounted keeps running.
+        _log.error("the node is stopping: %s", error)  # A server in which it is mounted keeps running.
         self._failure = error
         if self._started:
             self.runtime.failure = error

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import codecs
 import dataclasses
-import functools
 import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -31,12 +30,13 @@ from ..kernel.settings.config import (
     check_lines,
     options_of,
 )
+from ..no_effect import warn_of_old_name
 from ..ports.logins import LOGIN_SOURCES, login_of_url
 from ..ranges import check_known
 from .default_engine import with_default_engine
 from .extensions import Extensible, Extension
 
-__all__ = ["Setting", "all_options", "apps_in_file", "configured", "settings_of", "warn_of_old_name"]
+__all__ = ["Setting", "all_options", "apps_in_file", "configured", "settings_of"]
 
 _log = logging.getLogger("coterie")
 
@@ -139,12 +139,6 @@ def _with_new_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
             warn_of_old_name(variable, new_variable)
             environ = {**environ, new_variable: environ[variable]}
     return environ
-
-
-@functools.cache
-def warn_of_old_name(old: str, new: str) -> None:
-    """Log once that a setting has been given by its former name."""
-    _log.warning("the setting %s was renamed to %s, and the next release will not accept it", old, new)
 
 
 def _find(

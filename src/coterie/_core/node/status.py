@@ -83,7 +83,7 @@ def status_of(member: Member, facts: NodeFacts) -> NodeStatus:
     try:
         _ = facts.members, facts.detection
     except (LookupError, TypeError, ValueError, msgspec.DecodeError):
-        why = f"its answer cannot be read; it runs Coterie {facts.version}"
+        why = f"its response cannot be decoded; it runs Coterie {facts.version}"
         return NodeStatus(member=member, facts=None, error=why)
     return NodeStatus(member=member, facts=facts)
 

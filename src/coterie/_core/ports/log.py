@@ -159,7 +159,9 @@ def validate_records(records: Sequence[Record], guarantees: LogGuarantees) -> No
         for name, text in record.headers:
             size += len(name.encode()) + len(text.encode())
         if size > guarantees.max_record_bytes:
-            raise TooLarge(f"a record has {size} bytes; the limit is {guarantees.max_record_bytes}")
+            raise TooLarge(
+                f"a record of the log has {size} bytes; the limit is {guarantees.max_record_bytes}"
+            )
 
 
 def validate_topic(topic: str, partitions: int, guarantees: LogGuarantees) -> None:

@@ -28,6 +28,7 @@ A conformance suite checks the contract:
 from __future__ import annotations
 
 import math
+from collections import Counter
 from types import TracebackType
 from typing import Protocol, Self, runtime_checkable
 
@@ -304,7 +305,7 @@ def validate_key(key: str, max_bytes: int) -> None:
     if size > max_bytes:
         raise TooLarge(f"the key {key[:40]!r}… has {size} bytes; the limit is {max_bytes}")
     if "\0" in key:
-        raise InvalidArgument(f"the key {key!r} holds a NUL character, which not every engine can store")
+        raise InvalidArgument(f"the key {key!r} contains a NUL character, which not every engine can store")
 
 
 def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
@@ -334,13 +335,14 @@ def validate_commit(commit: Commit, guarantees: StoreGuarantees) -> None:
         validate_prefix(read.prefix)
         validate_prefix(read.last)
     if written > 1 and len(set(keys[:written])) != written:
-        raise InvalidArgument("a commit names a key twice among its puts and deletes")
+        [(repeated, _)] = Counter(keys[:written]).most_common(1)
+        raise InvalidArgument(f"duplicate key {repeated!r} among the puts and deletes of a commit")
     if written > 1 and not guarantees.multi_key_commit:
         raise InvalidArgument(f"{guarantees.engine} can write only one key in a commit, got {written}")
     total = len(keys) + len(ranges)
     max_keys = max_keys_of(guarantees, bulk=commit.bulk)
     if total > max_keys:
-        raise TooLarge(f"a commit names {total} keys; the limit is {max_keys}")
+        raise TooLarge(f"a commit must have at most {max_keys} keys, got {total}")
 
 
 def max_keys_of(guarantees: StoreGuarantees, *, bulk: bool) -> int:

@@ -154,7 +154,9 @@ class _WithoutIO(asyncio.AbstractEventLoop):
 
 def _refusal(name: str) -> Callable[..., object]:
     def refuse(loop: _WithoutIO, *_args: object, **_kwargs: object) -> object:
-        return loop.fail(f"the body uses I/O or a thread ({name}), which cannot be replayed: do it in a step")
+        return loop.fail(
+            f"the workflow's body uses I/O or a thread ({name}), which cannot be replayed: do it in a step"
+        )
 
     return refuse
 
@@ -302,7 +304,7 @@ class DeterministicLoop(_WithoutIO):
                 ready[-1].repeats = (handle.repeats + 1) % _MAX_REPEATS
                 if not ready[-1].repeats:
                     self._polling.append(ready.pop())
-        self.fail("the body spins without waiting for a step, a timer or a signal")
+        self.fail("the workflow's body loops without waiting for a step, a timer or a signal")
 
     def _on_task_done(self, task: asyncio.Task[object]) -> None:
         self.tasks.pop(task, None)
@@ -324,8 +326,8 @@ class DeterministicLoop(_WithoutIO):
             self._ready.append(handle)
         else:
             self.fail(
-                "the body was woken from outside, which cannot be replayed: it shares a lock, queue or "
-                "future with a step or with another run. Let the step return a value instead"
+                "the workflow's body was woken from outside, which cannot be replayed: it shares a lock, "
+                "queue or future with a step or with another run. Let the step return a value instead"
             )
         return handle
 
@@ -383,7 +385,7 @@ class DeterministicLoop(_WithoutIO):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self._is_closed:  # The garbage collector calls this too, so it must not change any state.
             _log.warning(
-                "in the body of a workflow: %s", context["message"], exc_info=context.get("exception")
+                "error in the body of a workflow: %s", context["message"], exc_info=context.get("exception")
             )
 
 

@@ -17,8 +17,8 @@ from .commands import Recorded, StepCall, UndoCall, WaitCall
 __all__ = ["Replayer"]
 
 _UNFINISHED_STEP_ADVICE = (
-    "It had only begun, but may have had an effect. Bring back the code or the item, and retry. In a new "
-    "version, read lists in a step. To go on without that step, retry with restart, unless it is a child"
+    "It had only begun, but may have had an effect. Restore the code or the item, and retry. In a new "
+    "version, read lists in a step. To continue without that step, retry with restart, unless it is a child"
 )
 """The advice for users when the start record of a step does not match the body."""
 

@@ -172,7 +172,7 @@ class Runs:
                 self.hints.notify_owner(changed)
                 self.hints.announce(changed)
                 return True
-        raise Conflict(f"the run {path} was modified concurrently in each attempt to change its state")
+        raise Conflict(f"cannot change the state of the run {path}: too many concurrent changes")
 
     # Storing a transition as a part of a transaction.
 

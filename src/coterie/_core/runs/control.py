@@ -58,7 +58,7 @@ async def terminate(runs: Runs, path: str) -> bool:
     return await within(
         _terminate(runs, path),
         asyncio.get_running_loop().time() + _TERMINATE_S,
-        lambda: DeadlineExceeded(f"the run {path} was not terminated in time", hint="try again"),
+        lambda: DeadlineExceeded(f"timed out waiting for the run {path} to terminate", hint="try again"),
     )
 
 
@@ -83,7 +83,7 @@ async def _terminate(runs: Runs, path: str) -> bool:
             if run.ownership.has_slot:
                 runs.hints.announce_free_slot(run.routing.queue)
             return True
-    raise Conflict(f"the run {path} changed during each attempt to terminate it")
+    raise Conflict(f"cannot terminate the run {path}: too many concurrent changes")
 
 
 async def delete(runs: Runs, path: str) -> bool:
@@ -117,7 +117,7 @@ async def _check_not_needed(runs: Runs, run: RunRecord) -> None:
     if starter is None:
         return
     if not starter.run.has_ended:
-        raise Conflict(f"the open run {starter.run.path} may still need the result of {run.path}")
+        raise Conflict(f"the unfinished run {starter.run.path} may still need the result of {run.path}")
     if starter.run.status is Status.FAILED and run.request.parent and run.status is not Status.DONE:
         raise Conflict(
             f"a retry of the failed run {starter.run.path} would need its child {run.path}",

@@ -109,7 +109,7 @@ class QueueControls:
                 put = Put(self._key, encode(changed))
                 await self._store.commit(Commit((put,), checks=(Check(self._key, version),)))
                 return changed
-        raise Conflict("the controls of the queues changed during each attempt to change them")
+        raise Conflict("cannot pause, resume or limit the queues: too many concurrent changes")
 
     async def load(self) -> None:
         """Set `current` for the first time, and warn if anything is paused."""

@@ -66,5 +66,5 @@ def decode_readable(values: Mapping[str, bytes]) -> list[RunRecord]:
         try:
             records.append(decode_run(value))
         except CorruptData as error:
-            _log.error("skipping %s: %s", key, error)
+            _log.error("skipping %s, which cannot be read: %s", key, error)
     return records

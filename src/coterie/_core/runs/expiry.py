@@ -34,7 +34,7 @@ async def time_out(runs: Runs, path: str) -> None:
         if run.times_out_at == run.request.deadline:
             error = DeadlineExceeded(f"the run {path} did not end within {run.request.timeout_s:g} s")
         else:
-            error = DeadlineExceeded(f"the run {path} has expired before any node began it")
+            error = DeadlineExceeded(f"the run {path} expired before any node began it")
         return transitions.cancel(run, now=now, cause=Cause.of(to_failure(error)))
 
     await runs.update(path, change)

@@ -192,7 +192,7 @@ def parse_filter(given: RunFilter, *, now: float, after: str = "") -> Filter:
     """Check a filter. Raises `InvalidArgument`."""
     known = RunFilter.__annotations__
     for name in given.keys() - known.keys():
-        raise InvalidArgument(f"runs cannot be filtered by {name!r}", hint=f"there are: {', '.join(known)}")
+        raise InvalidArgument(f"runs cannot be filtered by {name!r}", hint=f"choose from: {', '.join(known)}")
     task, at, version = _checked_text("task", given.get("task", "")).partition("@")
     if at and not (task and version.isdecimal() and len(version) < 10):
         raise InvalidArgument(f"invalid task version in {given.get('task')!r}", hint="write checkout@2")
@@ -240,7 +240,7 @@ def _parse_statuses(given: object) -> tuple[Status, ...]:
     names = list(given)
     for name in names:
         if name not in tuple(Status):
-            raise InvalidArgument(f"unknown status {name!r:.60}", hint=f"there are: {', '.join(Status)}")
+            raise InvalidArgument(f"unknown status {name!r:.60}", hint=f"choose from: {', '.join(Status)}")
     return tuple(status for status in Status if status in names)
 
 

@@ -72,7 +72,7 @@ def _copy_records_before(step: str, records: Mapping[str, StepRecord], path: str
         choices = ", ".join(f"{number} {records[position].name}" for position, number in numbers.items())
         raise InvalidArgument(
             f"the run {path} has {len(matches) or 'no'} steps {step!r}",
-            hint=f"name one by its number: {choices or 'it has done none'}",
+            hint=f"name one by its number: {choices or 'it has no steps'}",
         )
     fork_at = details[matches[0]].number or math.inf
     if CANCEL in details:  # The new run is not cancelled, so it gets no records from after the cancellation.

@@ -107,7 +107,7 @@ async def read_history(runs: Runs, path: str) -> RunHistory:
             journal.records[TASK_STEP] = _record_of_task(run, result)
         run = transitions.with_payloads(run, arguments=arguments, result=result, journal=run.progress.journal)
         return RunHistory(run, ordered_records(journal.records))
-    raise Conflict(f"the run {path} changed during each attempt to read it", hint="try again")
+    raise Conflict(f"cannot read the run {path}: too many concurrent changes", hint="try again")
 
 
 def _record_of_task(run: RunRecord, result: bytes) -> StepRecord:

@@ -89,7 +89,7 @@ async def start_run(runs: Runs, start: Start, step: Step = PLAIN) -> str:
         run = await _draft_start_when_free(runs, draft, start)
         if await _commit(runs, draft, step, run):
             return run.id
-    raise Conflict(f"the run {start.path} changed during each attempt to start it")
+    raise Conflict(f"cannot start the run {start.path}: too many concurrent changes")
 
 
 async def _draft_start_when_free(runs: Runs, draft: Draft, start: Start) -> RunRecord:
@@ -145,7 +145,7 @@ async def _draft_deduplicated(runs: Runs, draft: Draft, start: Start, *, may_cla
 def _check_same_principal(existing: RunRecord) -> None:
     if caller() is not None and not is_caller(principal_in(existing.request.context)):
         raise KeyReused(
-            f"the id of the run {existing.path} is taken", hint="include the user's name in the id"
+            f"the id of the run {existing.path} is already in use", hint="include the user's name in the id"
         )
 
 

@@ -131,7 +131,7 @@ class TablesBinding:
                 sql.discard()
                 raise Unavailable(
                     f"{self.connector!r} does not accept writes: {server} is a standby or read-only",
-                    hint="does its address lead to the primary?",
+                    hint="check that its address leads to the primary",
                     outcome=Outcome.NOT_APPLIED,
                 )
             return sorted(rows)  # A UNION need not keep the order.

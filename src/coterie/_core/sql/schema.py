@@ -53,10 +53,12 @@ def check_tables(connector: Connector) -> None:
         for table, columns in TABLES.items():
             found = set(sql.execute(f"SELECT * FROM {table} WHERE 1 = 0").columns)
             if missing := {each.name for each in columns} - found:
-                raise InvalidConfiguration(f"{table} lacks the column {min(missing)}", hint=connector.remedy)
+                raise InvalidConfiguration(
+                    f"the table {table} has no column {min(missing)}", hint=connector.remedy
+                )
             if unknown := found - {each.name for each in columns}:
                 raise InvalidConfiguration(
-                    f"{table} has the column {min(unknown)}, so it belongs to a newer Coterie",
+                    f"the table {table} has the column {min(unknown)}, so it belongs to a newer Coterie",
                     hint="upgrade Coterie",
                 )
 

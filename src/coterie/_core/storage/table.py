@@ -84,7 +84,7 @@ class Table(Generic[T]):
                 await (send or self._store.commit)(commit)
                 return
         raise Conflict(
-            f"the record of {self._what} changed during each attempt to update it", hint="try again"
+            f"cannot update the record of {self._what}: too many concurrent changes", hint="try again"
         )
 
     def _checks(self, key: str, version: int | None) -> tuple[Check, ...]:

@@ -165,7 +165,10 @@ class Batch(Synchronous, Generic[R]):
         first = 0
         for number in itertools.count():
             if record.links <= number:
-                late = f"not all inputs of the batch {self._path} are stored; if their sender died, map again"
+                late = (
+                    f"not all inputs of the batch {self._path} are stored; if their sender died, "
+                    "call map again"
+                )
                 record = await in_time(self._wait_for_more(number), late)
             if number == record.chunks:
                 return
@@ -213,7 +216,7 @@ class Batch(Synchronous, Generic[R]):
             if await runs.commit(draft, PLAIN) is not None:
                 break
         else:
-            raise Conflict(f"the batch {self._path} changed during each attempt to cancel it")
+            raise Conflict(f"cannot cancel the batch {self._path}: too many concurrent changes")
 
         async def cancel(number: int) -> None:
             with suppress(NotFound):
@@ -241,7 +244,7 @@ class Batch(Synchronous, Generic[R]):
             stored = read_batch(entry.value)
             if not runs.may_access(task.name, self.id, stored.principal):
                 hint = "include the user's name in the id"
-                raise KeyReused(f"the id of the batch {self._path} is taken", hint=hint)
+                raise KeyReused(f"the id of the batch {self._path} is already in use", hint=hint)
             size = stored.size
         mine = BatchRecord(created=await runs.clock.now(), size=size, principal=current().principal)
         key = self.id if task.queue and task.queue.per_key else ""
@@ -293,7 +296,7 @@ class Batch(Synchronous, Generic[R]):
             await draft.retain(key, encode(after), runs.retention)
             if await runs.commit(draft, PLAIN) is not None:
                 return after
-        raise Conflict(f"the batch {self._path} changed during each attempt to add to it")
+        raise Conflict(f"cannot add to the batch {self._path}: too many concurrent changes")
 
 
 async def progress_of(runs: Runs, path: str, record: BatchRecord) -> Progress:

@@ -149,7 +149,9 @@ class RunSet(Synchronous):
             )
         wanted = change.select(runs, self._given, after)
         bulk = BulkChange(runs, change)
-        bulk.on_progress = lambda: _log.info("%s of %r: %s so far", verb, self, bulk.outcome)
+        bulk.on_progress = lambda: _log.info(
+            "bulk %s of %r is in progress: %s so far", verb, self, bulk.outcome
+        )
         failure = None
         try:
             await bulk.apply_to_matches(wanted)

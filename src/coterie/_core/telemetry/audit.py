@@ -86,7 +86,11 @@ class AuditLogger:
         self._timer = None
         for kind, count in dropped.items():
             fields = {"kind": kind, "dropped": count}
-            AUDIT_LOGGER.warning("the rate limit dropped %(dropped)d lines of %(kind)s", fields, extra=fields)
+            AUDIT_LOGGER.warning(
+                "the audit log's rate limit dropped %(dropped)d lines of the kind %(kind)s",
+                fields,
+                extra=fields,
+            )
 
     def _drop(self, kind: str) -> None:
         self._dropped[kind] += 1

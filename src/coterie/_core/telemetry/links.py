@@ -43,7 +43,7 @@ def _check_template(setting: str, template: str, placeholders: tuple[str, ...], 
         if name not in placeholders:
             known = ", ".join(f"{{{each}}}" for each in placeholders)
             raise InvalidConfiguration(
-                f"{setting} has an unknown placeholder {{{name}}}", hint=f"there are: {known}"
+                f"{setting} has an unknown placeholder {{{name}}}", hint=f"choose from: {known}"
             )
     if placeholders[0] not in names:
         raise InvalidConfiguration(

@@ -81,9 +81,9 @@ class Shutdown:
         busy = self._busy_runs()
         if busy:
             _log.warning(
-                "the node stops in the middle of these runs, so their steps start over: %s. To let them "
-                "finish, leave drain_s unset and send only one signal. A task that waits for another run "
-                "also needs a node that serves that run's queue and is not stopping",
+                "the node is stopping before these runs have finished, so their current steps will start "
+                "over: %s. To let them finish, leave drain_s unset and send only one signal. A task that "
+                "waits for another run also needs a node that serves that run's queue and is not stopping",
                 self._describe(busy),
             )
 

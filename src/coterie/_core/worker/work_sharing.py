@@ -36,7 +36,7 @@ async def for_each(work: Callable[[str], Awaitable[T]], keys: Sequence[str]) -> 
     results: list[T | None] = []
     for key, outcome in zip(keys, outcomes, strict=True):
         if isinstance(outcome, CorruptData):
-            _log.error("skipping %s: %s", key, outcome)
+            _log.error("skipping %s, which cannot be read: %s", key, outcome)
         if isinstance(outcome, CorruptData | Conflict | NotFound):
             results.append(None)
         elif isinstance(outcome, BaseException):

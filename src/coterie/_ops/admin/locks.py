@@ -54,7 +54,7 @@ class Locks(msgspec.Struct, frozen=True):
 async def locks(runtime: Runtime) -> Locks:
     """List locks, elections, read-write locks and semaphores: holders, tokens, waiters and ages.
 
-    Tasks that wait for each other forever are named below; then the exit code is 1.
+    Deadlocks are listed below the table, and make the exit code 1.
 
     Examples:
         coterie locks examples/shop.py
@@ -105,7 +105,7 @@ async def release_lock(
 
     Examples:
         coterie locks release examples/shop.py restock --force
-        coterie locks release examples/shop.py restock --token 4711 --force   # one place in the queue
+        coterie locks release examples/shop.py restock --token 4711 --force   # one request in the queue
         coterie locks release examples/shop.py billing --kind election --force
     """
     taken = await force_release(runtime.ports.store, runtime.app.name, kind, name, token)

@@ -19,7 +19,9 @@ __all__ = ["Errors", "LevelDuration", "Levels", "errors", "log_levels", "set_log
 
 
 LevelDuration = Annotated[
-    float, msgspec.Meta(ge=1, le=86400), Cli("--for", time=("1s", "24h"), help="For how long.")
+    float,
+    msgspec.Meta(ge=1, le=86400),
+    Cli("--for", time=("1s", "24h"), help="How long the new levels apply."),
 ]
 
 
@@ -98,7 +100,9 @@ async def set_log_level(
     members = members_of(runtime)
     if not (chosen := [each for each in members if node in {"", each.name}]):
         names = ", ".join(each.name for each in members) or "none"
-        raise NotFound(f"no node{f' called {node!r}' if node else ''} is running", hint=f"running: {names}")
+        raise NotFound(
+            f"no node{f' called {node!r}' if node else ''} is running", hint=f"running nodes: {names}"
+        )
     answers = await SET_LEVELS.ask_all(runtime, change, members=chosen)
     if answers.silent:
         message = f"{', '.join(answers.silent)} did not confirm the level; {len(answers.answered)} nodes did"

@@ -340,6 +340,6 @@ def find_declared(kind: str, name: str, known: Mapping[str, T]) -> T:
     """Return the declaration called `name`, or raise `InvalidArgument` suggesting a similar name."""
     if name not in known:
         near = most_similar(name[:200], known)
-        hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(known)) or 'none'}"
+        hint = f"did you mean {near}?" if near else f"declared: {', '.join(sorted(known)) or 'none'}"
         raise InvalidArgument(f"the app declares no {kind} {name!r}", hint=hint)
     return known[name]

@@ -169,7 +169,7 @@ def _story(inspected: Inspection, summary: RunSummary, now: float) -> str:
     if summary.wait is not None:
         return note
     if run.status is Status.PARKED:
-        return f"is parked, and waits for you: {note}"
+        return f"is parked, and needs an operator: {note}"
     if run.status is Status.DONE:
         return f"succeeded after {span(run.outcome.ended - run.request.created)}."
     if run.status is Status.RETRYING:

@@ -81,11 +81,11 @@ async def find_schedule(runtime: Runtime, name: str) -> Schedule:
             return StoredSchedule(stored._target, id_, definition)
         raise stored._not_found(id_)
     near = most_similar(name, known)
-    hint = "it declares none: @app.every(seconds) or @app.cron('0 3 * * *')"
+    hint = "it declares no schedules; use @app.every(seconds) or @app.cron('0 3 * * *')"
     if near:
         hint = f"did you mean {near}?"
     elif known:
-        hint = f"there are: {', '.join(sorted(known))}"
+        hint = f"declared schedules: {', '.join(sorted(known))}"
     raise NotFound(f"the app {runtime.app.name!r} has no schedule {name!r}", hint=hint)
 
 
@@ -194,8 +194,8 @@ async def run_schedule(runtime: Runtime, name: str) -> None:
 @action(
     "schedules unpark",
     title="Let this tick of {name} {how}?",
-    consequence="It has had some of its effects. A retry has only the rest, unless it is a restart or the "
-    "code is repeatable. If it ends, it stays half done.",
+    consequence="Some of its effects have happened. A retry performs only the rest, "
+    "unless it is a restart or the code is repeatable. If you end it, it stays half done.",
     done="The tick {tick} of {name} is about to {how}.",
     json=lambda given: {"schedule": given.name, "tick": given.tick, "how": given.how},
 )

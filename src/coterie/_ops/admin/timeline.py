@@ -267,7 +267,7 @@ def _recorded(position: str, record: StepRecord, before: float) -> TimelineStep:
         step.state = "waited"
         step.began = before
         step.took_s = max(0.0, detail.at - before)
-        step.error = None if record.result else "no signal came in time"
+        step.error = None if record.result else "timed out waiting for the signal"
     elif detail.cause is not None:
         step.state = "failed"
         step.error = redact(str(detail.cause))

@@ -34,7 +34,9 @@ def checked_roles(app: App, names: tuple[str, ...]) -> tuple[str, ...]:
     """Return `names`. Raises `InvalidArgument` unless the app has all of these roles."""
     known = app.authorizer.roles
     if unknown := set(names).difference(known):
-        raise InvalidArgument(f"there is no role {min(unknown)!r}", hint=f"there are: {', '.join(known)}")
+        raise InvalidArgument(
+            f"there is no role {min(unknown)!r}", hint=f"declared roles: {', '.join(known)}"
+        )
     return names
 
 

@@ -90,9 +90,7 @@ async def _examine(runtime: Runtime) -> Diagnosis:
 
 def _show(findings: list[Finding], nodes: int) -> None:
     count = sum(each.urgency != "healing" for each in findings)
-    headline = {0: "Nothing needs your attention.", 1: "One thing needs you."}.get(
-        count, f"{count} things need you."
-    )
+    headline = {0: "No problems found.", 1: "1 problem found."}.get(count, f"{count} problems found.")
     echo(f"{click.style(headline, bold=True)} {nodes} node{'' if nodes == 1 else 's'} answered.")
     for each in findings:
         label = click.style(each.urgency.ljust(len(_MARGIN)), fg=_COLOURS[each.urgency], bold=True)

@@ -48,7 +48,8 @@ def recent_errors(
     groups = [each for each in found.groups if id_ in {"", each.id, *each.requests, *each.traces}]
     if id_ and not groups:
         raise NotFound(
-            f"no error of the last {span(since)} has the id {id_!r}", hint="coterie logs errors TARGET"
+            f"no error with the id {id_!r} was logged in the last {span(since)}",
+            hint="coterie logs errors TARGET",
         )
     if program.json:
         print_json(msgspec.structs.replace(found, groups=groups))

@@ -257,7 +257,7 @@ def print_result(table: Columns, result: Any) -> None:
     rows = getattr(result, table.of) if table.of else result
     print_rows((pick(row, table.columns) for row in rows), table.empty)
     if silent := getattr(result, "silent", None):
-        echo(visible(f"No answer from {', '.join(silent)}."))
+        echo(visible(f"No response from {', '.join(silent)}."))
 
 
 def confirm(program: CliProgram, consequence: str) -> None:

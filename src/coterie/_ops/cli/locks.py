@@ -26,7 +26,7 @@ def list_locks(found: Locks, _: SimpleNamespace) -> None:
             rows.append(
                 pick(lock, "kind name") | claim | pick(each, "node task age_s") | {"waits_for": nearest}
             )
-    print_rows(rows, "Nothing is held.")
+    print_rows(rows, "No locks are held.")
     for deadlock in found.deadlocks:
         echo(click.style("deadlock: ", fg="red", bold=True) + deadlock)
     if found.deadlocks:

@@ -47,7 +47,7 @@ def get(program: CliProgram, name: str, key: str) -> None:
 
     item = program.run(read, empty=lambda item: item is None)
     if item is None:
-        raise NotFound(f"{name}[{key!r}] is absent")
+        raise NotFound(f"the map {name} has no key {key!r}")
     if program.json:
         expiry = {"expires_at": item.expires_at} if item.expires_at else {}
         print_json({"key": key, "value": item.value, "version": item.version, **expiry})

@@ -146,7 +146,7 @@ def _what_to_do(program: CliProgram, runs: list[RunSummary], *, has_nodes: bool)
     parked = [each.run for each in runs if each.status is Status.PARKED]
     if parked:
         are = "is" if len(parked) == 1 else "are"
-        yield f"{len(parked)} of them {are} parked, and waiting for you. To see why, and what you can do:"
+        yield f"{len(parked)} of them {are} parked. To see why, and what you can do:"
         yield f"  {program.suggest(show_run, run=parked[0])}"
     if not has_nodes and any(not each.ended for each in runs):
         yield "No node is running, so no run makes progress:"
@@ -359,4 +359,4 @@ delete: Generated = view(changes.delete_runs)(partial(_print_changed, "was delet
 retry: Generated = view(changes.retry_runs)(partial(_print_changed, "is being retried"))
 terminate: Generated = view(changes.terminate_runs)(partial(_print_changed, "was terminated"))
 fork: Generated = view(changes.fork_runs)(partial(_print_changed, "has started"))
-signal: Generated = view(changes.signal_runs)(partial(_print_changed, "has the signal {name!r}"))
+signal: Generated = view(changes.signal_runs)(partial(_print_changed, "was sent the signal {name!r}"))

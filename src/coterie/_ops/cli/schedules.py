@@ -35,7 +35,7 @@ def list_schedules(
 
     Examples:
         coterie schedules examples/shop.py
-        coterie schedules shop:app close_the_day               # all that is known of one
+        coterie schedules shop:app close_the_day               # one schedule in detail
         coterie schedules shop:app close_the_day --history 5   # the last five ticks
         coterie schedules shop:app --history 3 --json
     """
@@ -50,7 +50,7 @@ def list_schedules(
     else:
         print_rows(
             (_row(schedule, found.now) for schedule in found.schedules),
-            f"The app {program.app.name!r} schedules nothing.",
+            f"The app {program.app.name!r} declares no schedules.",
         )
         if history is not None and latest:
             _show_history(latest, found.now)

@@ -98,7 +98,7 @@ def command(
     lost = run_async(up.run())
     if lost:
         raise Unavailable(
-            f"{len(lost)} of {nodes} nodes did not stay up: {', '.join(child.name for child in lost)}",
+            f"{len(lost)} of {nodes} nodes exited unexpectedly: {', '.join(child.name for child in lost)}",
             hint=f"run one alone to see more: coterie run {target if reload else 'TARGET'}",
             outcome=Outcome.NOT_APPLIED,
         )

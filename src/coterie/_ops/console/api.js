@@ -37,7 +37,7 @@ export async function request(name, args, cancel, revision) {
     response = await fetch(`api/${name}`, { method: "POST", headers, body: toJson(args), signal });
     body = parseJson(await response.text());
   } catch {
-    throw new ApiError(0, { detail: "the node did not answer." });
+    throw new ApiError(0, { detail: "the node did not respond." });
   }
   if (!response.ok) throw new ApiError(response.status, { detail: `HTTP ${response.status}`, ...body });
   return body;

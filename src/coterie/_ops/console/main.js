@@ -40,7 +40,7 @@ function page() {
   const urgent = diagnosis().data?.findings.filter(isUrgent).map(viewOf) ?? [];
   const title = param("run") || (view?.title ?? "Not found");
   document.title = `${urgent.length ? `(${urgent.length}) ` : ""}${title} · ${data.app} · Coterie`;
-  const lost = `${data.node}, which serves this page, does not answer. What you see is from ${moment(data.time)}. Reconnecting…`;
+  const lost = `${data.node}, which serves this page, is not responding. What you see is from ${moment(data.time)}. Reconnecting…`;
   return [
     topBar(urgent, !!error),
     h(

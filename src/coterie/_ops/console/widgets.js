@@ -109,7 +109,7 @@ export function loaded({ data, error }, draw) {
 
 /** @param {string[]} silent */
 export function missingNodes(silent) {
-  return silent.length > 0 && remark(`This is incomplete: ${list(silent)} did not answer.`);
+  return silent.length > 0 && remark(`This is incomplete: ${list(silent)} did not respond.`);
 }
 
 /** @param {string} text @param {string} what Names the text for screen readers. */

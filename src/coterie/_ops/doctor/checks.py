@@ -159,8 +159,8 @@ CHECKS = DoctorChecks({
     ),
     "link_flapping": DoctorCheck(
         "warning", "nodes", "coterie status TARGET",
-        "Each time, the calls between them fail. No majority can tell which side is at fault: look at the "
-        "network between them.",
+        "Each time, the calls between them fail. There are too few nodes to tell which side is at fault. "
+        "Look at the network between them.",
     ),
     "engine_slow": DoctorCheck(
         "warning", "engine", "coterie status TARGET",
@@ -276,7 +276,7 @@ CHECKS = DoctorChecks({
     ),
     "parked_ticks": DoctorCheck(
         "warning", "schedules", "coterie schedules unpark TARGET {0} {tick}",
-        "A parked tick has had some of its effects, and stays half done until you retry or end it.",
+        "Some effects of a parked tick have happened, and it stays half done until you retry or end it.",
     ),
     "schedule_failed": DoctorCheck(
         "warning", "schedules", "coterie schedules TARGET {0}",

@@ -81,7 +81,7 @@ async def gather(runtime: Runtime) -> Facts:
             async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
                 await work
         except (CoterieError, TimeoutError) as error:
-            facts.unread[what] = getattr(error, "message", "the engine did not answer in time")
+            facts.unread[what] = getattr(error, "message", "the engine did not respond in time")
 
     async def ask(extension: Extension) -> None:
         facts.found.extend(await extension.findings(facts))
@@ -133,7 +133,7 @@ async def _try_to_write(runtime: Runtime, facts: Facts) -> None:
         async with asyncio.timeout(_ENGINE_TIMEOUT_S + TIMEOUT_S.get()):
             await store.revoke(await store.grant(runtime.lease_s))
     except (*OUTAGES, TimeoutError) as error:
-        facts.unwritable = getattr(error, "message", "it did not answer in time")
+        facts.unwritable = getattr(error, "message", "it did not respond in time")
     except CoterieError:  # An operator's database login may be read-only.
         pass
 

@@ -155,7 +155,7 @@ class Access:
             return
         if b"authorization" not in exchange.headers:
             self.denied("authenticate", "gateway", "the request has no token")
-            raise unauthorized("this request needs a token", b"Bearer")
+            raise unauthorized("this request requires a token", b"Bearer")
         if not self._has_token(exchange):
             self.denied("authenticate", "gateway", "the token is invalid")
             raise unauthorized("the token is invalid", b'Bearer error="invalid_token"')

@@ -202,7 +202,7 @@ class Gateway:
             self._admit(exchange.guard)
         if not exchange.websocket and f"{exchange.path}/".startswith("/console/"):
             if self.console_off:
-                raise NotFound("the console is off", hint=self.console_off)
+                raise NotFound("the console is disabled", hint=self.console_off)
             await self._console.answer(exchange)
         elif await self.access.check(exchange):
             if exchange.websocket and not is_websocket:
@@ -219,7 +219,7 @@ class Gateway:
         if not self.access.admits(exchange, "view", "pages"):
             raise NotFound(f"{NO_ROUTE} this path")
         paths = [*self.paths, *([] if self.console_off else ["/console/"])]
-        raise NotFound(f"{NO_ROUTE} {exchange.path[:200]!r}", hint=f"there are: {', '.join(paths)}")
+        raise NotFound(f"{NO_ROUTE} {exchange.path[:200]!r}", hint=f"available paths: {', '.join(paths)}")
 
     async def _health(self, exchange: Exchange) -> None:
         has_failed = self._runtime.failure is not None  # Only a restart of its server brings the node back.
@@ -254,7 +254,7 @@ class Gateway:
     def _admit(self, guard: RequestGuard) -> None:
         limit = self.config.max_requests
         if len(self._running) >= limit:
-            raise Overloaded(f"{limit} requests are being served, which is the limit", hint="try again later")
+            raise Overloaded(f"too many concurrent requests: the limit is {limit}", hint="try again later")
         self._running.add(guard)
 
     async def _fail(self, exchange: Exchange, error: Exception) -> None:
@@ -284,10 +284,23 @@ class Gateway:
         own = exchange.metadata and request_id_in(exchange.metadata.context)
         # The log line gets the request id automatically, and repeats are counted.
         if own and own == request_id():
-            logger.log(level, "internal error at %s: %s", exchange.path, error, exc_info=cause)
+            logger.log(
+                level,
+                "internal error while handling a request to %s: %s",
+                exchange.path,
+                error,
+                exc_info=cause,
+            )
             return own
         identifier = self._runtime.ports.entropy.identifier()
-        logger.log(level, "internal error %s at %s: %s", identifier, exchange.path, error, exc_info=cause)
+        logger.log(
+            level,
+            "internal error %s while handling a request to %s: %s",
+            identifier,
+            exchange.path,
+            error,
+            exc_info=cause,
+        )
         return identifier
 
 
@@ -312,7 +325,7 @@ def _why_no_console(config: GatewayConfig, runtime: Runtime, *, mounted: bool) -
         return login
     # A proxy on loopback can look exactly like a local browser, so the operator must confirm that there is no
     # proxy.
-    return "" if config.console else f"{login}; or, if no proxy leads here, use --console or console = true"
+    return "" if config.console else f"{login}; or, without a proxy, use --console or console = true"
 
 
 async def _lifespan(receive: Receive, send: Send) -> None:

@@ -109,7 +109,7 @@ def _scope(request: web.BaseRequest) -> Scope:
     headers = request.headers
     version = _VERSIONS.get(request.version)
     if version is None:
-        raise invalid("its version is not 1.0 or 1.1")
+        raise invalid("its HTTP version is not 1.0 or 1.1")
     coding = headers.get("transfer-encoding")
     if coding is not None and (coding.lower() != "chunked" or version == "1.0"):
         raise invalid("the length of the body is ambiguous")
@@ -120,7 +120,7 @@ def _scope(request: web.BaseRequest) -> Scope:
         raise invalid("its target is not a path")
     host, path, query = target.groups("")
     if host and host != headers.get("host"):
-        raise invalid("the header Host is not the host of the target")
+        raise invalid("the Host header does not match the host of the request target")
     return {
         "type": "http",
         "asgi": {"version": "3.0", "spec_version": "2.3"},

@@ -43,7 +43,9 @@ class AuthenticatingAccess(Access):
                 from . import oidc
             except ModuleNotFoundError as error:
                 hint = "pip install 'coterie[security]'"
-                raise InvalidConfiguration(f"[gateway.oidc] needs {error.name}", hint=hint) from None
+                raise InvalidConfiguration(
+                    f"[gateway.oidc] requires the package {error.name}", hint=hint
+                ) from None
             self._issuer = oidc.Issuer(config.oidc, runtime.ports.clock)
         self._login = Login(runtime, config, self.audit) if config.login else None
         self._recheck_s = config.heartbeat_s
@@ -91,7 +93,7 @@ class AuthenticatingAccess(Access):
         elif self._issuer is not None:
             exchange.principal, exchange.expires = await self._issuer.authenticate(token)
         else:
-            raise PermissionDenied("the token is not one that this node accepts")
+            raise PermissionDenied("this node does not accept the token")
 
     async def _by_browser(self, exchange: Exchange) -> None:
         """Authenticate by session cookie or client certificate, which a browser sends for any page."""
@@ -120,7 +122,7 @@ class AuthenticatingAccess(Access):
             raise error
         if self._login is not None and b"text/html" in exchange.headers.get(b"accept", b""):
             login = (b"location", f"{exchange.root}/login".encode())
-            raise HttpError(303, "this request needs a login", headers=[login])
+            raise HttpError(303, "this request requires a login", headers=[login])
         raise unauthorized("this request needs a token", b"Bearer")
 
     def admits(self, exchange: Exchange, action: str, target: str) -> bool:

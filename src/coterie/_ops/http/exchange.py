@@ -116,7 +116,7 @@ class Exchange:
             raise HttpError(
                 405,
                 f"{self.path} does not allow the method {self.method[:20]}",
-                hint=f"it takes {allowed.decode()}",
+                hint=f"allowed methods: {allowed.decode()}",
                 headers=[(b"allow", allowed)],
             )
         await self.respond(204, [(b"allow", allowed)], b"")

@@ -45,7 +45,7 @@ _REASONS: dict[type[Exception], str] = {
     errors.MissingClaimError: "lacks a required claim",
 }
 _CLAIMS = {"iss": "is from another issuer", "aud": "is for another audience"}
-_CLAIMS |= dict.fromkeys(("nbf", "iat"), "is not valid yet: is a clock wrong?")
+_CLAIMS |= dict.fromkeys(("nbf", "iat"), "is not valid yet; check the clocks")
 
 
 class Issuer:
@@ -160,7 +160,9 @@ class Issuer:
             _log.warning("ignoring a key of %s that cannot be read: %r", self.config.issuer, error)
             return None
         if isinstance(key, RSAKey) and key.raw_value.key_size < _MIN_RSA_BITS:
-            _log.warning("ignoring an RSA key of %s with under %d bits", self.config.issuer, _MIN_RSA_BITS)
+            _log.warning(
+                "ignoring an RSA key of %s with fewer than %d bits", self.config.issuer, _MIN_RSA_BITS
+            )
             return None
         return key
 

@@ -345,7 +345,7 @@ def _decode(endpoint: Endpoint, body: bytes) -> tuple[dict[str, object], str]:
         reason = msgspec.convert(given.pop("reason", ""), str)
         return msgspec.structs.asdict(msgspec.convert(given, endpoint.arguments)), reason
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise InvalidArgument(f"the arguments of {endpoint.function.__name__} are wrong: {error}") from None
+        raise InvalidArgument(f"the arguments of {endpoint.function.__name__} are invalid: {error}") from None
 
 
 def _require_local(exchange: Exchange, access: Access) -> None:

@@ -49,7 +49,7 @@ async def read_body(receive: Receive, headers: Headers, max_bytes: int) -> bytes
         raise HttpError(
             400,
             "the server in front of this app dropped the body of the request",
-            hint="leave out the header Upgrade",
+            hint="leave out the Upgrade header",
             headers=[(b"connection", b"close")],
         )
     return body

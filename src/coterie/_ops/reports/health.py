@@ -196,7 +196,7 @@ class HealthBlock(Block):
             async with asyncio.timeout(_PROBE_TIMEOUT_S):
                 await self._timed(self._membership.membership.lease_of(self.runtime.id), "", slow)
         except (CoterieError, TimeoutError) as error:
-            return getattr(error, "message", f"no answer within {_PROBE_TIMEOUT_S:g} s")
+            return getattr(error, "message", f"no response within {_PROBE_TIMEOUT_S:g} s")
         return ""
 
     async def _ping(self, peer: Member, delay_s: float, slow: dict[str, float]) -> str:

@@ -125,7 +125,9 @@ class CassandraRows:
         is_refused = all(isinstance(e, AuthenticationFailed | RequestValidationException) for e in causes)
         if is_refused and not is_behind:
             hint = "check the URL. Its login needs SELECT and MODIFY, and CREATE until the table exists"
-            return InvalidConfiguration(f"{server} refuses: {cause!s:.300}", hint=hint, outcome=outcome)
+            return InvalidConfiguration(
+                f"{server} rejected the request: {cause!s:.300}", hint=hint, outcome=outcome
+            )
         return Unavailable(f"{server}: {str(cause) or type(cause).__name__:.300}", outcome=outcome)
 
     async def close(self) -> None:

@@ -48,7 +48,7 @@ class ConsulResponse(NamedTuple):
 
 def denied(config: ConsulConfig) -> PermissionDenied:
     return PermissionDenied(
-        f"{config.server_name} does not let this client use {config.prefix}/",
+        f"{config.server_name} denied access to {config.prefix}/",
         hint=f'write consul://:TOKEN@HOST, with a token that has key_prefix "{config.prefix}/" and write',
     )
 
@@ -110,10 +110,11 @@ class ConsulClient:
         if status == HTTPStatus.FORBIDDEN or "ACL not found" in text:
             raise denied(self._config)
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            raise TooLarge(f"Consul refused the commit: {text}")
+            raise TooLarge(f"Consul rejected the commit: {text}")
         if status == HTTPStatus.BAD_REQUEST:
             raise InvalidConfiguration(
-                f"{self._config.server_name} says: {text}", hint="check whether the server requires TLS"
+                f"{self._config.server_name} rejected the request: {text}",
+                hint="check whether the server requires TLS",
             )
         refused = status == HTTPStatus.TOO_MANY_REQUESTS or text.endswith("No cluster leader")
         raise Unavailable(f"{status} {text}", outcome=Outcome.NOT_APPLIED if refused else Outcome.UNKNOWN)
@@ -151,4 +152,4 @@ async def _send_once(
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
         raise Unavailable(f"{agent} cannot be reached: {error}", outcome=Outcome.NOT_APPLIED) from error
     except aiohttp.ClientError as error:
-        raise Unavailable(f"the connection to {agent} broke: {error}") from error
+        raise Unavailable(f"the connection to {agent} was lost: {error}") from error

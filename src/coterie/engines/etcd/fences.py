@@ -70,7 +70,10 @@ class Fences:
         token = int(entry.value)
         self._remember(fence.name, entry.mod_revision, token)
         if fence.token < token:
-            raise Fenced(f"the fence {fence.name!r} has seen token {token}, later than {fence.token}")
+            raise Fenced(
+                f"the fence {fence.name!r} rejected the token {fence.token}: "
+                f"it has already seen the newer token {token}"
+            )
 
     def _remember(self, name: str, revision: int, token: int) -> None:
         # If this is older than what was known, the next commit finds out.

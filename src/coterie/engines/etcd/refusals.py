@@ -55,7 +55,7 @@ def failed_call(code: grpc.StatusCode, details: str, server_name: str) -> Failed
         # With `hasleader`, a member without a leader refuses a call before it looks at it.
         sent = not any(words in lowered for words in (*_NEVER_SENT, "etcdserver: no leader"))
         outcome = Outcome.UNKNOWN if sent else not_applied
-        hint = "is it running, and can this machine reach it?"
+        hint = "check that the server is running, and that this machine can reach it"
         return FailedCall(
             Unavailable(text, hint=hint, outcome=outcome), outcome, retry=True, leave_member=True
         )
@@ -79,7 +79,9 @@ def _refusal(code: grpc.StatusCode, lowered: str, text: str) -> CoterieError | C
     if "user name is empty" in lowered or "authentication failed" in lowered or code is _Code.UNAUTHENTICATED:
         return PermissionDenied(text, hint="check the user and the password in the URL")
     if code is _Code.PERMISSION_DENIED:
-        return PermissionDenied(text, hint="grant the user's role what it needs under the engine's prefix")
+        return PermissionDenied(
+            text, hint="grant the user's role read and write access to the engine's prefix"
+        )
     if "space exceeded" in lowered:
         return Unavailable(text, hint=_QUOTA_HINT, outcome=Outcome.NOT_APPLIED)
     return Unavailable(text, outcome=Outcome.NOT_APPLIED)

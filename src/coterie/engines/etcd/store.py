@@ -106,7 +106,8 @@ class EtcdStore(BaseStore):
                 return response.header.revision
             self._check_refusal(commit, response)
         raise Unavailable(
-            f"other clients changed the fences of a commit {_MAX_TRIES} times", outcome=Outcome.NOT_APPLIED
+            f"cannot commit: too many concurrent changes of its fences in {_MAX_TRIES} attempts",
+            outcome=Outcome.NOT_APPLIED,
         )
 
     async def _transact(self, request: TxnRequest, *, idempotent: bool) -> TxnResponse:

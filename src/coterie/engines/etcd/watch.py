@@ -150,7 +150,7 @@ class EtcdWatch(Watch):
             client.leave(member)
         if failure.log_in:
             client.log_out()
-            raise Unavailable("the login has expired")
+            raise Unavailable("the etcd login has expired")
         raise failure.error
 
     def _batches(self, message: WatchResponse) -> list[ChangeBatch]:

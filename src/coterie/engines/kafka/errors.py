@@ -56,7 +56,7 @@ def translated(error: KafkaError, server: str, outcome: Outcome = Outcome.UNKNOW
             text, hint="consuming requires the Read permission on the topic, and publishing requires Write"
         )
     if code in _DENIED:
-        return PermissionDenied(text, hint="are the login in the URL and the user's ACLs right?")
+        return PermissionDenied(text, hint="check the login in the URL, and the user's ACLs")
     if code in _TOO_LARGE:
         return TooLarge(text)
     if code in _MISCONFIGURED:

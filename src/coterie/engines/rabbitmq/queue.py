@@ -126,7 +126,7 @@ def _translated(error: BaseException, config: RabbitConfig, outcome: Outcome) ->
     if not config.queue:
         where = f"the exchange {config.exchange!r} of {config.server_name}"
     if isinstance(error, exceptions.PublishError):
-        hint = "does the queue exist?"
+        hint = "check that the queue exists"
         return InvalidConfiguration(f"a message did not reach {where}", hint=hint, outcome=outcome)
     if isinstance(error, exceptions.DeliveryError):
         return Overloaded(f"{where} did not accept a message", hint="the queue may be full", outcome=outcome)

@@ -93,7 +93,7 @@ def unescaped(name: str) -> bytes:
     """Decode a name that `escaped` has produced. Raises `CorruptData` if the name is malformed."""
     if not _NAME.fullmatch(name):
         raise CorruptData(
-            f"found the foreign key {name!r:.100} under Coterie's prefix",
+            f"the key {name!r:.100} under Coterie's prefix was written by another program",
             hint="remove it, or use another prefix",
         )
     key = name.replace(":", "/").encode()

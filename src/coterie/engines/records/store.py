@@ -112,7 +112,9 @@ class BaseRecordStore(BaseStore):
                 raise lease_lost(int(name))
             if kind == KEY:
                 raise Conflict(
-                    f"the version of {name!r} has changed" if name else "a range of keys has changed"
+                    f"version conflict on the key {name!r}"
+                    if name
+                    else "a key range that the transaction read has changed"
                 )
         if kind == STAMP:  # As after any other conflict, the caller may begin again.
             raise Conflict("concurrent commits keep adding keys near a range that this commit read")
@@ -144,7 +146,8 @@ class BaseRecordStore(BaseStore):
             record = await self.requests.get(key)
         if record is not None and int(record.value) > fence.token:
             raise Fenced(
-                f"the fence {fence.name!r} has seen the token {int(record.value)}, not {fence.token}"
+                f"the fence {fence.name!r} rejected the token {fence.token}: "
+                f"it has already seen the newer token {int(record.value)}"
             )
         version = record.version if record else 0
         if plan.guards.setdefault(key, version) != version:

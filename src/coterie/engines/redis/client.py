@@ -185,7 +185,7 @@ class RedisClient:
                 connection = await connect(self._config, self._inspect)
             except CoterieError as error:
                 if self._connect_error is None:
-                    _log.warning("no connection to %s: %s", self._config.server_name, error)
+                    _log.warning("cannot open a connection to %s: %s", self._config.server_name, error)
                 self._connect_error = error
                 await asyncio.sleep(delay_s)
                 delay_s = min(delay_s * 2, self._config.reconnect_max_s)
@@ -207,7 +207,7 @@ class RedisClient:
             await disconnect(connection)
             errors = [result for result in results if isinstance(result, Exception)]
             if errors and not self._closed:
-                _log.warning("the connection to %s ended: %s", self._config.server_name, errors[0])
+                _log.warning("the connection to %s was lost: %s", self._config.server_name, errors[0])
             self._fail(self._sent, Outcome.UNKNOWN)
 
     def _drop_connection(self) -> None:

@@ -62,7 +62,7 @@ class RedisConfig(ClientConfig):
             )
         if "," in parts.netloc:
             raise InvalidConfiguration(
-                "the URL names several servers, and only one primary is linearizable",
+                "a Redis URL must name only one server, because only the primary is linearizable",
                 hint="name the primary; replicas serve as its backup only",
             )
         try:

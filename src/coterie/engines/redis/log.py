@@ -97,7 +97,7 @@ class RedisLog(BaseLog):
             try:
                 _, first, end, found = await self._run(scripts.BOUNDS, topic, partition)
                 if uid and found != uid:
-                    raise NotFound(f"the topic {topic!r} was deleted and created again")
+                    raise NotFound(f"the topic {topic!r} was deleted and recreated")
                 uid = self._uids[topic] = found
                 if int(end) > max(offset, int(first)):
                     return

@@ -43,10 +43,12 @@ def refusal(error: ResponseError, server: str) -> CoterieError:
     """Return the Coterie error for an error response of Redis."""
     text = str(error)
     if isinstance(error, NoPermissionError | AuthenticationError) or text.startswith(_ACCESS_ERRORS):
-        return PermissionDenied(f"{server} refuses this: {text}", hint=_ACL_HINT)
+        return PermissionDenied(f"{server} rejected the request: {text}", hint=_ACL_HINT)
     if text.startswith("ACL failure in script"):
         # The engine probes its rights when it opens. If they are taken away later, a script may end halfway.
-        return PermissionDenied(f"{server} refuses this: {text}", hint=_ACL_HINT, outcome=Outcome.UNKNOWN)
+        return PermissionDenied(
+            f"{server} rejected the request: {text}", hint=_ACL_HINT, outcome=Outcome.UNKNOWN
+        )
     if isinstance(error, OutOfMemoryError) or text.startswith("OOM"):
         return Overloaded(f"{server} is out of memory: {text}")
     if demoted(error):
@@ -67,13 +69,13 @@ def refusal(error: ResponseError, server: str) -> CoterieError:
             hint="choose another with ?prefix=",
             outcome=Outcome.UNKNOWN,
         )
-    return ProtocolError(f"{server} answered: {text}")
+    return ProtocolError(f"{server} returned an error: {text}")
 
 
 def connection_error(error: BaseException, server: str) -> CoterieError:
     """Return the error to raise when no connection could be made."""
     if isinstance(error, AuthenticationError | AuthenticationWrongNumberOfArgsError):
-        return PermissionDenied(f"{server} refused the login: {error}", hint="is the URL's password right?")
+        return PermissionDenied(f"{server} rejected the login: {error}", hint="check the password in the URL")
     if isinstance(error, ResponseError):
         return refusal(error, server)
     if isinstance(error, TimeoutError):
@@ -82,5 +84,5 @@ def connection_error(error: BaseException, server: str) -> CoterieError:
     return Unavailable(
         f"{server} cannot be reached: {kind}{error}",
         outcome=Outcome.NOT_APPLIED,
-        hint="is it running, and is the URL right?",
+        hint="check that the server is running, and that the URL is correct",
     )

@@ -48,7 +48,7 @@ class ServerInspector:
             self.first = server
         if server.durability < self.first.durability:
             raise InvalidConfiguration(
-                f"{self._config.server_name} guarantees less than when this client started: "
+                f"{self._config.server_name} is less durable than when this client started: "
                 f"{' '.join(server.notes)} Writes must survive {self.first.durability}",
                 hint="restore its settings, or restart this program",
             )

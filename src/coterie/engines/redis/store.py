@@ -133,13 +133,18 @@ def _refusal(commit: Commit, answer: list[bytes]) -> Conflict | LeaseLost:
     if answer[0] == b"conflict":
         key = answer[1].decode()
         expected = ", ".join(str(check.version) for check in commit.checks if check.key == key)
-        return Conflict(f"{key!r} is at version {int(answer[2])}, not {expected}")
+        return Conflict(f"version conflict on the key {key!r}: expected {expected}, found {int(answer[2])}")
     if answer[0] == b"range":
         read = commit.ranges[int(answer[1]) - 1]
-        return Conflict(f"{read.prefix!r} has {int(answer[2])} entries up to {read.last!r}, not {read.count}")
+        return Conflict(
+            f"the key range {read.prefix!r} up to {read.last!r} has changed: expected {read.count} entries, "
+            f"found {int(answer[2])}"
+        )
     if answer[0] == b"fenced":
         name = answer[1].decode()
         latest = int(answer[2]) - _TOKEN_OFFSET
         given = ", ".join(str(fence.token) for fence in commit.fences if fence.name == name)
-        return Fenced(f"the fence {name!r} has seen token {latest}, later than {given}")
+        return Fenced(
+            f"the fence {name!r} rejected the token {given}: it has already seen the newer token {latest}"
+        )
     return lease_lost(int(answer[1]))

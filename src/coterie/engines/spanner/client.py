@@ -163,7 +163,7 @@ class SpannerClient:
             self._idle.clear()  # The others have been idle for even longer.
             return Unavailable(details, outcome=Outcome.NOT_APPLIED)
         if code is _Code.NOT_FOUND and "Table not found" in details:
-            return MissingTable(text, hint="the next node that starts creates it")
+            return MissingTable(text, hint="restart a node, which creates the table")
         if code in {_Code.PERMISSION_DENIED, _Code.UNAUTHENTICATED}:
             hint = "check the login, and grant it roles/spanner.databaseUser on the database"
             return PermissionDenied(text, hint=hint)

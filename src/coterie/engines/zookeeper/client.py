@@ -54,7 +54,7 @@ class ZooKeeperConfig(MembersConfig):
 
 def denied(config: ZooKeeperConfig) -> PermissionDenied:
     return PermissionDenied(
-        f"{config.server_name} does not let this client use /{config.prefix}",
+        f"{config.server_name} denied access to /{config.prefix}",
         hint="give the URL the user and the password that created it, or another prefix",
     )
 
@@ -89,7 +89,7 @@ class ZooKeeperConnection:
         self._write(sized(pack(">iqiq", 0, 0, _SESSION_MS, 0) + sized(bytes(16)) + b"\0"))
         version, timeout_ms = unpack_from(">ii", await self._receive())
         if version or timeout_ms <= 0:
-            raise ConnectionError("invalid response for a ZooKeeper server")
+            raise ConnectionError("the server's response is not that of ZooKeeper")
         if self._config.user:
             login = sized("digest") + sized(f"{self._config.user}:{self._config.password}")
             self._write(sized(pack(">iii", _LOGIN_XID, Op.AUTH, 0) + login))
@@ -105,7 +105,7 @@ class ZooKeeperConnection:
                 f"a commit to ZooKeeper must have at most {MAX_REQUEST_BYTES:,} bytes, got {len(body):,}"
             )
         if self.is_broken:
-            raise Unavailable("the connection broke", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable("the connection to ZooKeeper was lost", outcome=Outcome.NOT_APPLIED)
         self._xid = self._xid % 2**30 + 1
         future = self._waiting[self._xid] = asyncio.get_running_loop().create_future()
         self._write(sized(pack(">ii", self._xid, op) + body))
@@ -131,7 +131,7 @@ class ZooKeeperConnection:
         if not self._is_aborted:
             self._is_aborted = True
             self._writer.transport.abort()
-            fail(self._waiting.values(), Unavailable("the connection broke"))
+            fail(self._waiting.values(), Unavailable("the connection to ZooKeeper was lost"))
             self._notify(None)
 
     async def close(self) -> None:
@@ -147,7 +147,7 @@ class ZooKeeperConnection:
     async def _receive(self) -> bytes:
         size = int.from_bytes(await self._reader.readexactly(4))
         if not 16 <= size <= _MAX_RESPONSE_BYTES:
-            raise ConnectionError("invalid response for a ZooKeeper server")
+            raise ConnectionError("the server's response is not that of ZooKeeper")
         return await self._reader.readexactly(size)
 
     async def _listen(self) -> None:
@@ -209,7 +209,7 @@ class ZooKeeperClient:
             why = f"{member} closed the connection: it has no quorum, or requires TLS or a certificate"
             raise Unavailable(why, outcome=Outcome.NOT_APPLIED) from None
         except OSError as error:
-            why = f"{member} cannot be reached: {str(error) or 'no answer'}"
+            why = f"{member} cannot be reached: {str(error) or 'no response'}"
             raise Unavailable(why, outcome=Outcome.NOT_APPLIED) from error
         return connection
 

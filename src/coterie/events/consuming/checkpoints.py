@@ -199,8 +199,8 @@ class ProgressCheckpoint:
         if new is not None or max(cursor.position, max(handled, default=-1) + 1) > end:
             new = end if new is None else new
             _log.error(
-                "%s: partition %d no longer has the events that the group has handled. It was created again, "
-                "or an older copy was restored. The group continues with the first new event, at offset %d",
+                "%s: partition %d no longer has the events that the group has handled. It was recreated, or "
+                "an older copy was restored. The group continues with the first new event, at offset %d",
                 subscription.name, where[1], new,
             )  # fmt: skip
             await _truncate_journal(self.journal, self.owner, new)
@@ -238,7 +238,7 @@ class ProgressCheckpoint:
         if saved is None:
             _log.info("%s: partition %d begins at the group's offset %d", name, partition, cursor.committed)
         elif saved.topic_id not in {None, publisher.topic_id}:
-            text = "%s: the topic was created again or has moved, so partition %d continues at offset %d"
+            text = "%s: the topic was recreated or has moved, so partition %d continues at offset %d"
             _log.error(text, name, partition, cursor.committed)
         elif saved.committed != cursor.committed:
             text = "%s: another client or a reset moved the group's offset in partition %d from %d to %d"

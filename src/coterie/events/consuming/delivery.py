@@ -169,7 +169,7 @@ class Deliverer:
             return False
         if queue.staged:
             queue.alone = queue.alone or 1
-            raise Rerun("the handler runs once the earlier events of its key have committed")
+            raise Rerun("the handler must wait until the earlier events of its key have committed")
         if may_have_run:
             await self._resume(task, queue, scope)
         else:

@@ -141,7 +141,9 @@ class Fetcher:
 
     async def _check(self, marks: Sequence[Mark]) -> None:
         if await replaced_from(self._log, *self._where, marks) is not None:
-            raise NotFound("the partition has been replaced")  # `ProgressCheckpoint.load` recovers.
+            topic, partition = self._where
+            # `ProgressCheckpoint.load` recovers.
+            raise NotFound(f"partition {partition} of the topic {topic!r} was recreated or restored")
 
     async def _checked(self, segment: Segment) -> Segment:
         """Return a segment just read; raise `NotFound` if the partition was recreated or restored.
@@ -149,7 +151,7 @@ class Fetcher:
         Otherwise the segment's events would be handled now, and again after the recovery.
         """
         if self._publisher.topic_id != self._progress.topic_id:
-            raise NotFound("the topic was recreated")
+            raise NotFound(f"the topic {self._where[0]!r} was deleted and recreated")
         if self._time() - self._read_at > _PAUSE_S:
             await self._check(self._progress.marks[-1:])
         self._read_at = self._time()
@@ -191,7 +193,10 @@ class Fetcher:
         bounds = await self._log.bounds(*self._where)  # Some engines have harmless gaps.
         first = bounds.first
         if bounds.next < offset:  # The consumer restarts, and `ProgressCheckpoint.load` recovers.
-            raise NotFound(f"the partition ends at offset {bounds.next}, and was read up to {offset}")
+            raise NotFound(
+                f"the partition ends at offset {bounds.next}, "
+                f"but the group has already read up to offset {offset}"
+            )
         if segment.records:
             self._report_lost(min(first, segment.records[0].offset) - offset)
             return segment

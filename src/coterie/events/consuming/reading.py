@@ -288,7 +288,7 @@ class Reader(Generic[E]):
                 self._empty_until.clear()
                 return Gap(
                     partition,
-                    "the partition no longer has this offset; was it restored from an older backup?",
+                    "the partition no longer has this offset, perhaps because an older backup was restored",
                 )
             try:
                 if self._page:

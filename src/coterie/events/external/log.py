@@ -108,7 +108,7 @@ class ExternalLog:
         if self._description is None:
             raise Unavailable(
                 f"{self._topic!r} was not found on its broker yet",
-                hint="is the broker up, and does the topic exist?",
+                hint="check that the broker is running, and that the topic exists",
                 outcome=Outcome.NOT_APPLIED,
             )
         if not self._description.may_write:

@@ -264,12 +264,12 @@ class _Sender:
         )
 
     async def read(self, partition: int, offset: int = 0, *, limit: int = 0) -> NoReturn:
-        raise Unsupported("a queue has no offsets")
+        raise Unsupported("a broker's queue has no offsets, unlike a topic")
 
     wait = bounds = read
 
     async def offset_at(self, partition: int, time: float) -> NoReturn:
-        raise Unsupported("a queue has no offsets")
+        raise Unsupported("a broker's queue has no offsets, unlike a topic")
 
     def group(self, name: str) -> NoReturn:
-        raise Unsupported("a queue has no consumer groups")
+        raise Unsupported("a broker's queue has no consumer groups, unlike a topic")

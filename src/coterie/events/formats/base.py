@@ -251,7 +251,7 @@ def _type_and_data(value: bytes, headers: Headers) -> tuple[str, bytes]:
     try:
         whole = _read_structured(value)
     except UNREADABLE as error:
-        raise InvalidArgument(f"not a CloudEvent: {error}") from error
+        raise InvalidArgument(f"the event is not a valid CloudEvent: {error}") from error
     return whole.type, bytes(whole.data) if whole.data_base64 is None else whole.data_base64
 
 

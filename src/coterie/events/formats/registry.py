@@ -174,7 +174,9 @@ class Registry:
 def _check_url(url: str, name: str) -> None:
     parts = urlsplit(url)
     if parts.scheme not in {"http", "https"} or not parts.hostname:
-        raise InvalidConfiguration(f"{name} has no HTTP URL", hint="write https://host:8081")
+        raise InvalidConfiguration(
+            f"the URL of {name} must begin with https:// or http://", hint="write https://host:8081"
+        )
 
 
 def _check_client(client: object) -> None:

@@ -120,7 +120,7 @@ class TopicOutbox:
         if partition in self._full:
             raise Overloaded(
                 f"the outbox of partition {partition} of the topic {self._topic!r} is full",
-                hint="is a node of the app running, and can it write to the log?",
+                hint="check that a node of the app is running, and can write to the log",
             )
         self._added[partition] += max(1 / _MAX_EVENTS, size / _MAX_BYTES)
         if self._added[partition] >= _MEASURE_AFTER and partition not in self._measuring:

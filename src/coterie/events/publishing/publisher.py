@@ -126,7 +126,7 @@ class Publisher:
         except Conflict as error:
             raise InvalidConfiguration(
                 f"the Store and the Log disagree about {self._topic!r}: {error}",
-                hint="do both belong to this app, and to the same backup?",
+                hint="check that both belong to this app, and come from the same backup",
             ) from error
         self._created = True
 

@@ -244,7 +244,7 @@ class TopicRelay:
         await self._owner.commit(Commit((put,), (key,)))
         letters.wake(outbox)
         _log.error(
-            "the broker refused an event of %r, so it went to the dead letters: %s", self._topic, error
+            "the broker rejected an event of %r, so it went to the dead letters: %s", self._topic, error
         )
 
     def _partitions(self, layout: Layout) -> range:

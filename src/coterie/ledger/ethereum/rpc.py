@@ -134,7 +134,7 @@ class EthereumRpc:
             pass
         else:
             raise RpcRefused(
-                f"{self.name} refuses {method}: {_redact_url(self._url, response.error.message)}"
+                f"{self.name} rejected the request {method}: {_redact_url(self._url, response.error.message)}"
             )
         outage = Unavailable(f"{method} at {self.name} failed with {problem}")
         raise mark_waiting_on(outage, "the Ethereum server")

@@ -311,7 +311,11 @@ class Sender:
             await self._rpc.request(str, "eth_sendRawTransaction", signed.raw)
         except RpcRefused as refusal:
             if logs_errors and "already" not in refusal.message:
-                _log.warning("%s waits: %s", step_here("send").run.record.path, refusal.message)
+                _log.warning(
+                    "the Ethereum node rejected the transaction of run %s: %s",
+                    step_here("send").run.record.path,
+                    refusal.message,
+                )
             return "insufficient funds" not in refusal.message.lower()
         return True
 

@@ -148,7 +148,12 @@ class Detector:
         self._changes.add((change.after.name.lower(),))
         if change.before is not None:
             known = self.gossip.table.members[change.id]
-            _log.info("%s (%s) is %s", known.name, known.address, known.state.name.lower())
+            _log.info(
+                "the failure detector considers the node %s (%s) %s",
+                known.name,
+                known.address,
+                known.state.name.lower(),
+            )
 
     def collect(self) -> Iterable[Family]:
         """Yield the metrics of failure detection."""
@@ -170,7 +175,7 @@ class Detector:
         )
         counted = gossip.statistics
         yield counter("coterie_detection_probes_total", "Probes of other nodes.", counted.probes)
-        yield counter("coterie_detection_failed_total", "Probes without an answer.", counted.failed)
+        yield counter("coterie_detection_failed_total", "Probes without a response.", counted.failed)
         yield counter("coterie_detection_suspected_total", "Suspicions of other nodes.", counted.suspected)
         yield counter("coterie_detection_died_total", "Nodes that were declared dead.", counted.died)
         yield counter(

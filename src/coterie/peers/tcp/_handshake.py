@@ -65,7 +65,7 @@ class CallerHandshake:
         Raises `PermissionDenied` or `ProtocolError`, or `Unavailable` if the listener is draining.
         """
         if isinstance(message, Reject):
-            reason = f"the peer refused the connection: {printable(message.message)}"
+            reason = f"the peer rejected the connection: {printable(message.message)}"
             if message.code == Unavailable.code:  # The listener is draining.
                 raise Unavailable(reason, outcome=Outcome.NOT_APPLIED)
             if message.code == PermissionDenied.code:
@@ -89,7 +89,8 @@ class CallerHandshake:
         if not shared:
             raise PermissionDenied(
                 "the peer does not know the cluster key, or relays the connection",
-                hint="is COTERIE_CLUSTER_KEY the same on all nodes? Through a proxy, set COTERIE_TLS=always",
+                hint="check that COTERIE_CLUSTER_KEY is the same on all nodes. Through a proxy, "
+                "set COTERIE_TLS=always",
             )
         return KeyProof(_prove(shared[0], "caller", *bound))
 
@@ -115,9 +116,11 @@ class ListenerHandshake:
             self.complete = True
             return None
         if not isinstance(message, Hello) or message.magic != MAGIC:
-            raise ProtocolError("a connection begins with a hello")
+            raise ProtocolError("the first message of a peer connection must be a hello")
         if message.version != VERSION:
-            raise ProtocolError(f"version {message.version} of the wire is not spoken here, only {VERSION}")
+            raise ProtocolError(
+                f"this node supports only version {VERSION} of the peer protocol, got {message.version}"
+            )
         _check_nonce(message.nonce)
         if not self._keys:
             self.complete = True

@@ -126,7 +126,7 @@ class CallingConnection(TcpConnection):
             stream = self.streams.get(message.id)
             if stream is not None:
                 if len(stream.items) >= self.limits.credit_items:
-                    raise ProtocolError("the peer sent more items than it had credit for")
+                    raise ProtocolError("the peer sent more items than flow control allows")
                 stream.items.append(message.body)
                 stream.wake()
         elif isinstance(message, End):

@@ -307,7 +307,9 @@ class TcpConnection(asyncio.Protocol):
         if self._received_data or self.congested:
             self._received_data = self._pinged = False
         elif self._pinged:
-            self.abort(ConnectionResetError(f"the peer was silent for {2 * self.limits.keepalive_s:g} s"))
+            self.abort(
+                ConnectionResetError(f"the peer has not responded for {2 * self.limits.keepalive_s:g} s")
+            )
             return
         else:
             self._pinged = True
@@ -340,7 +342,7 @@ class TcpConnection(asyncio.Protocol):
         elif isinstance(message, Reject):
             raise ProtocolError(f"the peer closed the connection: {printable(message.message)}")
         elif not isinstance(message, Pong):
-            raise ProtocolError(f"a {type(message).__name__} was not expected here")
+            raise ProtocolError(f"the peer sent an unexpected {type(message).__name__} message")
 
     def abort(self, reason: Exception) -> None:
         """Close the connection because of an error, and send the peer the reason if it is reading."""

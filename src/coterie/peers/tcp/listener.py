@@ -273,7 +273,9 @@ class AcceptedConnection(TcpConnection):
             try:
                 handler(message.body, self.peer)
             except Exception as error:  # noqa: BLE001 - a handler must not raise, but the peer is not to blame
-                self.loop.call_exception_handler({"message": "a datagram handler raised", "exception": error})
+                self.loop.call_exception_handler(
+                    {"message": "a datagram handler raised an exception", "exception": error}
+                )
 
     def _refuse(self, message: ReceivedRequest) -> None:
         """Refuse a call before a handler sees it."""

@@ -24,13 +24,15 @@ _CHUNK_BYTES = 131_072
 _REVERIFY_S = 30.0
 """How long a connection may keep running its calls after a root is removed from the trust bundle."""
 
-_UNTRUSTED = "is not from a trusted authority; do both ends have the same cluster key or CA?"
+_UNTRUSTED = "is not from a trusted authority; check that both ends have the same cluster key or CA"
 _REASONS = {
-    "WRONG_VERSION_NUMBER": "the peer answered without TLS: it is overloaded, or has no key or certificate",
+    "WRONG_VERSION_NUMBER": "the peer responded without TLS: it is overloaded, or has no key or certificate",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer has no certificate",
     "DECRYPTION_FAILED_OR_BAD_RECORD_MAC": "data was changed, injected or replayed on the way",
-    "TLSV1_ALERT_UNKNOWN_CA": f"the peer says that our certificate {_UNTRUSTED}",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the peer says that our certificate has expired; compare the clocks",
+    "TLSV1_ALERT_UNKNOWN_CA": f"the peer reports that our certificate {_UNTRUSTED}",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": (
+        "the peer reports that our certificate has expired; compare the clocks"
+    ),
     "SSLV3_ALERT_BAD_CERTIFICATE": "the peer rejects our certificate, perhaps as too new; compare the clocks",
 }
 _VERIFY_REASONS = {  # By the X509_V_ERR codes of OpenSSL.

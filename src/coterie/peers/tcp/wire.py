@@ -39,7 +39,7 @@ class TcpWire:
     async def listen(self, address: str, handlers: Handlers) -> TcpListener:
         where = Address.parse(address)
         if self._closed:
-            raise Unavailable("this wire is closed", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable("this node's peer connections are closed", outcome=Outcome.NOT_APPLIED)
         if not where.loopback:
             self._require_protection(address)
         listener = TcpListener(self._config, handlers)

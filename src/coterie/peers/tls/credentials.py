@@ -85,7 +85,9 @@ class NodeCredentials:
             raise PermissionDenied(f"{name} is not among the members of {self.identity}")
         expected = self.registered_at(address) if address else ()
         if expected and name not in expected:
-            raise PermissionDenied(f"{name} answers at the address of {' or '.join(expected)}")
+            raise PermissionDenied(
+                f"the certificate of {name} was presented at the address of {' or '.join(expected)}"
+            )
 
     def out_of_date(self, certificate: Certificate) -> str:
         """Return why a certificate is not valid at this time; empty if it is."""
@@ -96,7 +98,7 @@ class NodeCredentials:
             what = f"expired at {utc(certificate.not_after)}"
         else:
             return ""
-        return f"the certificate of {certificate.identity} {what}, and the clock says {utc(now)}"
+        return f"the certificate of {certificate.identity} {what}, and the time on this machine is {utc(now)}"
 
     def notify(self) -> None:
         """Notify the watchers, so that all open connections are checked again."""

@@ -78,7 +78,7 @@ class OfflineStart:
             return self.opened
         if not isinstance(self.failure, Unavailable | DeadlineExceeded):
             raise self.failure
-        _log.warning("starting without the engine: only eventual and causal maps work until it answers")
+        _log.warning("starting without the engine: only eventual and causal maps work until it responds")
         log = None if saved.log is None else cast("Log", _LazyPort(self, "log", saved.log))
         return OpenedEngines(
             cast("Store", _LazyStore(self, "store", saved.store)), log, self._engines, self.connected

@@ -98,7 +98,7 @@ class HttpClient:
             return self._not_connected(error)
         if isinstance(error, TimeoutError):
             return TimeoutError()
-        return ConnectionBroke(f"the connection to the app {self._app!r} broke ({type(error).__name__})")
+        return ConnectionBroke(f"the connection to the app {self._app!r} was lost ({type(error).__name__})")
 
     async def _chunks(self, response: aiohttp.ClientResponse) -> AsyncGenerator[bytes, None]:
         read = response.content.readany
@@ -114,7 +114,7 @@ class HttpClient:
         except TimeoutError:
             if not silence.expired():
                 raise
-            raise ConnectionBroke(f"the connection to the app {self._app!r} was given up") from None
+            raise ConnectionBroke(f"the connection to the app {self._app!r} timed out") from None
 
     async def _headers(self, request: Request) -> dict[str, str]:
         headers = dict(request.headers)
@@ -144,7 +144,7 @@ class HttpClient:
             )
         reason = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else "timed out"
         return NotSent(
-            f"{message}: {reason}", hint="check that the app is running, and that its URL is right"
+            f"{message}: {reason}", hint="check that the app is running, and that its URL is correct"
         )
 
     async def close(self) -> None:

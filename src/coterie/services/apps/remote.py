@@ -170,7 +170,7 @@ class RemoteHandle(Synchronous, Generic[R]):
                     blocked.set(app, str(error))
                     if not has_warned:
                         has_warned = True
-                        _log.warning("still waiting for %s: %s", name, error)
+                        _log.warning("this call is still waiting for %s: %s", name, error)
                 else:
                     if report.has_ended:
                         return report

@@ -131,13 +131,13 @@ class ProviderRoute:
         try:
             yield
         except TimeoutError:
-            message = f"the app {self._app!r} did not answer {method.target} within {timeout_s:.3g} s"
+            message = f"the app {self._app!r} did not respond to {method.target} within {timeout_s:.3g} s"
             raise DeadlineExceeded(message) from None
         except ConnectionBroke as error:
             if silence.seconds < _LONG_SILENCE_S:
                 raise Unavailable(error.message) from None
             # As an outage, a method that is too slow for the proxy would be repeated forever.
-            message = f"{error.message} after {silence.seconds:.0f} s without an answer from {method.target}"
+            message = f"{error.message} after {silence.seconds:.0f} s without a response from {method.target}"
             raise DeadlineExceeded(message, hint="check the idle timeouts of proxies") from None
 
     async def _check(self, method: MethodSpec, response: Response, expected_type: str) -> None:
@@ -221,7 +221,7 @@ class ProviderRoute:
 
     def _token_refused(self, why: str, outcome: Outcome) -> TokenRefused:
         return TokenRefused(
-            f"the app {self._app!r} refused this app's credentials: {why}",
+            f"the app {self._app!r} rejected this app's credentials: {why}",
             hint=f"get a token from its team, and set {app_variable(self._app, 'token')} or pass token=",
             outcome=outcome,
         )
@@ -234,7 +234,7 @@ class ProviderRoute:
             "but not from that app's gateway"
         )
         if status in _PROXY_DENIALS:
-            return self._token_refused(f"a proxy answered {status}", Outcome.UNKNOWN)
+            return self._token_refused(f"a proxy responded with status {status}", Outcome.UNKNOWN)
         if status in _PROXY_TIMEOUTS:  # As an outage, a method that is too slow would be repeated forever.
             return DeadlineExceeded(message, hint="check the timeouts of the proxy")
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:

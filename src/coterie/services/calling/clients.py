@@ -68,7 +68,7 @@ class ClientSpec(msgspec.Struct, frozen=True, kw_only=True, eq=False):
         if self.key is not None and self.key not in names:
             raise InvalidConfiguration(
                 f"no method of {self.service.name} has a parameter {self.key!r} to balance by",
-                hint=f"there are: {', '.join(sorted(names)) or 'none'}",
+                hint=f"the parameters are: {', '.join(sorted(names)) or 'none'}",
             )
 
 

@@ -170,7 +170,7 @@ class _NoStream(NamedTuple):
 
 
 def _late(target: str) -> DeadlineExceeded:
-    return DeadlineExceeded(f"{method_in(target)} did not answer before its deadline")
+    return DeadlineExceeded(f"{method_in(target)} did not respond before its deadline")
 
 
 def _failed(failure: Failure) -> _Reply:

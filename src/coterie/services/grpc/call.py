@@ -115,7 +115,7 @@ class GrpcCall:
         self._shared.silent.discard(self.stream.connection)  # Protects the connection from eviction.
         request = await self.stream.read()
         if request is None or self._rpc is None:
-            raise InvalidArgument("the call has no request")
+            raise InvalidArgument("the gRPC call has no request message")
         return {
             "type": "http.request",
             "body": self._rpc.arguments(request, self._shared.config.max_body_bytes),

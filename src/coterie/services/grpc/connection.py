@@ -62,7 +62,7 @@ class GrpcStream:
         size = int.from_bytes(prefix[1:])
         most = self.connection.shared.config.max_body_bytes
         if prefix[0]:  # A compressed request could be a decompression bomb.
-            raise HttpError(501, "the request is compressed", hint="turn compression off")
+            raise HttpError(501, "compressed gRPC requests are not supported", hint="turn compression off")
         if size > most:
             raise TooLarge(f"the request has {size} bytes; the limit is {most}")
         message = await self._take(size)
@@ -95,7 +95,7 @@ class GrpcStream:
                 async with asyncio.timeout_at(until):
                     await (connection.writable if room > 0 else self.changed).wait()
             except TimeoutError:
-                raise DeadlineExceeded(f"the client read nothing for {limit_s:g} s") from None
+                raise DeadlineExceeded(f"the client has not read the response for {limit_s:g} s") from None
 
     def end(self, trailers: ResponseHeaders) -> None:
         """Send the trailers and close the stream. Trailers bypass flow control, so this never waits."""

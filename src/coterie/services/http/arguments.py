@@ -111,7 +111,7 @@ def _bad_body(message: str) -> BadArguments:
 
 def _bad_arguments(method: MethodSpec, error: InvalidArgument) -> BadArguments:
     cause = error.__cause__
-    form = "the query or the JSON body holds" if method.max_age_s else "the body must be a JSON object"
+    form = "the query or the JSON body must contain" if method.max_age_s else "the body must be a JSON object"
     hint = f"{form}: {signature(method)}"
     if isinstance(cause, msgspec.ValidationError):
         fault = argument_fault(method, cause)

@@ -221,7 +221,7 @@ class ServiceRoutes:
         elif spec is not None:
             known = [f"/{service}/{name}" for name in spec.methods]
             near = most_similar(method.strip("/"), spec.methods)
-            hint = f"did you mean /{service}/{near}?" if near else f"there are: {', '.join(known[:20])}"
+            hint = f"did you mean /{service}/{near}?" if near else f"choose from: {', '.join(known[:20])}"
         else:
             near = most_similar(path, self._gateway.paths)
             hint = f"did you mean {near}?" if near else "POST to /Service/method; GET / lists all services"

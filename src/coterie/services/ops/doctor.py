@@ -64,7 +64,7 @@ async def policy_findings(runtime: Runtime, facts: Facts) -> list[Finding]:
     found = []
     for kind, check, summary in (
         (PolicyEventKind.BUDGET_SPENT, "retry_budget", "Calls to {} used up their retry budget on {}"),
-        (PolicyEventKind.SHED, "overload", "Calls to {} were refused because of overload on {}"),
+        (PolicyEventKind.SHED, "overload", "Calls to {} were rejected because of overload on {}"),
         (PolicyEventKind.OPEN, "breaker_open", "The circuit breaker for {} is open on {}"),
     ):
         nodes = defaultdict[str, set[str]](set)

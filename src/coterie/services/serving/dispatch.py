@@ -274,7 +274,7 @@ class CallDispatcher:
         target = hosted.spec.target
         hosted.statistics.refused(Overloaded.code)
         self._listener(PolicyEvent(PolicyEventKind.SHED, target))
-        message = f"{target} has more calls on {self._node} than it can answer in time"
+        message = f"{target} is overloaded on {self._node}: it has more calls than it can handle in time"
         return Overloaded(message, hint="try again later", retry_after_s=_RETRY_AFTER_S)
 
     def _is_late(self, here: Call, took_s: float) -> bool:
@@ -521,7 +521,11 @@ class CallDispatcher:
             kind = "one result" if streaming else "a stream"
             return _refusal(InvalidArgument(f"{target} returns {kind}; the caller expected otherwise"))
         near = most_similar(target, self._methods)
-        hint = f"did you mean {near}?" if near else f"it has: {', '.join(sorted(self._methods)) or 'none'}"
+        hint = (
+            f"did you mean {near}?"
+            if near
+            else f"its methods are: {', '.join(sorted(self._methods)) or 'none'}"
+        )
         return _refusal(NotFound(f"the node {self._node!r} has no method {target!r}", hint=hint))
 
     def _code(self, error: BaseException) -> str:

@@ -143,7 +143,7 @@ def _git(folder: Path, *arguments: str) -> bytes:
     except FileNotFoundError:
         raise InvalidArgument("git is not installed", hint="name the file of the old version") from None
     except subprocess.CalledProcessError as error:
-        raise InvalidArgument(f"git says: {error.stderr.decode(errors='replace').strip()}") from None
+        raise InvalidArgument(f"git failed: {error.stderr.decode(errors='replace').strip()}") from None
 
 
 def _load_isolated(target: str) -> App:

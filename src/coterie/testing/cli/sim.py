@@ -169,7 +169,9 @@ def _parse_replay(replay: str) -> tuple[int, Edits]:
     except OSError as error:
         raise InvalidArgument(f"the edits in {file} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise InvalidArgument(f"{file} must be a text file with the edits of a tape") from error
+        raise InvalidArgument(
+            f"{file} must be a text file with edits of the recorded choices, as `coterie sim` writes them"
+        ) from error
     return int(seed), Edits.from_json(text)
 
 

@@ -120,7 +120,7 @@ class _Balancer:
                     continue
                 if isinstance(error, DeadlineExceeded):
                     raise TimeoutError from None
-                raise ConnectionBroke(f"the connection to the app {self._app!r} broke") from None
+                raise ConnectionBroke(f"the connection to the app {self._app!r} was lost") from None
             return
         raise NotSent(f"cannot connect to any node of the app {self._app!r}")
 

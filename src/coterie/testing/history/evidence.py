@@ -55,7 +55,7 @@ class Evidence:
         certain = (self.changes or frozenset()) - _MAY_DENY
         for op in intervals:
             if op.result is False and op.f in certain and op.argument is not False:
-                raise refuse(op, "another result than false; record a change that did not happen as `fail`")
+                raise refuse(op, "a result other than false; record a change that did not happen as `fail`")
 
 
 _MAY_DENY = SWAPS | DELETES | {"add"}

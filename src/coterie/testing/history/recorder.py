@@ -22,7 +22,7 @@ class Recorder:
 
     def __init__(self, clock: Callable[[], int], *, limit: int = 10_000_000) -> None:
         if limit < 2:
-            raise InvalidArgument(f"limit is {limit}; expected at least 2 records")
+            raise InvalidArgument(f"limit must be at least 2 records, got {limit}")
         self._clock = clock
         self._limit = limit
         self._records: list[HistoryRecord] = []

@@ -122,12 +122,14 @@ def check(history: History | Iterable[HistoryRecord], model: str, **options: obj
     unknown model or option, and for records that are no history or do not fit the model.
     """
     if model not in MODELS:
-        raise InvalidArgument(f"unknown model {model!r}", hint=f"there are: {', '.join(MODELS)}")
+        raise InvalidArgument(f"unknown model {model!r}", hint=f"choose from: {', '.join(MODELS)}")
     chosen = MODELS[model]
     for name in options:
         if name not in chosen.options:
             known = ", ".join(chosen.options) or "none"
-            raise InvalidArgument(f"the model {model} has no option {name!r}", hint=f"it has: {known}")
+            raise InvalidArgument(
+                f"the model {model} has no option {name!r}", hint=f"its options are: {known}"
+            )
     recorded = history if isinstance(history, History) else History(history)
     intervals = recorded.intervals
     chosen.evidence.check_answers(intervals)

@@ -27,7 +27,7 @@ class MemoryNetwork(Switchboard):
     def _wire(self, node: str, app: str = "") -> MemoryWire:
         """Return a new wire for a node of `app`. Raises `InvalidConfiguration` if it has an open one."""
         if node in self._wires and not self._wires[node].closed:
-            raise InvalidConfiguration(f"the network has an open wire called {node!r} already")
+            raise InvalidConfiguration(f"the network already has a node called {node!r}")
         self._apps[node] = app or node
         wire = self._wires[node] = MemoryWire(self, node)
         return wire

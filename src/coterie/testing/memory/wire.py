@@ -275,20 +275,20 @@ class MemoryWire:
 
     async def listen(self, address: str, handlers: Handlers) -> MemoryListener:
         if self.closed:
-            raise Unavailable("the wire is closed", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable("this node's peer connections are closed", outcome=Outcome.NOT_APPLIED)
         return MemoryListener(self, address, handlers)
 
     def connect(self, address: str) -> MemoryChannel:
         channel = MemoryChannel(self, address)
         if self.closed:
-            channel.abort("the wire is closed")
+            channel.abort("this node's peer connections are closed")
         else:
             self._channels[channel] = None
         return channel
 
     async def close(self) -> None:
         listeners = tuple(self._listeners.values())
-        self.abort("the wire was closed")
+        self.abort("the peer connection was closed")
         for listener in listeners:
             await listener.close()
 

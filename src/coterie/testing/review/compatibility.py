@@ -198,10 +198,10 @@ def _locks(old: App, new: App) -> Iterator[DeclarationChange]:
             Compatibility.COMPATIBLE, f"the {name}", "it is new: old nodes do not wait for it"
         )
     for name in old.state(NamedLocks).keys() & new.state(NamedLocks).keys():
-        before = getattr(old.state(NamedLocks)[name], "places", None)
-        after = getattr(new.state(NamedLocks)[name], "places", None)
+        before = getattr(old.state(NamedLocks)[name], "permits", None)
+        after = getattr(new.state(NamedLocks)[name], "permits", None)
         if before != after:
-            reason = f"each version enforces its own number of slots, {before} and {after}"
+            reason = f"each version enforces its own number of permits, {before} and {after}"
             yield DeclarationChange(Compatibility.COMPATIBLE, f"the {name}", reason)
 
 

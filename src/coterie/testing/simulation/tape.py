@@ -112,7 +112,7 @@ class Edits:
                 edits[label] = Edit(calm_from, {int(index): value for index, value in values.items()})
         except (AttributeError, TypeError, ValueError) as error:
             short = text if len(text) <= _MAX_QUOTED else f"{text[:_MAX_QUOTED]}..."
-            raise InvalidArgument(f"invalid tape edits {short!r}: {error}") from error
+            raise InvalidArgument(f"invalid edits of the recorded choices {short!r}: {error}") from error
         return cls(edits)
 
 

@@ -203,7 +203,7 @@ def test_anonymous_callers_are_denied_by_default() -> None:
         (lambda app: restrict(app, app.map("m", int), read="book:use"), "did you mean 'books:use'"),
         (lambda app: restrict(app, app.map("m", int), read="clerk"), "has a colon"),
         (lambda app: grant(app, Role("clerk")), "two roles"),
-        (lambda app: grant(app, BOSS, to=["*"]), "matches nobody"),
+        (lambda app: grant(app, BOSS, to=["*"]), "cannot match any principal"),
         (lambda app: grant(app, MEMBERS, to=["user:*"]), "cannot be granted"),
         (lambda app: allow(BOSS)(report), "directly above"),
         (lambda app: allow(CLERK)(Base.close), "one @allow"),

@@ -252,7 +252,7 @@ async def test_the_doctor_says_how_a_message_has_diverged() -> None:
         await asyncio.sleep(10)
         findings = (await doctor(c.nodes[0].runtime)).findings
         [summary] = [each.summary for each in findings if each.check == "actor_parked"]
-        assert "asks for 'update charged/ann-private'" in summary
+        assert "performs 'update charged/ann-private'" in summary
         assert "remember(key, function)" in summary
         [refusal] = await outcomes(c.ann.total())
         assert "private" not in str(refusal), "the caller may be somebody else"

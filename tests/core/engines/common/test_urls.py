@@ -19,7 +19,7 @@ def test_url_options_are_parsed_and_unknown_ones_refused() -> None:
     assert options_of(parts, {"prefix", "ca_file"}) == {"prefix": "a shop", "ca_file": ""}
     with pytest.raises(InvalidConfiguration, match="unknown option: prefix") as refused:
         options_of(parts, {"timeout_s", "ca_file"})
-    assert refused.value.hint == "there are: ca_file, timeout_s"
+    assert refused.value.hint == "choose from: ca_file, timeout_s"
 
 
 @pytest.mark.parametrize("scheme", ["postgresql", "sqlite"])

@@ -125,7 +125,7 @@ async def test_a_call_that_times_out_before_its_handler_starts_is_not_applied(
 async def test_duplicate_wire_names_and_bad_addresses_are_refused(network: MemoryNetwork) -> None:
     echo = Echo()
     a = network._wire("a")
-    with pytest.raises(InvalidConfiguration, match="open wire called 'a'"):
+    with pytest.raises(InvalidConfiguration, match="already has a node called 'a'"):
         network._wire("a")
     await a.listen("memory:1", echo.handlers)
     assert [(await a.listen(free, echo.handlers)).address for free in ("memory:", "memory:0")] == [

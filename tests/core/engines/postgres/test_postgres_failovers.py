@@ -145,7 +145,7 @@ async def test_a_server_fails_its_liveness_probe_once_its_node_has_stopped(
             await admin.execute("ALTER SEQUENCE coterie.lease RESTART; DELETE FROM coterie.epoch")
             while (await client.get("/healthz")).is_success:
                 await asyncio.sleep(0.1)
-    assert "the node stops: these sequences" in caplog.text
+    assert "the node is stopping: these sequences" in caplog.text
 
 
 @pytest.mark.exhaustive

@@ -260,4 +260,4 @@ async def test_a_claim_that_is_too_slow_says_that_it_has_timed_out(postgres_url:
     async with engine_at(postgres_url, timeout_s=3) as engine:
         with pytest.raises(Unavailable, match="timed out after 3 s") as raised:
             await engine.run_table.claim(request(per_key=1))()
-    assert "does not answer" not in str(raised.value)
+    assert "is not responding" not in str(raised.value)

@@ -30,8 +30,8 @@ async def test_wrong_login_database_and_port_fail_fast_with_distinct_errors() ->
     async with lab.start("postgres", user="ann", password="secret") as cluster:
         async with engine_at(cluster.url) as engine:
             await engine.store.commit(create("key"))
-        await refused(cluster.url.replace("secret", "wrong"), PermissionDenied, "refuses the login")
-        await refused(cluster.url.replace("ann:", "bob:"), PermissionDenied, "refuses the login")
+        await refused(cluster.url.replace("secret", "wrong"), PermissionDenied, "rejected the login")
+        await refused(cluster.url.replace("ann:", "bob:"), PermissionDenied, "rejected the login")
         await refused(
             cluster.url.replace("/coterie", "/nothing"), InvalidConfiguration, '"nothing" does not exist'
         )
@@ -154,7 +154,7 @@ async def test_the_url_can_require_tls() -> None:
     async with lab.start("postgres", user="ann", password="secret", tls=True) as cluster:
         made = cluster.certificates
         assert made is not None
-        await refused(f"{cluster.url}?sslmode=disable", PermissionDenied, "refuses the login")
+        await refused(f"{cluster.url}?sslmode=disable", PermissionDenied, "rejected the login")
         await refused(f"{cluster.url}?sslmode=verify-full", InvalidConfiguration, "root certificate")
         await refused(
             f"{cluster.url}?sslmode=verify-full&sslrootcert=system", InvalidConfiguration, "certificate"

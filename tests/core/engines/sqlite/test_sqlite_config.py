@@ -46,7 +46,7 @@ def test_a_url_names_a_file(url: str, path: str, synchronous: str) -> None:
         ("sqlite:///a%00.db", "write sqlite:///relative"),
         ("other:///a.db", "write sqlite:///relative"),
         ("sqlite:///:memory:", "use the engine memory:"),
-        ("sqlite:///a.db?journal=off", "there are: synchronous"),
+        ("sqlite:///a.db?journal=off", "choose from: synchronous"),
         ("sqlite:///a.db#part", "does not name a SQLite file"),
         ("sqlite:///a.db?synchronous=off", "synchronous must be full or normal, got 'off'"),
     ],

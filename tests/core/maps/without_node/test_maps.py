@@ -122,7 +122,7 @@ async def test_a_wrong_key_is_refused(numbers: StrongMap[int], key: Any) -> None
 
 async def test_stored_data_of_another_type_is_reported(numbers: StrongMap[int], store: MemoryStore) -> None:
     await store.commit(Commit((Put("app/map/numbers/a", b"\xa1x"),)))
-    with pytest.raises(CorruptData, match=r"numbers.*was the map's type changed") as caught:
+    with pytest.raises(CorruptData, match=r"numbers.*the map's type has changed") as caught:
         await numbers.get("a")
     assert caught.value.outcome is Outcome.NOT_APPLIED
 

@@ -137,7 +137,7 @@ async def test_a_task_left_behind_cannot_add_to_a_transaction_that_is_over(accou
 
     await pay()
     released.set()
-    with pytest.raises(InvalidArgument, match="the transaction is over"):
+    with pytest.raises(InvalidArgument, match="has already returned"):
         await left[0]
     assert await accounts.get("a") == 1
 

@@ -84,7 +84,7 @@ async def test_logins_tls_large_values_and_a_set_used_as_a_queue_work(
     settings = {"tombstone_warn_threshold": "8000", "tombstone_failure_threshold": "20000"}
     async with lab.start("cassandra", user="ann", password="hush", tls=True, settings=settings) as ring:
         async with caller(tmp_path, ring.engine_url.replace("hush", "wrong")):
-            with pytest.raises(InvalidConfiguration, match="refuses") as refusal:
+            with pytest.raises(InvalidConfiguration, match="rejected the request") as refusal:
                 await sets.get("s")
             assert "wrong" not in str(refusal.value)
         async with caller(tmp_path, ring.url):  # It does not trust the laboratory's authority.

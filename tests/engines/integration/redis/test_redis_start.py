@@ -41,7 +41,7 @@ async def refusal_of(url: str, error: type[Exception]) -> str:
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("redis://a:1,b:2/0", "several servers"),
+        ("redis://a:1,b:2/0", "only one server"),
         ("redis://host:six/0", "invalid port"),
         ("redis://host/zero", "invalid port or database"),
         ("redis:///0", "must name a host"),

@@ -114,7 +114,7 @@ async def assert_all_is_denied(store: Store, *, reads: bool = True) -> None:
         (f"ann:{SECRET}@host:port", "invalid server address"),
         (f"ann:{SECRET}@a..b", "invalid server address"),
         (f"ann:{SECRET}@host:70000", "at most 65535"),
-        (f"ann:{SECRET}/more@host", "cannot be read"),
+        (f"ann:{SECRET}/more@host", "cannot be parsed"),
         (f"ann:{SECRET}@host?prefx=shop", "prefx"),
         (f"ann:{SECRET}@host?prefix=a/b", "letters, digits and dashes"),
         (f"ann:{SECRET}@host?timeout_s=soon", "timeout_s"),

@@ -412,14 +412,14 @@ def test_cloudevents_have_the_headers_of_their_broker(scheme: str, name: str, so
     record = topic._outgoing(Numbered(1))
     assert (name, source) in record.headers
     assert topic._decode(record) == topic.dead_letters._decode(record) == Numbered(1)
-    with pytest.raises(InvalidArgument, match="not a CloudEvent"):
+    with pytest.raises(InvalidArgument, match="not a valid CloudEvent"):
         topic._decode(Record(record.value))
 
 
 def test_impossible_formats_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(InvalidConfiguration, match="topic of bytes"):
         topic_of(int, Raw())
-    with pytest.raises(InvalidConfiguration, match="no HTTP URL"):
+    with pytest.raises(InvalidConfiguration, match="must begin with https://"):
         Avro("registry:8081")
     with pytest.raises(InvalidConfiguration, match="schema is invalid"):
         Avro("http://registry", schema={"type": "nothing"})

@@ -175,7 +175,7 @@ async def replace_the_stream(*, running: bool, kept: int, new: int = 20) -> None
 
 
 @pytest.mark.parametrize("running", [False, True])
-@pytest.mark.parametrize("kept", [0, 4], ids=["created again", "restored"])
+@pytest.mark.parametrize("kept", [0, 4], ids=["recreated", "restored"])
 def test_a_group_notices_that_its_stream_was_replaced_by_a_longer_one(running: bool, kept: int) -> None:
     simulate(partial(replace_the_stream, running=running, kept=kept))
 
@@ -205,7 +205,7 @@ async def read_through_a_replacement(*, kept: int, new: int, start: Any, read: i
     assert start == "latest" or len(old) >= kept
 
 
-@pytest.mark.parametrize("kept", [0, 100], ids=["created again", "restored"])
+@pytest.mark.parametrize("kept", [0, 100], ids=["recreated", "restored"])
 @pytest.mark.parametrize("new", [150, 600], ids=["shorter", "longer"])
 @pytest.mark.parametrize(
     ("start", "read"), [("earliest", 0), ("earliest", 7), ("latest", 0)], ids=["waiting", "behind", "latest"]

@@ -72,7 +72,7 @@ async def test_an_auditor_needs_no_key(shop: object, tmp_path: Path) -> None:
     (tmp_path / "sale").write_bytes(b"\x12")
     assert "is not entry 17" in await coterie("ledger check sale sales.policy", 1)
     await coterie("maps put shop.py sales.records 0000000000000000 []")
-    assert "entry 0 is gone" in await coterie("ledger verify shop.py sales", 1)
+    assert "entry 0 is missing" in await coterie("ledger verify shop.py sales", 1)
 
 
 async def test_each_tile_of_the_checkpoint_has_one_path(shop: tuple[Node, Any]) -> None:

@@ -198,7 +198,7 @@ async def tamper(it: Shop, attack: str) -> None:
     [
         ("edit", "entry 7, the event '7', was changed"),
         ("rename", "entry 7, the event '70', was changed"),
-        ("remove", "entry 7 is gone, and was not erased"),
+        ("remove", "entry 7 is missing, but was not erased"),
         ("entries/0", "entry 0, the event '0', was changed"),
         ("tiles/0/0", "entry 0 does not match its hash"),
         ("tiles/1/0", "tiles/1/0 does not match its hash"),

@@ -69,7 +69,7 @@ AMBIGUOUS = {
     "chunk that is too long": post(CHUNKED, b"1\r\n{}\r\n0\r\n\r\n" + HIDDEN),
     "line feed in extension": post(CHUNKED, b"1;\n{\r\n0\r\n\r\n" + HIDDEN),
     "two hosts": b"POST /Shop/nothing HTTP/1.1\r\nHost: evil\r\nHost: 127.0.0.1\r\n\r\n",
-    "host of the target": b"POST http://evil/Shop/nothing HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n",
+    "host of the request target": b"POST http://evil/Shop/nothing HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n",
     "no host": b"POST /Shop/nothing HTTP/1.1\r\n\r\n",
 }
 """Requests that a proxy and a server might read in different ways."""

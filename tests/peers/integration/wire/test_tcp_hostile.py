@@ -99,16 +99,16 @@ BEFORE_THE_HELLO = [
 async def test_a_message_before_the_hello_is_a_protocol_error(wires: Wires, good: Any, message: Any) -> None:
     raw = await wires.stranger()
     await raw.send(message)
-    assert await reason(raw) == "protocol_error: a connection begins with a hello"
+    assert await reason(raw) == "protocol_error: the first message of a peer connection must be a hello"
     assert wires.answers.started == 1
 
 
 @pytest.mark.parametrize(
     ("hello", "why"),
     [
-        (Hello("coteriX", VERSION, b"n" * 16), "a connection begins with a hello"),
-        (Hello(MAGIC, 2, b"n" * 16), "version 2 of the wire is not spoken here, only 1"),
-        (Hello(MAGIC, 0, b"n" * 16), "version 0 of the wire is not spoken here, only 1"),
+        (Hello("coteriX", VERSION, b"n" * 16), "the first message of a peer connection must be a hello"),
+        (Hello(MAGIC, 2, b"n" * 16), "this node supports only version 1 of the peer protocol, got 2"),
+        (Hello(MAGIC, 0, b"n" * 16), "this node supports only version 1 of the peer protocol, got 0"),
         (Hello(MAGIC, VERSION, b"n" * 15), "a nonce must have 16 bytes, got 15"),
         (Hello(MAGIC, VERSION, b""), "a nonce must have 16 bytes, got 0"),
     ],
@@ -131,7 +131,7 @@ async def test_a_hello_may_have_fields_of_a_later_version(wires: Wires, good: An
 async def test_an_oversized_hello_is_refused_by_its_length(wires: Wires, good: Any) -> None:
     raw = await wires.stranger()
     await raw.write(PREFIX.pack(4097))
-    assert await reason(raw) == "protocol_error: a frame of 4097 bytes; the limit is 4096"
+    assert await reason(raw) == "protocol_error: a message frame must have at most 4096 bytes, got 4097"
 
 
 UNEXPECTED = [
@@ -154,7 +154,7 @@ async def test_a_listener_only_message_from_a_caller_is_a_protocol_error(
     raw = await wires.raw()
     await raw.send(message)
     kind = type(message).__name__
-    assert (await reason(raw)) == f"protocol_error: a {kind} was not expected here"
+    assert (await reason(raw)) == f"protocol_error: the peer sent an unexpected {kind} message"
 
 
 MALFORMED = [
@@ -198,7 +198,10 @@ async def test_an_oversized_frame_is_refused_by_its_length(wires: Wires, good: A
     await raw.send(Ping())
     assert await raw.receive() == Pong()
     await raw.write(PREFIX.pack(limit + 1))
-    assert await reason(raw) == f"protocol_error: a frame of {limit + 1} bytes; the limit is {limit}"
+    assert (
+        await reason(raw)
+        == f"protocol_error: a message frame must have at most {limit} bytes, got {limit + 1}"
+    )
 
 
 async def test_calls_that_finish_before_a_malformed_frame_are_answered(wires: Wires, good: Any) -> None:
@@ -247,7 +250,7 @@ async def test_cancelling_a_finished_or_unknown_call_is_ignored(wires: Wires, go
     assert await raw.receive() == CallReply(1, ONE)
 
 
-@pytest.mark.parametrize("credit", [0, -1, -(2**63)])
+@pytest.mark.parametrize("flow control", [0, -1, -(2**63)])
 async def test_credit_below_one_lets_nothing_through(wires: Wires, good: Any, credit: int) -> None:
     raw = await wires.raw()
     await raw.send(CallRequest(1, "endless", None, ONE, None, credit), Credit(1, -5), Ping())
@@ -257,7 +260,7 @@ async def test_credit_below_one_lets_nothing_through(wires: Wires, good: Any, cr
     assert wires.answers.produced <= 1
 
 
-@pytest.mark.parametrize("credit", [65, 2**63, 2**64 - 1])
+@pytest.mark.parametrize("flow control", [65, 2**63, 2**64 - 1])
 async def test_credit_above_the_limit_is_capped(wires: Wires, good: Any, credit: int) -> None:
     raw = await wires.raw()
     for message in (CallRequest(1, "endless", None, ONE, None, credit), Credit(1, credit)):

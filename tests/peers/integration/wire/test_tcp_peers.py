@@ -77,7 +77,7 @@ async def test_calls_fail_when_the_listener_falls_silent(wires: Wires) -> None:
     deaf = Silent(wires)
     address = await deaf.start()
     channel = wires.channel(address, keepalive_s=0.05)
-    with pytest.raises(Unavailable, match="silent") as caught:
+    with pytest.raises(Unavailable, match="has not responded") as caught:
         await call(channel)
     assert caught.value.outcome is Outcome.UNKNOWN
     await deaf.stop()

@@ -83,7 +83,7 @@ async def test_plaintext_callers_are_refused(wires: Wires, pki: Pki) -> None:
 
 async def test_a_caller_does_not_fall_back_to_plaintext(wires: Wires, pki: Pki) -> None:
     await wires.listen()
-    await refused(wires, wires.channel(credentials=pki.host("client")), "answered without TLS")
+    await refused(wires, wires.channel(credentials=pki.host("client")), "responded without TLS")
 
 
 @pytest.mark.parametrize(("age_s", "why"), [(2 * DAY, "expired"), (-2 * HOUR, "not valid")])
@@ -92,7 +92,7 @@ async def test_expired_and_not_yet_valid_certificates_are_refused(
 ) -> None:
     bad, good = pki.host("bad", age_s=age_s), pki.host("good")
     await wires.listen(credentials=good)
-    await refused(wires, wires.channel(credentials=bad), f"node/bad .*{why}.* the clock says")
+    await refused(wires, wires.channel(credentials=bad), f"node/bad .*{why}.* the time on this machine is")
     await wires.listen(credentials=bad)
     await refused(wires, wires.channel(credentials=good), f"peer's certificate .*{why}.*compare the clocks")
 
@@ -140,7 +140,9 @@ async def test_a_member_cannot_answer_for_another(wires: Wires, pki: Pki) -> Non
     await wires.listen(credentials=pki.host("thief"))
     client = pki.host("client")
     client.registered_at = lambda address: ["the dead node"]
-    await refused(wires, wires.channel(credentials=client), "thief answers at the address of the dead node")
+    await refused(
+        wires, wires.channel(credentials=client), "thief was presented at the address of the dead node"
+    )
 
 
 async def test_a_resumed_session_is_checked_again(wires: Wires, pki: Pki) -> None:

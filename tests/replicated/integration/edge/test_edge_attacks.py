@@ -100,7 +100,7 @@ ATTACKS: dict[str, tuple[list[Any], str]] = {
     ),
     "forge a dot": ([hello(), upload(writer=VICTIM, spans={MINE: (0, 1)})], "has not written"),
     "leave a gap": ([hello(), SyncRequest("counts", {MINE: (5, 6)})], "gap"),
-    "store garbage": ([hello(), upload(content=b"\xc1")], "refused a value"),
+    "store garbage": ([hello(), upload(content=b"\xc1")], "rejected a value"),
     "store what nobody can delete": ([hello(), upload(path=b"z")], "unknown type"),
     "store what only just decodes": (
         [hello(), upload(path=b".x:m", content=b"\x91" * 800 + b"\1")],
@@ -204,7 +204,7 @@ async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.Mo
         monkeypatch.setattr(checks, "MAX_VALUE_BYTES", 10)
         with pytest.raises(CoterieError, match="more than 10 bytes"):
             await connection.ask(upload(), object)
-        with pytest.raises(PermissionDenied, match="used up"):
+        with pytest.raises(PermissionDenied, match=r"limit of \d+ writers"):
             await connection.ask(SyncRequest("counts", {MINE + n: (0, 1) for n in range(4)}), object)
         assert not c.log("counts").seen
 
@@ -213,7 +213,7 @@ async def test_an_edge_without_writers_uploads_once_the_limit_is_raised() -> Non
     async with Halls(api_keys=True, max_edge_writers=2) as c:
         async with raw(c, await c.key("eve")) as connection:
             await connection.ask(hello(), object)
-            with pytest.raises(PermissionDenied, match="used up"):
+            with pytest.raises(PermissionDenied, match=r"limit of \d+ writers"):
                 await connection.ask(SyncRequest("counts", {MINE + n: (0, 1) for n in range(3)}), object)
         edge = await c.sensor("eve", "counts=eve/")
         await on(edge, add("eve/1"))
@@ -384,7 +384,7 @@ async def test_the_key_of_an_edge_lasts_while_it_is_used_and_not_revoked() -> No
 
 async def test_an_edge_recovers_from_a_hostile_centre() -> None:
     lies = {
-        "not readable": SyncReply([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, (0, 0)),
+        "cannot be decoded": SyncReply([Patch("a/1", [(b"c", 5, 1, b"junk")], [])], {}, (0, 0)),
         "does not subscribe": SyncReply([Patch("b/1", [(b"c", 5, 1, encode((1, 1)))], [])], {}, (0, 0)),
         "malformed": None,
         r"\x1b[2J": Unavailable("\x1b[2J"),

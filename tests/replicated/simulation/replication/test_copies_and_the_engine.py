@@ -207,7 +207,7 @@ async def test_a_map_that_changes_its_consistency_is_refused(site: Site, begins_
     await site.start("a", strong if begins_strong else spread)
     await site.on("a", numbers.put("k", 1) if begins_strong else like("k"))
     await site.stop("a")
-    with pytest.raises(InvalidConfiguration, match="but its data is"):
+    with pytest.raises(InvalidConfiguration, match="but its stored data is"):
         await site.start("a", spread if begins_strong else strong)
     await site.start("a", strong if begins_strong else spread)
 
@@ -311,7 +311,7 @@ async def test_a_restore_of_only_the_store_is_repaired_by_a_node_that_has_its_di
     written = await outgrow_the_snapshot(site)
     await site.stop("a")
     await restore_store()
-    with pytest.raises(CorruptData, match="Was the Store restored alone"):
+    with pytest.raises(CorruptData, match="only the Store was restored"):
         await site.start("b", spread)
     await site.start("a", spread)
     await site.start("b", spread)

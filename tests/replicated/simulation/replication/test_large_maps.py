@@ -138,9 +138,11 @@ async def test_a_map_does_not_move_silently(tmp_path: Path) -> None:
     async with connect(
         app, config=NodeConfig(engine=url, extensions=(LargeMapSettings(rows="cassandra://127.0.0.1:1"),))
     ):
-        with pytest.raises(InvalidConfiguration, match="Cassandra here, but its data is large, in the Store"):
+        with pytest.raises(
+            InvalidConfiguration, match="Cassandra, but its stored data is large, in the Store"
+        ):
             await counts.get("n")
-    with pytest.raises(InvalidConfiguration, match="eventual here, but its data is large"):
+    with pytest.raises(InvalidConfiguration, match="eventual, but its stored data is large"):
         async with Cluster(copied, engine=url):
             pass
     with pytest.raises(Unsupported, match="leave out --rows"):

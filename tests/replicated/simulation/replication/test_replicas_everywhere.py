@@ -309,7 +309,9 @@ async def test_two_versions_share_the_maps_that_both_declare(site: Site) -> None
     other = App("shop")
     CausalMap(other, "carts", AddWinsSet[str])
     for host in "ad":
-        with pytest.raises(InvalidConfiguration, match="is causal here, but its data is eventual"):
+        with pytest.raises(
+            InvalidConfiguration, match="is declared as causal, but its stored data is eventual"
+        ):
             await site.start(host, other)
 
 
@@ -392,5 +394,5 @@ async def test_queues_watches_and_tails_are_bounded(site: Site, monkeypatch: pyt
     monkeypatch.setattr(local, "MAX_FEEDS", 0)
     with pytest.raises(Overloaded, match="waiting for the disk"):
         await site.on("a", flood())
-    with pytest.raises(Overloaded, match="watches already"):
+    with pytest.raises(Overloaded, match=r"limit of .* watches"):
         await site.on("y", anext(carts.watch()))

@@ -252,7 +252,7 @@ async def test_a_wrong_token_or_url_names_the_remedy_and_not_the_token(
         (billing.url, lambda: SECRET, "COTERIE_APP_BILLING_TOKEN"),
         (billing.url, None, "COTERIE_APP_BILLING_TOKEN"),
         (billing.url, broken, "the function in token="),
-        ("http://127.0.0.1:1", lambda: SECRET, "its URL is right"),
+        ("http://127.0.0.1:1", lambda: SECRET, "its URL is correct"),
     ]
     for url, token, remedy in cases:
         async with calling(at=url, token=token, policy=Policy(retry=None)) as invoices:

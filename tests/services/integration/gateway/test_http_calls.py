@@ -153,13 +153,13 @@ async def test_a_declared_error_keeps_its_name_and_status(client: httpx.AsyncCli
     ("path", "hint"),
     [
         ("/Shop/bye", "did you mean /Shop/buy?"),
-        ("/Shop/frobnicate", "there are: /Shop/"),
-        ("/Shop", "there are: /Shop/"),
+        ("/Shop/frobnicate", "choose from: /Shop/"),
+        ("/Shop", "choose from: /Shop/"),
         ("/Shp/buy", "did you mean /Shop/buy?"),
         ("/healthy", "did you mean /healthz?"),
         ("/zzzzzz/yyyyyy", "GET / lists all services"),
         ("/Shop/buy/", "did you mean /Shop/buy?"),
-        ("/Shop/_private", "there are: /Shop/"),
+        ("/Shop/_private", "choose from: /Shop/"),
     ],
 )
 async def test_unknown_paths_are_404_with_a_hint(client: httpx.AsyncClient, path: str, hint: str) -> None:

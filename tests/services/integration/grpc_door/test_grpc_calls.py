@@ -196,7 +196,7 @@ async def test_a_stream_that_nobody_reads_waits_and_is_dropped(tmp_path: Path, s
         call = client.begin("Shop/Flood")
         await seen.ended.wait()
         assert seen.items < 200
-        with pytest.raises(grpc.aio.AioRpcError, match="read nothing"):
+        with pytest.raises(grpc.aio.AioRpcError, match="has not read the response"):
             _ = [each async for each in call]
 
 

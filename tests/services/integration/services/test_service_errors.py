@@ -297,9 +297,9 @@ async def test_an_unknown_method_is_not_found_with_a_suggestion(far: Place, chan
     for target, hint in [
         ("Faulty.fial", "did you mean Faulty.fail?"),
         ("faulty.fail_at_once", "did you mean Faulty.fail_at_once?"),
-        ("Zzz.qqq", "it has: Faulty.fail, Faulty.fail_at_once, Faulty.items"),
-        ("", "it has: Faulty.fail, Faulty.fail_at_once, Faulty.items"),
-        ("\x00" * 1000, "it has: "),
+        ("Zzz.qqq", "its methods are: Faulty.fail, Faulty.fail_at_once, Faulty.items"),
+        ("", "its methods are: Faulty.fail, Faulty.fail_at_once, Faulty.items"),
+        ("\x00" * 1000, "its methods are: "),
     ]:
         with pytest.raises(Failure) as caught:
             await channel.request(target, body, timeout_s=20)

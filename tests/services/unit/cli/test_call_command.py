@@ -36,11 +36,11 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 CALL = ("services", "call", "APP")
 WRONG = [
     (("brekers", "APP"), "Did you mean 'services breakers'?", "coterie --help"),
-    (("services", "call", "Sums.add"), "there is no module 'Sums.add'", "first, or in coterie.toml"),
+    (("services", "call", "Sums.add"), "there is no module 'Sums.add'", "first argument, or in coterie.toml"),
     ((*CALL, "Sums.ad"), "no method 'Sums.ad'", "did you mean Sums.add?"),
     ((*CALL, "Sum.add"), "no method 'Sum.add'", "did you mean Sums.add?"),
     ((*CALL, "add"), "no method 'add'", "did you mean Sums.add?"),
-    ((*CALL, "qqq"), "no method 'qqq'", "there are: Sums.add"),
+    ((*CALL, "qqq"), "no method 'qqq'", "choose from: Sums.add"),
     ((*CALL, "Sums.add", "{a: 1}"), "ARGUMENTS is not JSON", """'{"a": ..., "b": ...}'"""),
     ((*CALL, "Sums.add", "3"), "expected `object`, got `int`", "it takes (a: int, b: int)"),
     ((*CALL, "Sums.add", '{"b": 1}'), "missing required field `a`", "it takes"),
@@ -78,7 +78,7 @@ def test_the_call_command_names_the_engine_where_it_found_no_node(run: Run) -> N
     )
     assert ran.returncode == 1
     assert ran.stderr.startswith("error: no node of sample is running on sqlite:///other.db\n")
-    assert "name the engine of the nodes that run: --engine or COTERIE_ENGINE" in ran.stderr
+    assert "name the engine of the running nodes with --engine or COTERIE_ENGINE" in ran.stderr
 
 
 def test_methods_are_listed(run: Run) -> None:

@@ -23,5 +23,5 @@ async def test_a_damaged_rate_limit_record_raises_a_coterie_error_wherever_it_is
         keys = [entry.key for entry in page.entries if "/member" not in entry.key]
         assert any("scarce" in key for key in keys), keys
         await store.commit(Commit(tuple(Put(key, b"\xc1") for key in keys)))
-        with pytest.raises(CorruptData, match="the record of a rate limit is not readable"):
+        with pytest.raises(CorruptData, match="the record of a rate limit cannot be decoded"):
             await scarce.acquire(units=2)

@@ -58,7 +58,9 @@ async def test_a_call_to_a_dead_node_cannot_be_relayed_to_another(hosts: Hosts) 
     two.kill()
     await hosts.intercept("two", to="one")
     await hosts.coterie("client", "status")
-    assert "node/one answers at the address of spiffe://coterie/app/vault/node/two" in hosts.log("client")
+    assert "node/one was presented at the address of spiffe://coterie/app/vault/node/two" in hosts.log(
+        "client"
+    )
     assert await hosts.deposit("gold") == ["gold"]
 
 

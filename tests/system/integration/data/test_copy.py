@@ -170,7 +170,7 @@ async def test_a_running_app_an_empty_source_and_a_used_target_are_refused(shop:
     assert "has no data of the app 'shop'" in (await copy(NEW)).stderr
     async with running(shop.app, OLD):
         await shop.stock.put("tea", 1)
-        assert "nodes of the app run on sqlite:///old.db" in (await copy(NEW)).stderr
+        assert "nodes of the app are still running on sqlite:///old.db" in (await copy(NEW)).stderr
     async with shop.app.connect(NEW):
         await shop.stock.put("tea", 2)
     for target in (NEW, OLD):

@@ -47,7 +47,7 @@ def test_a_500_can_be_traced_to_its_traceback(start: Callable[..., Coterie], tmp
     while not (ready := re.search(r"ready +(\S+)", up.wait_line("shop-1"))):
         pass
     healthy = command("doctor", "shop.py", folder=tmp_path)
-    assert (healthy.returncode, healthy.stdout) == (0, "Nothing needs your attention. 1 node answered.\n")
+    assert (healthy.returncode, healthy.stdout) == (0, "No problems found. 1 node answered.\n")
 
     request = buy(ready[1]).json()["instance"].rpartition(":")[2]
     line = json.loads(up.wait_line("{"))
@@ -93,7 +93,7 @@ def test_the_applications_logging_configuration_wins(start: Callable[..., Coteri
     (tmp_path / "shop.py").write_text(PROGRAM + "logging.basicConfig(level=10, format='own %(message)s')")
     node = start("run", "shop.py", "--json", *ANY_PORT)
     buy(node.wait_event("ready")["http"])
-    assert "own buying\nown Shop.buy failed: KeyError: 'tea'\nTraceback" in node.stderr
+    assert "own buying\nown the method Shop.buy failed with KeyError: 'tea'\nTraceback" in node.stderr
     assert node.stderr.count("Traceback") == 1
 
 

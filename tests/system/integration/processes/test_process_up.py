@@ -67,7 +67,7 @@ def test_a_node_that_keeps_dying_is_not_restarted_again(start: Start) -> None:
     up.wait_event("given_up")
     assert up.wait() == 1
     error = up.events[-1]["error"]
-    assert error["message"] == "1 of 1 nodes did not stay up: sample-1"
+    assert error["message"] == "1 of 1 nodes exited unexpectedly: sample-1"
     assert sum(event.get("event") == "starting" for event in up.events) == 5
 
 

@@ -179,7 +179,7 @@ def check_effects(seen: Seen) -> None:
         ("paused", BRIEF_S, "", ""),
         ("paused", LONG_S, "node_flapping", "b has lost its lease 6 times"),
         ("without engine", LONG_S, "engine_was_away", "b could not reach the engine"),
-        ("without peers", LONG_S, "node_flapping", "b has not answered a and c"),
+        ("without peers", LONG_S, "node_flapping", "b has repeatedly failed to respond to a and c"),
         ("cut off", LONG_S, "engine_was_away", "b could not reach the engine"),
     ],
 )

@@ -45,7 +45,7 @@ class Reference(pydantic.BaseModel, frozen=True):
     ids=["generic", "another form", "models"],
 )
 def test_colliding_hashes_are_found_in_any_type(tp: Any, value: object) -> None:
-    with pytest.raises(InvalidArgument, match="have the same hash"):
+    with pytest.raises(InvalidArgument, match="with the same hash"):
         codec_for(tp).decode_json(msgspec.json.encode(value))
 
 

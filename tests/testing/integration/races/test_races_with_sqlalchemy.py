@@ -159,7 +159,7 @@ def test_a_run_ends_even_if_every_fork_hangs(tmp_path: Path) -> None:
 
 def test_a_run_that_tried_nothing_fails_with_the_reasons(tmp_path: Path) -> None:
     output = run(tmp_path, "sqlite", "checks.py", "-k", "unknown", "--races")
-    assert "POST /orders/{id}: it is sent by another client" in output
+    assert "POST /orders/{id}: it is sent by a client other than" in output
     assert "POST checks.connect: it connects to a database without Django or SQLAlchemy" in output
     assert "FAILS because nothing was tried" in output
 

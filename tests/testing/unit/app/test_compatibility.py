@@ -230,7 +230,7 @@ def test_compare_judges_changes_of_schedules_leaders_and_locks() -> None:
         ("compatible", "the function 'sweep'", "its schedule has changed"),
         ("compatible", "the function 'sweep'", "its policy has changed"),
         ("compatible", "the lock 'new'", "it is new"),
-        ("compatible", "the semaphore 'places'", "each version enforces its own number of slots, 2 and 3"),
+        ("compatible", "the semaphore 'places'", "each version enforces its own number of permits, 2 and 3"),
     ]
 
 

@@ -76,7 +76,7 @@ async def test_a_command_lists_in_doubt_transactions(
 
     async with Cluster(app, nodes=1, engine=url) as cluster:
         await outside.reset()
-        assert await in_doubt(PROGRAM) == "Nothing is in doubt.\n"
+        assert await in_doubt(PROGRAM) == "No transactions are in doubt.\n"
         with monkeypatch.context() as patch:
             ended_by_hand(outside, patch)
             with pytest.raises(HeuristicOutcome):

@@ -249,7 +249,7 @@ class Membership:
         """Read a member's record from the Store. Raises `NotFound`."""
         entry = await self._store.get(self._prefix + id_)
         if entry is None:
-            raise NotFound(f"{id_} is not a member")
+            raise NotFound(f"the node {id_} is not a member of the cluster")
         return _decode(entry.value)
 
     async def is_member(self, id_: str) -> bool:
@@ -336,9 +336,9 @@ class Membership:
             except LeaseLost:
                 await lease.revoke()  # An evicted node's lease is still alive, but what it holds is lost.
                 _log.warning(
-                    "the lease of this member has expired: the engine was unreachable, or the node was "
-                    "silent for too long. Code that blocks the event loop or holds the GIL belongs in a task "
-                    "with process=True"
+                    "the lease of this node has expired: the engine was unreachable, or the node was "
+                    "blocked for too long. Code that blocks the event loop or holds the GIL belongs in a "
+                    "task with process=True"
                 )
                 self.leases_lost += 1
                 self._lease = None

@@ -64,9 +64,9 @@ class BlockingApp(_Form):
     def read_write_lock(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> BlockingReadWriteLock:
         """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
     def semaphore(
-        self, name: str, places: int, *, wait_s: WaitTime | timedelta = "auto"
+        self, name: str, permits: int = 0, *, wait_s: WaitTime | timedelta = "auto", places: int | None = None
     ) -> BlockingSemaphore:
-        """Return the semaphore `name`, which up to `places` tasks can hold concurrently. See `Semaphore`."""
+        """Return the semaphore `name`, which up to `permits` tasks can hold concurrently. See `Semaphore`."""
     def election(self, name: str, *, wait_s: float | timedelta | None = None) -> BlockingElection:
         """Return the election `name`: `async with election as lease:` waits until this task leads."""
     @overload
@@ -306,7 +306,11 @@ class BlockingLockable(_Form):
     def release(self, lease: Lease) -> None:
         """Release a lease that `acquire` returned. Does nothing if the lease has already ended."""
 
-class BlockingSemaphore(BlockingLockable): ...
+class BlockingSemaphore(BlockingLockable):
+    @property
+    def places(self) -> int:
+        """The former name of `permits`, which Coterie 0.6 will remove."""
+
 class BlockingLock(BlockingLockable): ...
 
 class BlockingElection(BlockingLockable):

@@ -202,7 +202,7 @@ def refused(message: Refusal) -> Exception:
             message.code, message.message, hint=message.hint, outcome=Outcome.NOT_APPLIED, refused=True
         )
     kinds = {each.code: each for each in (Overloaded, DeadlineExceeded, PermissionDenied, ProtocolError)}
-    text = printable(f"the peer refused the call: {message.message}")
+    text = printable(f"the peer rejected the call: {message.message}")
     return kinds.get(message.code, Unavailable)(text, outcome=Outcome.NOT_APPLIED)
 
 

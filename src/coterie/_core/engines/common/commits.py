@@ -42,4 +42,6 @@ def is_lease(lease: object) -> bool:
 
 def lease_lost(lease: int) -> LeaseLost:
     """Return the error for a lease that has expired, was revoked, or never existed."""
-    return LeaseLost(f"the lease {lease} has ended", hint="grant a new one and write its entries again")
+    return LeaseLost(
+        f"the lease {lease} has expired or was revoked", hint="grant a new one and write its entries again"
+    )

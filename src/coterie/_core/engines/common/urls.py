@@ -48,7 +48,7 @@ def _split(url: str) -> SplitResult:
 
 def _unreadable() -> InvalidConfiguration:
     return InvalidConfiguration(
-        "the URL cannot be read: a character in its login or address must be escaped",
+        "the URL cannot be parsed: a character in its login or address must be escaped",
         hint="in a user's name and password, write / as %2F, ? as %3F, # as %23, [ as %5B and @ as %40",
     )
 

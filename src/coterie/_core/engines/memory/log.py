@@ -90,7 +90,7 @@ class MemoryLog:
         while found.next <= max(offset, found.first):
             await found.changed.wait()
             if self._partition(topic, partition) is not found:
-                raise NotFound(f"the topic {topic!r} was deleted and created again")
+                raise NotFound(f"the topic {topic!r} was deleted and recreated")
 
     async def bounds(self, topic: str, partition: int) -> Bounds:
         found = self._partition(topic, partition)

@@ -160,16 +160,24 @@ class MemoryStore:
         for fence in commit.fences:
             latest = self._tokens.get(fence.name, 0)
             if fence.token < latest:
-                raise Fenced(f"the fence {fence.name!r} has seen token {latest}, later than {fence.token}")
+                raise Fenced(
+                    f"the fence {fence.name!r} rejected the token {fence.token}: "
+                    f"it has already seen the newer token {latest}"
+                )
         for check in commit.checks:
             entry = self._entries.get(check.key)
             version = ABSENT if entry is None else entry.version
             if version != check.version:
-                raise Conflict(f"{check.key!r} is at version {version}, not {check.version}")
+                raise Conflict(
+                    f"version conflict on the key {check.key!r}: expected {check.version}, found {version}"
+                )
         for read in commit.ranges:
             count = sum(not read.last or entry.key <= read.last for entry in self._entries_under(read.prefix))
             if count != read.count:
-                raise Conflict(f"{read.prefix!r} has {count} entries up to {read.last!r}, not {read.count}")
+                raise Conflict(
+                    f"the key range {read.prefix!r} up to {read.last!r} has changed: "
+                    f"expected {read.count} entries, found {count}"
+                )
         for put in commit.puts:
             if put.lease and put.lease not in self._leases:
                 raise lease_lost(put.lease)

@@ -177,8 +177,8 @@ class PostgresDatabase:
                 outcome=outcome,
             )
         return Unavailable(
-            f"{self.config.server_name} does not answer: {self.pool.locked or text_of(trouble)}",
-            hint="is it running, and can this machine reach it?",
+            f"{self.config.server_name} is not responding: {self.pool.locked or text_of(trouble)}",
+            hint="check that the server is running, and that this machine can reach it",
             outcome=outcome,
         )
 
@@ -206,7 +206,7 @@ class PostgresDatabase:
             # asyncpg raises AttributeError if the connection is closed between two steps of a query.
             if not connection.is_closed():
                 raise
-            raise asyncpg.InterfaceError("the connection was closed") from error
+            raise asyncpg.InterfaceError("the connection to PostgreSQL was closed") from error
         except asyncpg.PostgresError as error:
             if (error.sqlstate or "").startswith((*_DISCONNECTED, _READ_ONLY)):
                 connection.terminate()

@@ -48,7 +48,7 @@ _UNSUPPORTED = {
     "requirepeer": "protect the socket with the permissions of its directory",
     "requiressl": "use sslmode",
     "sslaccept": f"use {_VERIFY}",
-    "sslcertmode": "demand client certificates in pg_hba.conf",
+    "sslcertmode": "require client certificates in pg_hba.conf",
     "sslcrldir": "use sslcrl=FILE",
     "sslidentity": "use sslcert=FILE&sslkey=FILE",
     "sslsni": "connect to an IP address, for which no server name is sent",
@@ -110,7 +110,7 @@ def _supported(options: Mapping[str, str]) -> dict[str, str]:
             supported[name] = value
         elif value not in _HARMLESS_VALUES.get(name, ()):
             raise InvalidConfiguration(
-                f"Coterie's PostgreSQL driver, asyncpg, cannot honour the option {name}={value}",
+                f"Coterie's PostgreSQL driver, asyncpg, does not support the option {name}={value}",
                 hint=f"remove it from the URL, the database's settings or the PG* variables, and "
                 f"{_UNSUPPORTED[name]}",
             )

@@ -102,7 +102,7 @@ class Hosting:
         if isinstance(trouble, asyncpg.PostgresError):
             raise error_of(trouble, config, Outcome.NOT_APPLIED) from trouble
         raise refusal or Unavailable(
-            f"{config.server_name} has not committed: {trouble}", outcome=Outcome.NOT_APPLIED
+            f"{config.server_name} did not commit the transaction: {trouble}", outcome=Outcome.NOT_APPLIED
         )
 
     async def _send(
@@ -137,7 +137,8 @@ class Hosting:
             raise
         if not rows:
             raise Unavailable(
-                f"{self._database.config.server_name} has lost a commit", hint="was a standby promoted?"
+                f"{self._database.config.server_name} has lost a commit",
+                hint="check whether a standby was promoted",
             )
         numbers: list[int] | None = rows[0]["numbers"]
         return numbers[0] if numbers else None

@@ -87,7 +87,7 @@ class BatchLane(Generic[O]):
         if not rows:
             raise Unavailable(
                 f"{self._config.server_name} lost the result of a batch that it may have applied",
-                hint="was a standby promoted, or the session deleted?",
+                hint="check whether a standby was promoted, or the session was deleted",
                 outcome=Outcome.UNKNOWN,
             ) from trouble
         return rows

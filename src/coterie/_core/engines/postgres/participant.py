@@ -180,7 +180,9 @@ class PostgresParticipant:
             return commit
         [[status]] = await self._fetch("SELECT pg_xact_status($1::text::xid8)", number)
         if status == "in progress":
-            raise Unavailable(f"{self._config.server_name} has not ended its transaction {number} yet")
+            raise Unavailable(
+                f"{self._config.server_name} has not yet committed or rolled back its transaction {number}"
+            )
         return None if status is None else status == "committed"
 
     async def prepared(self, prefix: str) -> list[str]:

@@ -197,4 +197,6 @@ class ConnectionPool:
         self._waiting.clear()
 
     def _timeout_error(self) -> CoterieError:
-        return Unavailable(f"no connection became free in time{self._refusal}", outcome=Outcome.NOT_APPLIED)
+        return Unavailable(
+            f"timed out waiting for a free database connection{self._refusal}", outcome=Outcome.NOT_APPLIED
+        )

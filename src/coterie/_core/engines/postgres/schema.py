@@ -113,8 +113,8 @@ def check_release(config: PostgresConfig, meta: Mapping[str, int]) -> None:
     schema = f"the schema {config.schema} of {config.server_name}"
     if meta["format"] != FORMAT:
         raise CorruptData(
-            f"{schema} was written by another version of Coterie (format {meta['format']}, this one knows "
-            f"{FORMAT}). Nothing was changed",
+            f"{schema} was written by another version of Coterie (format {meta['format']}, "
+            f"this version reads format {FORMAT}). Nothing was changed",
             hint=format_hint(meta["format"], current=FORMAT),
         )
     if meta["routines"] < PREVIOUS_REVISION:

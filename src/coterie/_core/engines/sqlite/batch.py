@@ -336,7 +336,10 @@ class Applier:
         for fence in fences:
             row = self._execute("SELECT token FROM fences WHERE name = ?", (fence.name,)).fetchone()
             if row is not None and row[0] > fence.token:
-                raise Fenced(f"the fence {fence.name!r} has seen token {row[0]}, later than {fence.token}")
+                raise Fenced(
+                    f"the fence {fence.name!r} rejected the token {fence.token}: "
+                    f"it has already seen the newer token {row[0]}"
+                )
 
     # Leases
 

@@ -52,7 +52,10 @@ class Follower(MessageSocket):
     async def subscribe(self, prefixes: tuple[str, ...]) -> None:
         """Wait until the leader confirms that it will send all later commits under `prefixes`."""
         if not self.open:
-            raise Unavailable("the connection to the writer is lost", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable(
+                "the connection to the process that writes the SQLite file was lost",
+                outcome=Outcome.NOT_APPLIED,
+            )
         self._last_subscription += 1
         number = self._last_subscription
         future = self._subscriptions[number] = self.loop.create_future()

@@ -94,7 +94,7 @@ class SqliteLog(BaseLog):
             try:
                 id_, bounds = self._bounds(topic, partition)
                 if expected not in {None, id_}:
-                    raise NotFound(f"the topic {topic!r} was deleted and created again")
+                    raise NotFound(f"the topic {topic!r} was deleted and recreated")
                 expected = id_
                 if bounds.next > max(offset, bounds.first):
                     return

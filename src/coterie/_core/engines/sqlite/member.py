@@ -91,8 +91,8 @@ class WriterCandidate:
         except TimeoutError:
             await self._stop()
             raise Unavailable(
-                f"the process that writes {self.config.path} does not answer",
-                hint=f"is {self._lock.holder()} stopped?",
+                f"the process that writes {self.config.path} is not responding",
+                hint=f"check whether {self._lock.holder()} is suspended",
                 outcome=Outcome.NOT_APPLIED,
             ) from None
         except BaseException:
@@ -205,7 +205,7 @@ class WriterCandidate:
                 Unavailable(
                     f"the process that writes {self.config.path} did not respond within "
                     f"{self.config.operation_timeout_s:g} s{cause}",
-                    hint=f"is {self._lock.holder()} stopped?",
+                    hint=f"check whether {self._lock.holder()} is suspended",
                     outcome=Outcome.UNKNOWN if pending.sent else Outcome.NOT_APPLIED,
                 )
             )

@@ -18,7 +18,7 @@ document.addEventListener("submit", async (event) => {
       const response = await fetch(location.href, { method: "POST", body: new FormData(form) });
       const page = new DOMParser().parseFromString(await response.text(), "text/html");
       const next = page.getElementById("bulk");
-      if (!next) throw new Error(`unexpected answer, HTTP ${response.status}`);
+      if (!next) throw new Error(`unexpected response, HTTP ${response.status}`);
       next.prepend(...page.querySelectorAll(".messagelist"));
       form.replaceWith(next);
       form = next;

@@ -43,11 +43,12 @@ class CentreBlock(Block):
         limit = self.centre.settings.max_edges
         if len(self._sessions) >= limit:
             raise Overloaded(
-                f"{limit} edges are connected, which is the limit", hint="raise [edges] max_edges"
+                f"too many edges are connected: the limit is {limit}", hint="raise [edges] max_edges"
             )
         if who is not None and self._per_principal[principal] >= MAX_PER_PRINCIPAL:
             raise Overloaded(
-                f"{who} has {MAX_PER_PRINCIPAL} connections", hint="give each edge its own credential"
+                f"{who} has reached its limit of {MAX_PER_PRINCIPAL} connections",
+                hint="give each edge its own credential",
             )
         self._sessions[session] = end
         self._per_principal[principal] += 1

@@ -75,7 +75,7 @@ def check_upload(
         if after > seen.get(writer, 0) or last <= after:
             raise ProtocolError("an upload has a gap in its writer's sequence numbers")
     if len({patch.key for patch in patches}) < len(patches):
-        raise ProtocolError("an upload names a key twice")
+        raise ProtocolError("duplicate key in an upload of an edge")
     for patch in patches:
         if not patch.key.startswith(prefixes):
             raise ProtocolError("an upload has a key that the edge does not subscribe to")
@@ -93,7 +93,7 @@ def check_value(kind: Kind[Any], key: str, patch: Patch, before: CrdtEntries) ->
     if not 0 < len(key.encode()) <= MAX_KEY_BYTES:
         raise CorruptData(f"its key must have 1 to {MAX_KEY_BYTES:,} bytes")
     if not all(paths.head(entry[0])[-1:] in _TYPES for entry in patch.added):
-        raise CorruptData("it holds an unknown type")
+        raise CorruptData("it contains an unknown type")
     if patch.added and len(patch.applied_to(before).encode()) > MAX_VALUE_BYTES:
         raise CorruptData(f"it has more than {MAX_VALUE_BYTES:,} bytes")
     kind.check(CrdtEntries.of(patch.added))

@@ -147,7 +147,7 @@ class EdgeFeed:
         """Return a page of the keys that the edge lacks."""
         bounds = [bound for span in request.ranges for bound in span]
         if bounds[:-1] != sorted(bounds[:-1]) or "" in bounds[1:-1]:
-            raise ProtocolError("the ranges of a request overlap")
+            raise ProtocolError("the key ranges in a request of an edge must not overlap")
         digests = await self._digested()
         unmatched = set(request.digests)
         page = list[Patch]()

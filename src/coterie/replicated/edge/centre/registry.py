@@ -107,7 +107,7 @@ class EdgeRegistry:
                 _, count, version = await self._counts.get(counter) or (counter, 0, ABSENT)
                 if count >= limit:
                     hint = "raise [edges] max_edge_writers in the centre; the edge keeps its changes"
-                    raise PermissionDenied(f"{who} has used up its {limit:,} writers", hint=hint)
+                    raise PermissionDenied(f"{who} has reached its limit of {limit:,} writers", hint=hint)
                 commit = joined(commit, self._counts.put(counter, count + 1, expect=version))
             with suppress(Conflict):
                 await self._store.commit(commit)

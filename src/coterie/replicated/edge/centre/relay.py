@@ -72,4 +72,4 @@ def _screen(codec: Codec[Any], data: bytes) -> None:
     try:
         codec._screen.msgpack(data)
     except UNREADABLE as error:
-        raise InvalidArgument(f"the centre refused a value: {error}") from None
+        raise InvalidArgument(f"the centre rejected a value: {error}") from None

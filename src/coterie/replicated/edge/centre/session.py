@@ -302,7 +302,7 @@ class EdgeSession:
             raise PermissionDenied(error.message, hint=hint) from None
         except CorruptData as error:
             # The reason may quote the value, so it goes into the hint, which observers do not see.
-            message = f"the centre refused a value of {mapping.name!r}"
+            message = f"the centre rejected a value of {mapping.name!r}"
             raise InvalidArgument(message, hint=f"{error.message}; {hint}") from None
         # Remove only entries that the Log has. A node that has yet to deliver the entry would diverge.
         return Patch(stored, patch.added, [each for each in patch.removed if feed.log.seen.covers(each[1:])])

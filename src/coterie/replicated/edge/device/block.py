@@ -105,7 +105,7 @@ class EdgeBlock(Block):
         services = catalog.services.keys() - {each.name for each in actors}
         unknown = local - services
         if unknown:
-            hint = f"there are: {', '.join(sorted(services)) or 'none'}"
+            hint = f"declared services: {', '.join(sorted(services)) or 'none'}"
             raise InvalidConfiguration(f"local_services: the app has no service {min(unknown)!r}", hint=hint)
         remote = {
             name: spec for name, spec in (catalog.clients | catalog.services).items() if name not in local

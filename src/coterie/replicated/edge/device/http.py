@@ -74,7 +74,7 @@ class Gateways:
             ) from error
         except (OSError, aiohttp.ClientError) as error:
             raise Unavailable(
-                f"the connection to the centre broke: {error}", outcome=Outcome.UNKNOWN
+                f"the connection to the centre was lost: {error}", outcome=Outcome.UNKNOWN
             ) from error
 
     def _context(self, link: CentreConnection) -> ssl.SSLContext:

@@ -60,7 +60,9 @@ async def dial(settings: EdgeSettings, url: str) -> AsyncGenerator[Link, None]:
         except (OSError, aiohttp.ClientError) as error:
             hint = "name its CA with --edge-ca" if isinstance(error, ssl.CertificateError) else None
             route = url if proxy.url is None else f"{url} through the proxy {proxy.url}"
-            raise Unavailable(f"cannot connect to {route}: {str(error) or 'no answer'}", hint=hint) from error
+            raise Unavailable(
+                f"cannot connect to {route}: {str(error) or 'no response'}", hint=hint
+            ) from error
         yield _WebSocket(socket)
 
 
@@ -78,7 +80,7 @@ async def _refusal(response: aiohttp.ClientResponse) -> CoterieError:
         problem = msgspec.json.decode(body, type=_Problem)
     except msgspec.DecodeError:
         problem = _Problem("the response is not from a gateway", "check the URL, and any proxy in between")
-    message = f"the centre answered {response.status}: {problem.detail}"
+    message = f"the centre responded with status {response.status}: {problem.detail}"
     if response.status == 401:
         return PermissionDenied(message, hint="set COTERIE_EDGE_TOKEN to a valid API key")
     return Unavailable(message, hint=problem.hint)
@@ -92,15 +94,15 @@ class _WebSocket:
         try:
             await self._socket.send_bytes(message)
         except OSError as error:
-            raise Unavailable(f"the connection to the centre broke: {error}") from error
+            raise Unavailable(f"the connection to the centre was lost: {error}") from error
 
     async def receive(self) -> bytes:
         try:
             message = await self._socket.receive()
         except OSError as error:  # It could not answer a ping.
-            raise Unavailable(f"the connection to the centre broke: {error}") from error
+            raise Unavailable(f"the connection to the centre was lost: {error}") from error
         if message.type is aiohttp.WSMsgType.ERROR:
-            raise Unavailable(f"the connection to the centre broke: {message.data}")
+            raise Unavailable(f"the connection to the centre was lost: {message.data}")
         if message.type is not aiohttp.WSMsgType.BINARY:
             raise Unavailable("the centre closed the connection")
         return bytes(message.data)

@@ -30,7 +30,7 @@ def subscriptions(app: Declarations, sync: str) -> dict[str, list[str]]:
     subscribed = parse_sync(sync)
     for name in subscribed:
         if name not in maps:
-            hint = f"there are: {', '.join(maps) or 'none'}; strong maps need no --sync"
+            hint = f"declared eventual maps: {', '.join(maps) or 'none'}; strong maps need no --sync"
             raise InvalidConfiguration(f"sync: the app declares no eventual map {name!r}", hint=hint)
         check_syncable(maps[name])
     return subscribed

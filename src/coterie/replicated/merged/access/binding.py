@@ -167,7 +167,7 @@ class MergedBinding:
         if problems:
             raise next((each for each in problems if isinstance(each, NotHereYet)), problems[-1])
         message = f"no node with a copy of the map {mapping.name!r} is running"
-        raise Unavailable(message, hint="start one", outcome=Outcome.NOT_APPLIED)
+        raise Unavailable(message, hint="start a node of the app", outcome=Outcome.NOT_APPLIED)
 
     def _remote(self, node: Contact) -> RemoteReplica:
         return RemoteReplica(node, self._messenger.ask, self.clock)

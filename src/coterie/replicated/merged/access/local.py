@@ -179,7 +179,9 @@ class LocalReplica:
         """Begin to collect changed keys for `poll`."""
         self.unsubscribe(watcher)
         if len(self._feeds) >= MAX_FEEDS:
-            raise Overloaded(f"{self.name} has {MAX_FEEDS:,} watches already", hint="watch wider prefixes")
+            raise Overloaded(
+                f"{self.name} has reached its limit of {MAX_FEEDS:,} watches", hint="watch wider prefixes"
+            )
         self._feeds[watcher] = LocalFeed(self.follower(log).replica, prefix)
         self._feeds[watcher].expires = self._time() + _FEED_S
 

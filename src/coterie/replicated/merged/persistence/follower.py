@@ -294,8 +294,8 @@ class ReplicaFollower:
             return has_wanted
         if oldest is not None and oldest.time > logged.head.time:
             raise CorruptData(
-                f"the Log no longer has the changes of {self.replica} that follow the snapshot in the Store. "
-                "Was the Store restored alone?",
+                f"the Log no longer has the changes of {self.replica} that follow the snapshot in the "
+                "Store, perhaps because only the Store was restored",
                 hint="start a node that has a replica, which saves a new snapshot; or restore both to the "
                 f"same time; or delete the topic {self.topic} to continue from the snapshot",
             )

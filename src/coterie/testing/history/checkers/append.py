@@ -45,7 +45,9 @@ def check_append(intervals: Iterable[Interval], *, isolation: Isolation = "stric
     appended. What it reports is certain; it finds all that there is if each append is in some read.
     """
     if isolation not in _LEVELS:
-        raise InvalidArgument(f"isolation is {isolation!r}", hint=f"expected one of {', '.join(_LEVELS)}")
+        raise InvalidArgument(
+            f"unknown isolation level {isolation!r}", hint=f"expected one of {', '.join(_LEVELS)}"
+        )
     level = _LEVELS.index(isolation)
     found = _gather(intervals, internal=level >= 1)
     if isinstance(found, Verdict):
@@ -238,7 +240,7 @@ def _unwritten(found: _Appends, read: _Read, element: Hashable) -> Verdict:
     what = f"process {read.txn.process} read {show(element)} in {read.name}"
     aborted = found.failed.get((read.key, element))
     if aborted is None:
-        return violated("unwritten-element", f"{what}, which nobody appended", [read.txn])
+        return violated("unwritten-element", f"{what}, which was never appended", [read.txn])
     return violated("G1a", f"{what}, whose transaction failed", [aborted, read.txn])
 
 

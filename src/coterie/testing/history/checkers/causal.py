@@ -54,7 +54,7 @@ def check_causal(
     unknown = set(guarantees) - set(GUARANTEES)
     if isinstance(guarantees, str) or unknown:
         raise InvalidArgument(
-            f"guarantees is {guarantees!r}", hint=f"expected a list of {', '.join(GUARANTEES)}"
+            f"invalid guarantees {guarantees!r}", hint=f"expected a list of {', '.join(GUARANTEES)}"
         )
     order = _Causality(intervals, freeze(initial))
     if order.problem is not None:

@@ -77,7 +77,7 @@ def unwritten(read: Interval, failed: Interval | None, proof: Sequence[Interval]
     if failed is not None:
         sentence = f"{read} saw a value whose {failed} did not happen"
         return violated("aborted-read", sentence, [failed, read, *proof])
-    return violated("unwritten-value", f"{read} saw a value that nobody wrote", [read, *proof])
+    return violated("unwritten-value", f"{read} saw a value that was never written", [read, *proof])
 
 
 def refuse(interval: Interval, expected: str) -> InvalidArgument:

@@ -24,7 +24,7 @@ def check_convergence(intervals: Iterable[Interval], *, settle_s: float = 0.0) -
     unknown outcome counts as ended when its process gave up.
     """
     if not settle_s >= 0:
-        raise InvalidArgument(f"settle_s is {settle_s}; expected 0 or more seconds")
+        raise InvalidArgument(f"settle_s must be at least 0 seconds, got {settle_s}")
     return per_key(intervals, partial(_decide, settle_ns=int(settle_s * 1e9)))
 
 

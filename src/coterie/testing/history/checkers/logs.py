@@ -290,5 +290,5 @@ def _from_nowhere(op: Interval, value: object, failed: Interval | None) -> Verdi
         sentence = f"process {op.process} read {show(value)}, although appending it failed"
         return violated("aborted-read", sentence, [failed, op])
     return violated(
-        "unappended-record", f"process {op.process} read {show(value)}, which nobody appended", [op]
+        "unappended-record", f"process {op.process} read {show(value)}, which was never appended", [op]
     )

@@ -42,7 +42,7 @@ def check_mutex(intervals: Iterable[Interval], *, mode: Mode = "lock", max_steps
     after one with a later token was.
     """
     if mode not in {"lock", "lease", "fenced"}:
-        raise InvalidArgument(f"mode is {mode!r}", hint="expected lock, lease or fenced")
+        raise InvalidArgument(f"unknown mode {mode!r}", hint="expected lock, lease or fenced")
     intervals = list(intervals)
     if mode == "fenced" and intervals and not any(_token(op) is not None for op in intervals):
         return inconclusive("no token was recorded, and the mode fenced checks nothing else")

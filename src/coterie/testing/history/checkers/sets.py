@@ -83,7 +83,9 @@ def _wrong_elements(
         if element in failed:
             sentence = f"process {read.process} read {name}, although adding it failed"
             return violated("aborted-read", sentence, [failed[element], read])
-        return violated("unadded-element", f"process {read.process} read {name}, which nobody added", [read])
+        return violated(
+            "unadded-element", f"process {read.process} read {name}, which was never added", [read]
+        )
     return None
 
 

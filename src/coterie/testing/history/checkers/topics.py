@@ -69,7 +69,7 @@ def _check_read(
     for event in read.result:
         each = published.get(freeze(event))
         if each is None or read.precedes(each.by):
-            return violated("phantom", f"{_name(event)} was handled, but nobody had published it", [read])
+            return violated("phantom", f"{_name(event)} was handled, but was never published", [read])
         if each.by.outcome == "fail":
             return violated(
                 "phantom", f"{_name(event)} was handled, but its publish was refused", [each.by, read]

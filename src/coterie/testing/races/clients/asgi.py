@@ -153,5 +153,5 @@ async def on_any_request(
     """Intercept a Starlette app, to list the requests that no other hook has seen."""
     if scope["type"] == "http" and not _HAS_KNOWN_CLIENT.get():
         subject = _subject_of(app, scope.get("method", ""), scope.get("path", ""))
-        session.skip(subject, "it is sent by another client than TestClient or httpx's ASGITransport")
+        session.skip(subject, "it is sent by a client other than TestClient or httpx's ASGITransport")
     await original(app, scope, *streams, **named)

@@ -102,7 +102,7 @@ def _groups(old: App, new: App) -> Iterator[DeclarationChange]:
         before = old.declared(Subscription).get(name)
         after = new.declared(Subscription).get(name)
         if after is None:
-            reason = "it was removed: once the last old node has stopped, nobody handles its events"
+            reason = "it was removed: once the last old node has stopped, its events are no longer handled"
         elif before is None:
             reason = f"it is new and starts at {after.start}: if you renamed a group, its progress is lost"
         elif (before.ordered, before._transaction is None) != (after.ordered, after._transaction is None):

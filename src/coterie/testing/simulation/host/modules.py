@@ -163,7 +163,8 @@ class PrivateModules:
             return
         if self._mounted is not None and self._importing_thread != threading.get_ident():
             raise refuse(
-                "an import while another host waits in one", "do not block while a module is being imported"
+                "an import while another host is blocked in an import",
+                "do not block while a module is being imported",
             )
         outer = self._mounted
         before = self._remove_private()

@@ -393,7 +393,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """Keep an exception that nobody caught, and log it as asyncio does."""
         self.unhandled.append({**context, "scope": self.scope.name, "time_s": self._now})
         message = context.get("message") or "Unhandled exception in event loop"
-        _log.error("%s: %s", self.scope.name, message, exc_info=context.get("exception"))
+        _log.error(
+            "error in the event loop of %s: %s", self.scope.name, message, exc_info=context.get("exception")
+        )
 
     def set_exception_handler(self, handler: Callable[..., object] | None) -> None:
         self._handlers[self.scope] = handler

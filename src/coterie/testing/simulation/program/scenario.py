@@ -255,7 +255,7 @@ def _check_locks(world: World) -> None:
             places = find_deadlock(process)
             if places:
                 raise Violation(
-                    f"the program on {host.name} waits for a lock that nobody will release, "
+                    f"the program on {host.name} waits for a lock that will never be released, "
                     f"at {' and at '.join(places)}",
                     promise="deadlock",
                 )

@@ -105,7 +105,10 @@ def universe(
     universe is shrunk, using at most `shrink` additional runs.
     """
     if not 0 <= nodes <= 100 or universes < 1 or shrink < 0:
-        raise InvalidArgument(f"not usable: nodes={nodes}, universes={universes}, shrink={shrink}")
+        raise InvalidArgument(
+            "nodes must be between 0 and 100, shrink at least 0 and universes at least 1, "
+            f"got nodes={nodes}, shrink={shrink} and universes={universes}"
+        )
 
     def decorate(test: Test) -> Callable[..., None]:
         if not inspect.iscoroutinefunction(test):

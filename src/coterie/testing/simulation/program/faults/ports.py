@@ -97,7 +97,7 @@ class _Sender:
         if fault.action in {_KILLED_BEFORE, _KILLED_AFTER}:
             injector.kill(host, fault)
             await asyncio.sleep(0)
-        raise Unavailable("the connection was lost before the answer came", outcome=Outcome.UNKNOWN)
+        raise Unavailable("the connection was lost before the response arrived", outcome=Outcome.UNKNOWN)
 
 
 async def _send_and_drop_response(

@@ -321,7 +321,7 @@ class SimulationHistory:
         """Record a read entry's write number. Return the entry without the number, and a description."""
         number = int.from_bytes(entry.value[-TAG_BYTES:], "big")
         self.learn(entry.key, entry.version, number)
-        label = self.labels.get(number) or f"{text_of(entry.value)} (written by nobody)"
+        label = self.labels.get(number) or f"{text_of(entry.value)} (never written)"
         return Entry(entry.key, entry.value[:-TAG_BYTES], entry.version, entry.lease), label
 
     def label(self, key: str, version: int) -> str | None:
