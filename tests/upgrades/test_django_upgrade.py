@@ -182,6 +182,18 @@ def test_a_database_of_0_2_is_refused_although_its_runs_are_elsewhere(tmp_path: 
     assert "install Coterie 0.3" in project.manage("migrate", status=1)
 
 
+@pytest.mark.usefixtures("database")
+def test_a_database_of_0_3_is_refused_whatever_its_engine_shows(tmp_path: Path) -> None:
+    old, new = Project(tmp_path), Project(tmp_path, old=False)
+    old.manage("migrate", "coterie", "0004")  # The last migration of 0.3.
+    old.manage("coterie", "queues", "pause", "--all")  # This gives the engine some data.
+    refusal = new.manage("migrate", status=1)
+    assert "last migrated by Coterie 0.3" in refusal
+    assert "up to Coterie 0.4" in refusal
+    old.manage("migrate")
+    new.manage("migrate")
+
+
 def test_migrate_works_before_the_outbox_of_a_project_without_migrations_exists(tmp_path: Path) -> None:
     settings = SETTINGS.format(url=new_database()) + "MIGRATION_MODULES = dict(coterie=None)"
     (tmp_path / "settings.py").write_text(settings)

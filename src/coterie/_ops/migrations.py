@@ -6,7 +6,8 @@ migrate. See decision 101.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 
 from coterie._core.cluster.members import check_releases, read_members
 from coterie._core.engines import find_storage, load_reference
@@ -15,11 +16,11 @@ from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.default_engine import default_file, require_engine
 from coterie._core.node.engines import open_engine
 from coterie._core.ports.engine import SchemaMigrations
-from coterie._core.ports.store import Commit
-from coterie._core.storage.versions import markers, verify_markers
+from coterie._core.ports.store import Commit, Store
+from coterie._core.storage.versions import markers, predates_markers, verify_markers
 from coterie._core.system import SystemClock, SystemEntropy
 
-__all__ = ["lacks_schema", "migrate", "pending_migrations", "schema_script"]
+__all__ = ["has_older_data", "lacks_schema", "migrate", "pending_migrations", "schema_script"]
 
 
 async def pending_migrations(app: Declarations, config: NodeConfig) -> list[str]:
@@ -39,6 +40,14 @@ async def lacks_schema(app: Declarations, config: NodeConfig) -> bool:
     """Return whether the engine keeps its data in tables, and they have not been created yet."""
     schema = _schemas(app, config).get(_store_url(app, config))
     return schema is not None and (await schema.plan()).is_empty
+
+
+async def has_older_data(app: Declarations, config: NodeConfig) -> bool:
+    """Return whether the engine has data of the app that this release has never used."""
+    if not _has_engine(app, config) or await lacks_schema(app, config):
+        return False
+    async with _open_store(app, config) as store:
+        return store is not None and await predates_markers(store, app.name)
 
 
 async def schema_script(app: Declarations, config: NodeConfig) -> str:
@@ -87,13 +96,19 @@ def _schemas(app: Declarations, config: NodeConfig) -> dict[str, SchemaMigration
 
 
 async def _check_data(app: Declarations, config: NodeConfig, *, records_release: bool = False) -> None:
-    """Open the engine, which creates its tables if it has none, and check that this release may use it."""
-    engine = await open_engine(_store_url(app, config), clock=SystemClock(), entropy=SystemEntropy())
-    try:
-        store = engine.store
+    """Check that this release may use the engine's data."""
+    async with _open_store(app, config) as store:
         if store is not None and await verify_markers(store, app.name):
             check_releases(await read_members(store, app.name))
             if records_release:
                 await store.commit(Commit(markers(app.name)))
+
+
+@asynccontextmanager
+async def _open_store(app: Declarations, config: NodeConfig) -> AsyncIterator[Store | None]:
+    """Open the engine, which creates its tables if it has none."""
+    engine = await open_engine(_store_url(app, config), clock=SystemClock(), entropy=SystemEntropy())
+    try:
+        yield engine.store
     finally:
         await engine.close()

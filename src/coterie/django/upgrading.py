@@ -15,8 +15,8 @@ from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.default_engine import default_file
 from coterie._core.node.settings import configured, resolve
-from coterie._core.ports.engine import UPGRADE_THROUGH_0_3
-from coterie._ops.migrations import lacks_schema, migrate, pending_migrations
+from coterie._core.ports.engine import UPGRADE_THROUGH_0_3, skipped_release_hint
+from coterie._ops.migrations import has_older_data, lacks_schema, migrate, pending_migrations
 from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 
 from .project import app, db, framework
@@ -82,5 +82,11 @@ async def _migrate_engine(pending: set[str], verbosity: int) -> None:
         raise InvalidConfiguration(
             f"this database was last migrated by Coterie 0.2, which by default kept its runs in {file}",
             hint=UPGRADE_THROUGH_0_3,
+        )
+    # Only PostgreSQL's schema shows that data is of 0.3. With other engines, Django's migrations do.
+    is_from_0_3 = "0005_not_dumped" in pending and "0003_engine" not in pending
+    if is_from_0_3 and await has_older_data(app, config):
+        raise InvalidConfiguration(
+            "this database was last migrated by Coterie 0.3. Nothing was changed", hint=skipped_release_hint()
         )
     await migrate(app, config, report)

@@ -12,7 +12,16 @@ from ..ports.engine import format_hint, skipped_release_hint
 from ..ports.store import Commit, Entry, Put, Store
 from ..version import PREVIOUS_RELEASE, __version__
 
-__all__ = ["FORMAT", "check_format", "markers", "markers_prefix", "move_key", "release_of", "verify_markers"]
+__all__ = [
+    "FORMAT",
+    "check_format",
+    "markers",
+    "markers_prefix",
+    "move_key",
+    "predates_markers",
+    "release_of",
+    "verify_markers",
+]
 
 FORMAT = 5
 """The version of the storage format. It stays, because the previous release must be able to run."""
@@ -64,6 +73,12 @@ async def verify_markers(store: Store, app: str) -> bool:
         raise _wrong_format(app, stored_format)
     _check_releases(app, [each for each in found if each.key.startswith(prefix + _RELEASES)])
     return True
+
+
+async def predates_markers(store: Store, app: str) -> bool:
+    """Return whether the app has data that only releases before 0.5 have used."""
+    has_marker = bool((await store.scan(markers_prefix(app) + _RELEASES, limit=1)).entries)
+    return not has_marker and await verify_markers(store, app)
 
 
 def _check_releases(app: str, found: list[Entry]) -> None:

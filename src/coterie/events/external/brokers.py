@@ -28,7 +28,7 @@ from ..publishing.publisher import Publisher
 from ..topic import BaseTopic, Subscription, Topics
 from .consumer_groups import GroupMember
 from .log import ExternalLog
-from .upgrade import adopt_private_groups, check_private_groups
+from .upgrade import refuse_private_groups
 
 __all__ = ["Brokers"]
 
@@ -167,7 +167,7 @@ class Brokers:
 
     async def _check_group(self, member: GroupMember) -> None:
         await member.group.committed((min(member.topics), 0))  # This fails without rights on the group.
-        await check_private_groups(self._runtime, member)
+        await refuse_private_groups(self._runtime, member)
 
     async def _prepare(self, member: GroupMember) -> None:
         await asyncio.gather(*(each.log.describe() for each in member.topics.values()))
@@ -191,7 +191,6 @@ class Brokers:
         self._prepared.discard(member)
         if not is_starting and not member.has_joined:
             await self._prepare(member)
-        await adopt_private_groups(self._runtime, member)
         try:
             await member.run(groups)
         except (InvalidConfiguration, PermissionDenied) as error:

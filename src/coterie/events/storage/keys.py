@@ -64,7 +64,7 @@ class TopicKeys(GroupKeys):
         return f"{self.replay_signals}{unit}/{partition:04}"
 
     def adopted(self, unit: str) -> str:
-        """Return the key that says that this app has created the broker's group for a private one of 0.3."""
+        """Return the key that says that release 0.4 has made a private group of 0.3 the broker's group."""
         return f"{self.all}adopted/{unit}"
 
     def broker(self, topic: str) -> str:

@@ -76,6 +76,12 @@ class Billing:
         async with connect(self.app, engine=self.engine) as connection:
             await connection.runtime.ports.store.commit(Commit(tuple(puts)))
 
+    async def mark_as_adopted(self) -> None:
+        """Write what a node of 0.4 does. The plan may stay, because nodes of 0.3 write it again."""
+        async with connect(self.app, engine=self.engine) as connection:
+            mark = Put(f"billing/topic/adopted/{self._unit}", b"")
+            await connection.runtime.ports.store.commit(Commit((mark,)))
+
 
 async def with_numbers(cluster: lab.Cluster, count: int) -> Owner:
     owner = await Owner(cluster).create(1)
@@ -167,39 +173,29 @@ async def test_topics_replay_rewinds_the_group_or_says_why_not(cluster: lab.Clus
         assert await billing.notes_until(4) == [3, 4]
 
 
-@pytest.mark.parametrize("native", [False, True])
-async def test_the_cursor_of_0_3_wins(cluster: lab.Cluster, tmp_path: Path, native: bool) -> None:
+async def test_a_cursor_that_0_4_has_not_rewritten_wins(cluster: lab.Cluster, tmp_path: Path) -> None:
     owner = await with_numbers(cluster, 5)
     billing = Billing(owner, tmp_path)
-    await billing.write_cursor_of_0_3(3, native=native)
-    if native:
-        await owner.reset(1)
+    await billing.write_cursor_of_0_3(3, native=True)
+    await owner.reset(1)
     assert await billing.run_until(4) == [3, 4]
     await owner.send(5)
     assert await billing.run_until(5) == [5]
 
 
-async def test_a_node_of_0_3_does_not_make_an_adopted_group_a_strangers(
+async def test_a_private_group_of_0_3_is_refused_until_0_4_has_adopted_it(
     cluster: lab.Cluster, tmp_path: Path
 ) -> None:
     owner = await with_numbers(cluster, 5)
     billing = Billing(owner, tmp_path)
     await billing.write_cursor_of_0_3(3, native=False)
-    assert await billing.run_until(4) == [3, 4]
-    await owner.send(5)
-    await owner.send(6)
-    await billing.write_cursor_of_0_3(6, native=False)  # As during a rolling upgrade, or after a rollback.
-    assert await billing.run_until(6) == [6]
-
-
-async def test_a_private_group_of_0_3_joins_no_stranger(cluster: lab.Cluster, tmp_path: Path) -> None:
-    owner = await with_numbers(cluster, 5)
-    billing = Billing(owner, tmp_path)
-    await billing.write_cursor_of_0_3(3, native=False)
     await owner.reset(1)
-    with pytest.raises(InvalidConfiguration, match=r"already has a group.*start=\{0: 3\}"):
+    with pytest.raises(InvalidConfiguration, match=r"last ran on Coterie 0\.3.*install Coterie 0\.4"):
         await billing.run_until(4)
     assert await owner.offset() == 1
+
+    await billing.mark_as_adopted()
+    assert await billing.run_until(4) == [3, 4]
 
 
 async def test_topics_share_one_member_and_a_view_has_none(cluster: lab.Cluster) -> None:
