@@ -100,6 +100,8 @@ def test_the_workflow_survives_its_node_and_repeats_only_the_open_step(
 
 def test_the_simulator_finds_the_seat_that_is_sold_twice(folder: Path) -> None:
     command, expected = SIMULATION
+    assert PROGRAMS["seats.py"] in README
+    assert f"$ {command}\n{expected}" in README
     pattern = ".*".join(re.escape(part.strip()) for part in expected.split("..."))
     printed = run(command, folder, status=1)
     assert re.fullmatch(pattern, printed, re.DOTALL), printed
