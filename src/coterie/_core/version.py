@@ -2,7 +2,7 @@
 
 __all__ = ["PREVIOUS_RELEASE", "__version__"]
 
-__version__ = "0.5.0.dev0"
+__version__ = "0.5.0"
 
 PREVIOUS_RELEASE = "0.4"
 """The only older release that may run beside this one, and whose data this one accepts."""
