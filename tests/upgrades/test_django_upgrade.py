@@ -187,9 +187,10 @@ def test_a_database_of_0_3_is_refused_whatever_its_engine_shows(tmp_path: Path) 
     old, new = Project(tmp_path), Project(tmp_path, old=False)
     old.manage("migrate", "coterie", "0004")  # The last migration of 0.3.
     old.manage("coterie", "queues", "pause", "--all")  # This gives the engine some data.
-    refusal = new.manage("migrate", status=1)
-    assert "last migrated by Coterie 0.3" in refusal
-    assert "up to Coterie 0.4" in refusal
+    assert "last migrated by Coterie 0.3" in new.manage("migrate", "coterie", "0004", status=1)
+    assert "install Coterie 0.4, run Django's own `python manage.py migrate`" in new.manage(
+        "migrate", status=1
+    )
     old.manage("migrate")
     new.manage("migrate")
 

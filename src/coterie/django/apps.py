@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.apps import AppConfig
 from django.conf import settings
@@ -17,9 +16,6 @@ from coterie._core.system.signals import obey_sigterm
 from coterie.errors import InvalidConfiguration
 
 from .project import SIMULATED, app, app_name, framework
-
-if TYPE_CHECKING:
-    from django.db.migrations import Migration
 
 __all__ = ["CoterieConfig"]
 
@@ -75,13 +71,11 @@ class CoterieConfig(AppConfig):
             import_module(backend).declare_queues()
 
 
-def _before_migrate(
-    *, using: str, plan: Sequence[tuple[Migration, bool]], verbosity: int, **_: object
-) -> None:
+def _before_migrate(*, using: str, verbosity: int, **_: object) -> None:
     """Migrate the engine first, so that nothing is applied if it refuses."""
     from .upgrading import migrate_engine
 
-    migrate_engine(using, plan, verbosity)
+    migrate_engine(using, verbosity)
 
 
 def _uses_celery() -> bool:

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from django.core.management import CommandError
-from django.db.migrations import Migration
+from django.db import connections
+from django.db.migrations.loader import MigrationLoader
 
 from coterie._core.kernel.command_line import CommandLine
 from coterie._core.kernel.settings.config import NodeConfig
 from coterie._core.node.default_engine import default_file
 from coterie._core.node.settings import configured, resolve
-from coterie._core.ports.engine import UPGRADE_THROUGH_0_3, skipped_release_hint
+from coterie._core.ports.engine import UPGRADE_THROUGH_0_3
 from coterie._ops.migrations import has_older_data, lacks_schema, migrate, pending_migrations
 from coterie.errors import CoterieError, InvalidConfiguration, NotRunning
 
@@ -26,11 +27,17 @@ __all__ = ["migrate_engine", "pending_in_engine"]
 T = TypeVar("T")
 
 
-def migrate_engine(using: str, plan: Sequence[tuple[Migration, bool]], verbosity: int) -> None:
-    """Migrate the engine, or create its schema. `plan` lists what Django is about to apply to `using`."""
+def migrate_engine(using: str, verbosity: int) -> None:
+    """Migrate the engine, or create its schema, before Django migrates the database `using`."""
     if _includes_engine(using):
-        pending = {each.name for each, backwards in plan if each.app_label == "coterie" and not backwards}
-        _run(_migrate_engine(pending, verbosity))
+        _run(_migrate_engine(_pending_in_django(using), verbosity))
+
+
+def _pending_in_django(using: str) -> set[str]:
+    """Return the names of Coterie's unapplied migrations, also if this command will not apply them."""
+    loader = MigrationLoader(connections[using])
+    unapplied = loader.graph.nodes.keys() - loader.applied_migrations.keys()
+    return {name for label, name in unapplied if label == "coterie"}
 
 
 def pending_in_engine(using: str) -> list[str]:
@@ -87,6 +94,8 @@ async def _migrate_engine(pending: set[str], verbosity: int) -> None:
     is_from_0_3 = "0005_not_dumped" in pending and "0003_engine" not in pending
     if is_from_0_3 and await has_older_data(app, config):
         raise InvalidConfiguration(
-            "this database was last migrated by Coterie 0.3. Nothing was changed", hint=skipped_release_hint()
+            "this database was last migrated by Coterie 0.3. Nothing was changed",
+            hint="install Coterie 0.4, run Django's own `python manage.py migrate`, and replace all "
+            "processes. Then install this release",
         )
     await migrate(app, config, report)

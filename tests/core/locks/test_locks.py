@@ -579,6 +579,10 @@ def test_the_former_name_of_permits_still_works_with_a_warning(caplog: pytest.Lo
     gate = app.semaphore("former", places=3)
     assert (gate.permits, gate.places) == (3, 3)
     assert [" was renamed to permits" in each for each in caplog.messages] == [True, True]
+    with pytest.raises(InvalidArgument, match="exactly one"):
+        app.semaphore("both", 5, places=3)
+    with pytest.raises(InvalidArgument, match="exactly one"):
+        app.semaphore("neither")
 
 
 def test_invalid_semaphore_sizes_are_refused() -> None:

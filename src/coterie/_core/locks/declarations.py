@@ -7,7 +7,6 @@ from datetime import timedelta
 from typing import TypeVar
 
 from ..kernel.declarations import Declarations, checked_function, checked_name
-from ..no_effect import warn_of_old_name
 from .coordination import WaitTime
 from .election import Election
 from .leaders import LeaderFunction
@@ -53,7 +52,12 @@ class CoordinationDeclarations(Declarations):
         return self._named("read-write lock", lock)
 
     def semaphore(
-        self, name: str, permits: int = 0, *, wait_s: WaitTime | timedelta = "auto", places: int | None = None
+        self,
+        name: str,
+        permits: int | None = None,
+        *,
+        wait_s: WaitTime | timedelta = "auto",
+        places: int | None = None,
     ) -> Semaphore:
         """Return the semaphore `name`, which up to `permits` tasks can hold concurrently. See `Semaphore`.
 
@@ -64,10 +68,7 @@ class CoordinationDeclarations(Declarations):
                 is longer.
             places: The former name of `permits`, which Coterie 0.6 will not accept.
         """
-        if places is not None:
-            warn_of_old_name("places of app.semaphore", "permits", "parameter")
-            permits = places
-        return self._named("semaphore", Semaphore(name, permits, wait_s=wait_s))
+        return self._named("semaphore", Semaphore(name, permits, wait_s=wait_s, places=places))
 
     def election(self, name: str, *, wait_s: float | timedelta | None = None) -> Election:
         """Return the election `name`: `async with election as lease:` waits until this task leads.

@@ -159,7 +159,22 @@ class Semaphore(Lockable):
     with `fence=lease` is refused only once that lease itself has ended.
     """
 
-    def __init__(self, name: str, permits: int, *, wait_s: WaitTime | timedelta = "auto") -> None:
+    def __init__(
+        self,
+        name: str,
+        permits: int | None = None,
+        *,
+        wait_s: WaitTime | timedelta = "auto",
+        places: int | None = None,
+    ) -> None:
+        if (permits is None) == (places is None):
+            raise InvalidArgument(
+                f"the semaphore {name!r} requires exactly one number of permits",
+                hint=f"write app.semaphore({name!r}, permits=5)",
+            )
+        if places is not None:
+            warn_of_old_name(f"places of the semaphore {name!r}", "permits", "parameter")
+            permits = places
         if type(permits) is not int or not 1 <= permits <= _MAX_PERMITS:
             raise InvalidArgument(f"a semaphore must have 1 to {_MAX_PERMITS} permits, got {permits!r}")
         self.permits: int = permits

@@ -250,7 +250,7 @@ async def test_cancelling_a_finished_or_unknown_call_is_ignored(wires: Wires, go
     assert await raw.receive() == CallReply(1, ONE)
 
 
-@pytest.mark.parametrize("flow control", [0, -1, -(2**63)])
+@pytest.mark.parametrize("credit", [0, -1, -(2**63)])
 async def test_credit_below_one_lets_nothing_through(wires: Wires, good: Any, credit: int) -> None:
     raw = await wires.raw()
     await raw.send(CallRequest(1, "endless", None, ONE, None, credit), Credit(1, -5), Ping())
@@ -260,7 +260,7 @@ async def test_credit_below_one_lets_nothing_through(wires: Wires, good: Any, cr
     assert wires.answers.produced <= 1
 
 
-@pytest.mark.parametrize("flow control", [65, 2**63, 2**64 - 1])
+@pytest.mark.parametrize("credit", [65, 2**63, 2**64 - 1])
 async def test_credit_above_the_limit_is_capped(wires: Wires, good: Any, credit: int) -> None:
     raw = await wires.raw()
     for message in (CallRequest(1, "endless", None, ONE, None, credit), Credit(1, credit)):

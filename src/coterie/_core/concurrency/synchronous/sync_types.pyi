@@ -64,7 +64,12 @@ class BlockingApp(_Form):
     def read_write_lock(self, name: str, *, wait_s: WaitTime | timedelta = "auto") -> BlockingReadWriteLock:
         """Return the lock `name`, which many readers or one writer can hold. See `ReadWriteLock`."""
     def semaphore(
-        self, name: str, permits: int = 0, *, wait_s: WaitTime | timedelta = "auto", places: int | None = None
+        self,
+        name: str,
+        permits: int | None = None,
+        *,
+        wait_s: WaitTime | timedelta = "auto",
+        places: int | None = None,
     ) -> BlockingSemaphore:
         """Return the semaphore `name`, which up to `permits` tasks can hold concurrently. See `Semaphore`."""
     def election(self, name: str, *, wait_s: float | timedelta | None = None) -> BlockingElection:
