@@ -105,7 +105,7 @@ class Permissions(Authorizer):
         if who is not None:
             if (action, target) in self.rules:
                 raise InvalidConfiguration(
-                    f"there are two rules for `{action} {target}`", hint="use allow(a, b)"
+                    f"there are two rules for `{action} {target}`", hint="combine them into one: allow(a, b)"
                 )
             self._install_and_invalidate()
             self.rules[action, target] = who if isinstance(who, Rule) else allow(who)

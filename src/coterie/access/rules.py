@@ -125,9 +125,11 @@ def allow(*who: str | Role, when: Callable[[Question], bool] | None = None) -> R
             or returns anything other than `True`.
     """
     if not who:
-        raise InvalidConfiguration("allow() needs a permission or a role", hint="or ANYONE")
+        raise InvalidConfiguration(
+            "allow() needs a permission or a role", hint="to allow everyone, write allow(ANYONE)"
+        )
     if MEMBERS in who and len(who) > 1:
-        raise InvalidConfiguration("MEMBERS cannot be combined with others in one rule")
+        raise InvalidConfiguration("MEMBERS cannot be combined with other roles or permissions in one rule")
     if inspect.iscoroutinefunction(when):
         raise InvalidConfiguration("`when` must be a plain function, not `async def`")
     return Rule(_checked(who), when, _caller())

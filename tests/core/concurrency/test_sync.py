@@ -161,7 +161,7 @@ def test_a_test_with_a_cluster_cannot_reach_the_configured_engine(
         async with app.connect(url if is_named else None):
             pass
 
-    with pytest.raises(NotRunning, match="a test has a cluster"), ThreadPoolExecutor(1) as thread:
+    with pytest.raises(NotRunning, match="while a test Cluster of the app"), ThreadPoolExecutor(1) as thread:
         thread.submit(asyncio.run, connect()).result()
 
 

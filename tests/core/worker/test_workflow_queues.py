@@ -283,7 +283,7 @@ def test_an_invalid_queue_is_refused(options: Any, told: str) -> None:
         ({"queue": "printers"}, "must be a Queue"),
         ({"at": 1e9}, "must be a datetime"),
         ({"after_s": "60"}, "finite number of seconds"),
-        ({"after_s": 1e12}, "must begin before 2286"),
+        ({"after_s": 1e12}, "must begin before the year 2286"),
         ({"id": ""}, "must be text"),
     ],
 )

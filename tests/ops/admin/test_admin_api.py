@@ -137,7 +137,7 @@ async def test_an_extra_run_does_not_overlap_another() -> None:
     async with Cluster(other, lease_s=60):
         await slow.trigger()
         await began.wait()
-        with pytest.raises(Conflict, match="running now"):
+        with pytest.raises(Conflict, match="already has a run in progress"):
             await slow.trigger()
         assert [run.attempt for run in await slow.history()] == [1]
 

@@ -104,7 +104,7 @@ async def test_the_count_of_a_preview_has_a_timeout(monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(
             type(node.runtime.bindings[Runs].storage), "count", lambda *_: asyncio.Event().wait()
         )
-        assert "did not finish in time" in (await api.post("delete_runs/preview", all=True)).text
+        assert "did not finish within" in (await api.post("delete_runs/preview", all=True)).text
 
 
 @pytest.fixture

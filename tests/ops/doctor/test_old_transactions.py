@@ -89,7 +89,7 @@ async def test_a_replica_is_named_once_it_is_far_behind(holder: str) -> None:
         await asyncio.to_thread(primary.execute, commits)
 
         async def is_named() -> bool:  # The other standby is just as far behind, until its next report.
-            return f"for the {holder} '" in await summaries()
+            return f"held back by the {holder} '" in await summaries()
 
         await until(is_named)
         standby.execute("ROLLBACK")

@@ -374,7 +374,8 @@ class Replay:
         operation_id = (same_name or own or operation_ids or [END])[0]
         if self._has_timed_out:
             return Diverged(
-                f"a retry has waited {_PATIENCE_S:g} s for one of its tasks to repeat {record.name!r}",
+                f"a retry has waited {_PATIENCE_S:g} s for one of its asyncio tasks "
+                f"to repeat {record.name!r}",
                 hint=f"a task with new work may hold a lock or a semaphore that it needs. {_STALL_REMEDY}",
             )
         if record.in_handler:

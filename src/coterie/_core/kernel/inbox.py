@@ -162,7 +162,7 @@ class Inbox:
                 else:
                     response = await self._exchange(node_id, request)
         except TimeoutError:
-            raise DeadlineExceeded(f"the node did not respond within {timeout_s:g} s") from None
+            raise DeadlineExceeded(f"the node {node_id} did not respond within {timeout_s:g} s") from None
         if response.error:
             raise Unavailable(response.error)
         return hook.decode_result(response.body)

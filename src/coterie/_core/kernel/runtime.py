@@ -182,7 +182,7 @@ class Runtime:
         for block in self.blocks:
             if isinstance(block, kind):
                 return block
-        raise LookupError(f"this node or connection has no {kind.__name__}")
+        raise LookupError(f"{kind.__name__} is not running on this node or connection")
 
     async def open(self) -> None:
         """Open all blocks, so that the app's handles work. Call `close` afterwards, even if this raises."""

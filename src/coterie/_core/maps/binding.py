@@ -133,7 +133,7 @@ class MapBinding(Generic[V]):
         if self.expiry is None:
             raise Unsupported(
                 f"this node cannot use ttl_s in the map {self.values.name!r}",
-                hint="write entries that expire on a node that reaches the engine itself",
+                hint="write entries with ttl_s from a node that connects directly to the engine",
             )
         return self.expiry
 

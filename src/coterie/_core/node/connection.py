@@ -68,7 +68,8 @@ async def connect(
         config = dataclasses.replace(config, engine=engine)
     if app._presence.tested and ports is None and _is_configured(app, config):
         raise NotRunning(
-            "a test has a cluster of this app, so nothing may connect to the configured engine",
+            "cannot connect to the configured engine "
+            f"while a test Cluster of the app {app.name!r} is running",
             hint="leave out app.connect(): handles already use the test's cluster",
         )
     _refuse_namesake(app, config)

@@ -78,7 +78,9 @@ def _rebased(commit: Commit, base: int) -> Commit:
         return commit
     for check in commit.checks:
         if check.version != ABSENT and check.version <= base:
-            raise Conflict(f"{check.key!r} has another version: {check.version} {_BEFORE}")
+            raise Conflict(
+                f"version conflict on the key {check.key!r}: the expected version {check.version} {_BEFORE}"
+            )
     checks = (Check(each.key, max(each.version - base, ABSENT)) for each in commit.checks)
     ranges = (replace(each, revision=max(each.revision - base, 0)) for each in commit.ranges)
     return replace(commit, checks=tuple(checks), ranges=tuple(ranges))

@@ -265,7 +265,7 @@ def _parse_error(error: str) -> tuple[str, str, str]:
 def _parse_arguments(given: object) -> dict[str, str]:
     if not isinstance(given, Mapping) or len(given) > _MAX_ARGUMENTS:
         raise InvalidArgument(
-            f"a filter must have at most {_MAX_ARGUMENTS} arguments by name, got {given!r:.60}"
+            f"the arguments in a filter must be a dict of at most {_MAX_ARGUMENTS} items, got {given!r:.60}"
         )
     arguments = {}
     for name, value in given.items():

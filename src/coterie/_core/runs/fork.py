@@ -57,7 +57,7 @@ async def fork(runs: Runs, path: str, step: str = "", id_: str = "") -> str:
     try:
         await runs.store.commit(runs.storage.change(None, ABSENT, run))
     except Conflict:
-        raise Conflict(f"the run {run.path} already exists", hint="give the new one another id") from None
+        raise Conflict(f"the run {run.path} already exists", hint="give the new run another id") from None
     runs.hints.announce(run)
     return run.path
 

@@ -171,8 +171,8 @@ def _draft_removal(runs: Runs, draft: Draft, run: RunRecord) -> None:
     has_not_begun = run.status in PENDING and not run.progress.began
     if not run.has_ended and not has_not_begun:
         raise StillEnding(
-            f"the run {run.path} is being cancelled, and still has its id",
-            hint="wait for its result(), and then start the next one",
+            f"the run {run.path} is being cancelled, so its id cannot be reused yet",
+            hint="wait for its result(), and then start the next run",
         )
     check_cleaned_up(run)
     for key in runs.keys.beside_record(run.path):

@@ -64,5 +64,7 @@ async def pause_before_retry(seconds: float) -> None:
     call = CURRENT.get(None)
     deadline = None if call is None else call.deadline
     if deadline is not None and asyncio.get_running_loop().time() + seconds >= deadline:
-        raise DeadlineExceeded("the deadline passed before an attempt succeeded", outcome=Outcome.NOT_APPLIED)
+        raise DeadlineExceeded(
+            "the deadline of the call leaves no time for another attempt", outcome=Outcome.NOT_APPLIED
+        )
     await asyncio.sleep(seconds)

@@ -132,7 +132,7 @@ class Batch(Synchronous, Generic[R]):
     def _accessible(self, runs: Runs, value: bytes | None) -> BatchRecord:
         if value and runs.may_access(self._task.name, self.id, (record := read_batch(value)).principal):
             return record
-        raise NotFound(f"there is no batch {self._path}", hint="by default it is kept for a week")
+        raise NotFound(f"there is no batch {self._path}", hint="by default, a batch is kept for a week")
 
     async def progress(self) -> Progress:
         """Return the batch's progress, without waiting."""
@@ -284,7 +284,7 @@ class Batch(Synchronous, Generic[R]):
                 if stored.links != expected.links or stored.digest != expected.digest:
                     raise KeyReused(
                         f"the batch {self._path} was started with other inputs",
-                        hint="pass the same ones in the same order, or use a new id",
+                        hint="pass the same inputs in the same order, or use a new id",
                     )
                 if expected is after:
                     return stored

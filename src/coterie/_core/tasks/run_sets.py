@@ -144,8 +144,9 @@ class RunSet(Synchronous):
                 )
         if recording() is not None:
             raise InvalidArgument(
-                f"a task or a step cannot {verb} many runs exactly once",
-                hint="declare it with repeatable=True",
+                f"cannot {verb} many runs from this task or step: "
+                "bulk changes cannot be applied exactly once",
+                hint="declare the task or the step with repeatable=True",
             )
         wanted = change.select(runs, self._given, after)
         bulk = BulkChange(runs, change)

@@ -187,7 +187,10 @@ async def resume_queue(runtime: Runtime, name: str = "", *, all_: _All = False) 
 
     def resume(controls: Controls) -> Controls:
         if controls.all_paused:
-            raise Conflict("all queues are paused", hint="pause the others by name, and then resume --all")
+            raise Conflict(
+                f"cannot resume the queue {name!r} while all queues are paused",
+                hint="pause the others by name, and then resume --all",
+            )
         return replace(controls, paused=tuple(each for each in controls.paused if each != name))
 
     await _check_name(runs, name)

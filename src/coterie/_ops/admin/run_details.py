@@ -125,7 +125,7 @@ async def show_run(runtime: Runtime, run: str) -> RunDetail:
 
 @query("runs show")
 async def run_revision(runtime: Runtime, run: str) -> str:
-    """Return a text that changes with a run's record, and with the nodes, which may have other code.
+    """Return a revision string that changes whenever the run's record or the set of nodes changes.
 
     This is one read. The console repeats it, and replays the run only when it has changed.
     """

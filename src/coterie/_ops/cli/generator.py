@@ -266,7 +266,7 @@ def confirm(program: CliProgram, consequence: str) -> None:
     Without a terminal, or with `--json`, raise an `InvalidArgument` that states the consequence.
     """
     if program.json or not sys.stdin.isatty():
-        raise InvalidArgument(f"this needs confirmation: {consequence}", hint="add --yes")
+        raise InvalidArgument(f"this command needs confirmation: {consequence}", hint="add --yes")
     click.confirm(visible(f"{consequence[0].upper()}{consequence[1:]}. Continue?"), abort=True)
 
 

@@ -103,7 +103,7 @@ CHECKS = DoctorChecks({
     "engine_locked": DoctorCheck(
         "critical", "engine", "coterie logs errors TARGET",
         "Operations on that table fail until the lock is released. Wait for the VACUUM FULL or the "
-        "migration that holds it, or end that with pg_terminate_backend.",
+        "migration that holds it, or end its session with pg_terminate_backend.",
     ),
     "engine_unreachable": DoctorCheck(
         "critical", "engine", "coterie config TARGET",
@@ -235,7 +235,7 @@ CHECKS = DoctorChecks({
     "runs_not_taken": DoctorCheck(
         "warning", "workflows", "coterie runs show TARGET {0}",
         "They wait until a node has this version of the task or workflow, accepts their arguments and has "
-        "room. Start one that does, or cancel them.",
+        "room. Start such a node, or cancel the runs.",
         causes=_WAITING,
     ),
     "removed_field": DoctorCheck(
@@ -285,8 +285,8 @@ CHECKS = DoctorChecks({
     ),
     "lock_held": DoctorCheck(
         "warning", "locks", "coterie locks release TARGET --kind {kind} --token {token} --force {0}",
-        "Its holder may hang. If you release the lock, the holder's fenced writes are refused, but it may "
-        "keep running.",
+        "Its holder may be hanging. If you release the lock, the holder's fenced writes are refused, "
+        "but it may keep running.",
     ),
     "errors": DoctorCheck(
         "warning", "errors", "coterie logs errors TARGET {0}",

@@ -107,7 +107,7 @@ class Issuer:
         claims = token.claims
         kind = str(token.header.get("typ", "")).lower().removeprefix("application/")
         if "events" in claims or kind in {"logout+jwt", "secevent+jwt"}:
-            raise PermissionDenied("the token reports a logout or another event")
+            raise PermissionDenied("the token is a logout or security event token")
         if "+" in kind and kind not in {"at+jwt", "id_token+jwt"}:
             raise PermissionDenied("the token is not an access token")
         audiences = claims["aud"] if isinstance(claims.get("aud"), list) else [claims.get("aud")]
@@ -174,7 +174,10 @@ class Issuer:
         )
         url = str(metadata.get("jwks_uri"))
         if metadata.get("issuer") != issuer or not is_secure_url(url):
-            raise Unavailable(f"the discovery document of {issuer} names another issuer, or no https keys")
+            raise Unavailable(
+                f"the discovery document of {issuer} names another issuer, "
+                "or its jwks_uri is not an https URL"
+            )
         self._metadata = metadata
         return url
 

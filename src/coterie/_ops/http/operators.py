@@ -306,7 +306,9 @@ class Console:
                 async with asyncio.timeout(timeout_s):
                     return await work()
             except TimeoutError as error:
-                raise DeadlineExceeded(f"`coterie {endpoint.command}` did not finish in time") from error
+                raise DeadlineExceeded(
+                    f"`coterie {endpoint.command}` did not finish within {timeout_s:g} s"
+                ) from error
 
         if len(self._running) >= 2 * _MAX_QUERIES:
             raise Overloaded("too many actions of the console are running", hint="try again later")
@@ -357,7 +359,7 @@ def _require_local(exchange: Exchange, access: Access) -> None:
     if host not in LOOPBACK_HOSTS or not is_from_loopback(exchange) or proxied:
         access.denied("view", "console", "the request does not come straight from this machine")
         raise PermissionDenied(
-            "without a login, the console answers only a browser on this machine, and no proxy",
+            "without a login, the console accepts only direct requests from this machine, not proxied ones",
             hint="open it at 127.0.0.1; or set login = true in [gateway], and use `coterie security login`",
         )
 

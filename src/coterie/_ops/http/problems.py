@@ -200,7 +200,7 @@ def internal_problem(identifier: str) -> Problem:
         type="urn:coterie:error:internal",
         title="Internal error",
         status=500,
-        detail="The request failed with an error that it does not declare.",
+        detail="The request failed with an error that the app does not declare.",
         code="internal",
         outcome=Outcome.UNKNOWN.value,
         hint=f"look for {identifier} in the log of the node, or with `coterie logs errors`",

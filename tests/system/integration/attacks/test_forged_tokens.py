@@ -57,7 +57,7 @@ async def test_a_token_that_was_made_for_something_else_is_refused() -> None:
         for made, reason in [
             (token(events={"http://schemas.openid.net/event/backchannel-logout": {}}), "logout"),
             (token(header={"typ": "logout+jwt"}), "logout"),
-            (token(header={"typ": "application/secevent+jwt"}), "another event"),
+            (token(header={"typ": "application/secevent+jwt"}), "security event token"),
             (token(aud=both, azp="game"), "another client"),
             (token(aud=both, nonce="n"), "another client"),
             (token(azp="game", at_hash="h"), "another client"),

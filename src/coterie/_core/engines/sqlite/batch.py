@@ -285,7 +285,9 @@ class Applier:
             if version is None:
                 version = self._version(check.key)
             if version != check.version:
-                raise Conflict(f"{check.key!r} is at version {version}, not {check.version}")
+                raise Conflict(
+                    f"version conflict on the key {check.key!r}: expected {check.version}, found {version}"
+                )
         for read in commit.ranges:
             self._check_range(read)
         for put in puts:
@@ -330,7 +332,10 @@ class Applier:
         end = read.last + "\0" if read.last else prefix_upper_bound(read.prefix) or b""
         [count] = self._execute(_COUNT, (read.prefix, end)).fetchone()
         if count != read.count:
-            raise Conflict(f"{read.prefix!r} has {count} entries up to {read.last!r}, not {read.count}")
+            raise Conflict(
+                f"the key range {read.prefix!r} up to {read.last!r} has changed: "
+                f"expected {read.count} entries, found {count}"
+            )
 
     def _check_fences(self, fences: Sequence[Fence]) -> None:
         for fence in fences:
