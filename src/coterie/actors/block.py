@@ -318,7 +318,7 @@ class ActorBlock(Extension):
 
 
 async def _no_host(*_: object) -> bytes:
-    raise NotRunning("only a member of the cluster hosts actors")
+    raise NotRunning("this process hosts no actors, because it is not a member of the cluster")
 
 
 async def _forward(

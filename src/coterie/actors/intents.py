@@ -67,7 +67,7 @@ class TurnIntent:
 
     def _check_recorded(self) -> None:
         if not self.recorded:  # The method has caught the error of the first attempt.
-            raise Interrupted(f"{self._actor.name} could not record its message")
+            raise Interrupted(f"{self._actor.name} could not record its message in the engine")
 
     def finish(self, effects: Effects) -> None:
         """Make the turn's commit delete the stored intent."""
@@ -87,4 +87,4 @@ async def commit_intent(actor: StoredActor, commit: Commit) -> None:
         await actor.partition.owner.commit(commit)
     except (Conflict, Lost, Unavailable) as error:
         why = str(error) or "the actor moved to another node"
-        raise Interrupted(f"{actor.name} could not record its message: {why}") from error
+        raise Interrupted(f"{actor.name} could not record its message in the engine: {why}") from error

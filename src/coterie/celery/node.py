@@ -322,7 +322,11 @@ async def _start(broker: Broker, worker: _Worker) -> Node:
     configure(config.log_level, config.log_format, config.name, own_process=True)
     left_out = queues_left_out(broker.app, config, worker.options)
     if left_out:
-        _log.warning("this worker leaves the following queues to other workers: %s", ", ".join(left_out))
+        _log.warning(
+            "this worker does not take these queues, because neither -Q nor the setting `queues` "
+            "lists them: %s",
+            ", ".join(left_out),
+        )
     node = await start_despite_outage(lambda: Node(broker.app, config), worker.is_stopping)
     if node is None:
         raise NotRunning("the worker was told to stop before its node could start")

@@ -96,7 +96,9 @@ class _Channel(virtual.Channel):  # type: ignore[misc]
             elif exchange == self._broker.celery.conf.event_exchange:
                 self._publish_event(json.dumps(message))
             elif not exchange.endswith(_CONTROL_SUFFIX):
-                raise Unsupported(f"coterie:// carries only Celery's own messages, and none for {exchange!r}")
+                raise Unsupported(
+                    f"coterie:// carries only Celery's own messages, not those for the exchange {exchange!r}"
+                )
             elif "ticket" not in message["headers"]:
                 self._publish_command(message)
             elif node is not None:

@@ -150,7 +150,10 @@ class TopicDefinition(Generic[E]):
         except CoterieError:
             raise
         except Exception as error:  # From the program's own type or format. One event must not stop a reader.
-            raise InvalidArgument(f"decoding the event raised {type(error).__name__}") from error
+            raise InvalidArgument(
+                f"cannot decode an event of the topic {self.name!r}: "
+                f"its type or format raised {type(error).__name__}"
+            ) from error
 
 
 def check_plain_functions(owner: str, **functions: object) -> None:

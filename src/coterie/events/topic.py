@@ -480,7 +480,9 @@ def _header_strings(given: GivenHeaders) -> list[tuple[str, str]]:
     items = given.items() if isinstance(given, Mapping) else given
     for name, value in items:
         if type(name) is not str or not isinstance(value, str | bytes):
-            raise InvalidArgument(f"a header must be a name with text or bytes, got {(name, value)!r:.80}")
+            raise InvalidArgument(
+                f"a header must have a str name and a str or bytes value, got {(name, value)!r:.80}"
+            )
         pairs.append((name, as_text(value) if isinstance(value, bytes) else value))
     return pairs
 

@@ -82,7 +82,8 @@ class CoterieSource(DataSource):
         reader = self._reader()
         if schema != reader.schema():
             raise InvalidConfiguration(
-                "the format coterie derives its schema from the program's types", hint="do not pass a schema"
+                'format("coterie") does not accept a different schema; it derives one from your types',
+                hint="do not pass a schema",
             )
         return reader
 
@@ -90,7 +91,7 @@ class CoterieSource(DataSource):
         options = {name.lower(): value for name, value in self.options.items()}
         if options.keys() - _OPTIONS or "app" not in options or ("map" in options) == ("topic" in options):
             raise InvalidConfiguration(
-                f"invalid options for the format coterie: {', '.join(options) or 'none'}",
+                f'invalid options for format("coterie"): {", ".join(options) or "none"}',
                 hint="set app, and map or topic; engine, rows and failOnDataLoss are optional",
             )
         if "map" in options:

@@ -184,7 +184,7 @@ class Yarn:
         submitted_here = [each for each in found if tag in each.application_tags]
         if len(submitted_here) > 1:
             await self._kill(found)
-            raise JobFailed("the command submits several jobs; give each a step of its own")
+            raise JobFailed("the command submits several jobs; run each job in its own step")
         job = next((each for each in found if known is None or each.id == known.id), None)
         await self._kill([each for each in found if each is not job])
         if job is None and known is not None:

@@ -69,7 +69,7 @@ class LedgerBlock(Extension):
             if policy.log != signer.verifier:
                 raise InvalidConfiguration(
                     f"the key in the policy of {ledger!r} does not match the ledger's key",
-                    hint=f"write log {signer.verifier}",
+                    hint=f"in the policy, write the line: log {signer.verifier}",
                 )
             if not policy.is_met([each.key for each in policy.witnesses.values() if each.url]):
                 raise InvalidConfiguration(f"too few witnesses of {ledger!r} have a URL to make a quorum")

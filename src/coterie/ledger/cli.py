@@ -30,7 +30,10 @@ def key(terminal: Terminal, origin: str, file: File) -> None:
         coterie ledger key shop.example/sales sales.key > sales.policy
     """
     if file.exists():
-        raise AlreadyExists(f"{file} exists, and a ledger cannot change its key", hint="name another file")
+        raise AlreadyExists(
+            f"{file} already exists, and is not overwritten because a ledger cannot change its key",
+            hint="name another file",
+        )
     signer = Signer(checked_origin(origin), secrets.token_bytes(32))
     write_private(file, f"{signer.reveal()}\n".encode())
     terminal.report(f"log {signer.verifier}\nquorum none", public_key=str(signer.verifier))

@@ -117,7 +117,9 @@ def _check(topic: Topic[E], id_of: object) -> None:
             hint="declare it with partitions=1",
         )
     if len(topic.name) > _MAX_NAME:
-        raise InvalidConfiguration(f"the name of a ledger's topic must have at most {_MAX_NAME} characters")
+        raise InvalidConfiguration(
+            f"the name of a ledger's topic must have at most {_MAX_NAME} characters, got {len(topic.name)}"
+        )
     if topic.at:
         raise InvalidConfiguration(
             f"{topic!r} cannot have a ledger, since it is external",

@@ -242,7 +242,8 @@ class BaseLedger(Generic[E]):
         except (OSError, UnicodeError) as error:
             problem = getattr(error, "strerror", "it is not UTF-8")
             raise InvalidConfiguration(
-                f"the policy of {self!r} cannot be read: {problem}", hint="policy= names a file"
+                f"the policy of {self!r} cannot be read from {str(self._policy)!r:.200}: {problem}",
+                hint="set policy= to a readable UTF-8 file",
             ) from None
 
     def _checked_id(self, id_: str | int) -> str | int:

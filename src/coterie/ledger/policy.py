@@ -101,7 +101,7 @@ class Policy:
                 self._quorums.append(self._known(name))
             case _:
                 raise InvalidConfiguration(
-                    "write `log KEY`, `witness NAME KEY URL`, `group NAME N MEMBERS` or `quorum NAME`"
+                    "expected `log KEY`, `witness NAME KEY URL`, `group NAME N MEMBERS` or `quorum NAME`"
                 )
 
     def _add_witness(self, witness: Witness) -> None:
@@ -117,7 +117,7 @@ class Policy:
 
     def _new(self, name: str) -> str:
         if name in self.witnesses or name in self._groups:
-            raise InvalidConfiguration(f"the name {name!r:.60} is taken")
+            raise InvalidConfiguration(f"the name {name!r:.60} is taken by another witness or group")
         return name
 
     def _known(self, name: str) -> str:

@@ -94,7 +94,7 @@ class Tree:
             compare_roots()
         await self._compare(edge.tiles, edge.size)
         if waiting:
-            raise self.tampered(f"it has {edge.size:,} entries, and a checkpoint has {waiting[0][0]:,}")
+            raise self.tampered(f"it has {edge.size:,} entries, but a checkpoint has {waiting[0][0]:,}")
 
     async def _compare(self, computed: Mapping[Tile, bytes], size: int) -> None:
         for tile, hashes in sorted(computed.items()):

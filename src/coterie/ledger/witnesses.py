@@ -51,7 +51,7 @@ class WitnessClient:
         if status != HTTPStatus.OK:
             hint = "check that the witness has the ledger's public key" if status in {403, 404} else None
             raise Unavailable(
-                f"the witness {name} responded with {status}", hint=hint, outcome=Outcome.UNKNOWN
+                f"the witness {name} responded with HTTP status {status}", hint=hint, outcome=Outcome.UNKNOWN
             )
         try:
             line = Checkpoint.parse(f"{checkpoint.body}\n{body}")._signers([key])[key]

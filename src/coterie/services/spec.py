@@ -524,7 +524,7 @@ def _parameters(where: str, function: Callable[..., object], hints: dict[str, An
         described = ParameterSpec(name=parameter.name, type=hints[parameter.name], default=parameter.default)
         if described.required and parameters and not parameters[-1].required:
             raise InvalidConfiguration(
-                f"{where}: the parameter {parameter.name!r} has no default, but one before it has",
+                f"{where}: the parameter {parameter.name!r} has no default, but follows one with a default",
                 hint="put parameters without a default first, even if they are keyword-only",
             )
         parameters.append(described)

@@ -415,10 +415,10 @@ class Cluster:
         return node
 
     async def _start(self, config: NodeConfig) -> Node:
-        if self._engine is None or self._engine.store is None:
-            raise InvalidConfiguration(
-                "a cluster must be used within `async with`, on an engine that stores state"
-            )
+        if self._engine is None:
+            raise InvalidConfiguration("the cluster has not started", hint="use it within `async with`")
+        if self._engine.store is None:
+            raise InvalidConfiguration(f"the engine {self._engine.name} cannot store state")
         name = config.name
         store = await serve_moved(self._engine.store, self.app.name)
         log = await serve_moved_log(self._engine.log, store, self.app.name)

@@ -258,7 +258,7 @@ class Simulation:
         """
         if self._declared.webhook_sender is None:
             raise NotRunning(
-                "only a stand-in of Simulation.outside sends webhooks, and only in `coterie sim`"
+                "send_webhook can be called only by a stand-in of Simulation.outside, in `coterie sim`"
             )
         self._declared.webhook_sender(partial(function, *args, **kwargs))
 

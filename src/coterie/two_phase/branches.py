@@ -19,7 +19,7 @@ class Branches:
     def __init__(self) -> None:
         coordinator = current().bindings.get(Coordinator)
         if coordinator is None:
-            raise InvalidArgument("the database is not declared by the running app")
+            raise InvalidArgument("a transaction uses a Database that is not declared by the running app")
         self._coordinator: Coordinator = coordinator
         self._begun: dict[str, Branch] = {}
         """The open SQL transactions, by database name."""

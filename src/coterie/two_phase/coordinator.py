@@ -165,7 +165,7 @@ class Coordinator:
                 await self._end(id_)
             except (Overloaded, Unavailable) as error:
                 raise Unavailable(
-                    f"{name} is decided, but a database has not committed yet: {error.message}",
+                    f"the commit of {name} is decided, but a database has not committed yet: {error.message}",
                     hint="the database commits as soon as it is reachable; do not repeat the transaction",
                 ) from error
         finally:

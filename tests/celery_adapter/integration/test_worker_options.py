@@ -58,7 +58,7 @@ def test_a_worker_follows_its_options_and_the_doctor_names_the_other_queues(
         assert shop.count_down.sync.start(4).result() == 0, "waiting tasks do not use up the two threads"
         worker.command("add_consumer", queue="gpu")
         until(lambda: "gpu" in shop.lines("began"))
-    assert "to other workers: gpu, mail-bulk" in capfd.readouterr().err
+    assert "`queues` lists them: gpu, mail-bulk" in capfd.readouterr().err
 
 
 @pytest.mark.exhaustive

@@ -81,7 +81,7 @@ async def test_the_admin_api_lists_and_resolves_dead_letters() -> None:
         ids = {
             each["value"]: each["id"] for each in (await api("dead_letters", name="orders"))["dead_letters"]
         }
-        assert "exactly one way" in (await api.post("drop_dead_letters", name="orders")).text
+        assert "either by id or with --all" in (await api.post("drop_dead_letters", name="orders")).text
         await api("drop_dead_letters", name="orders", ids=[ids['"first"']])
         await stock.put("fixed", 1)
         assert (await api("replay_dead_letters", name="orders", all=True))["result"] == 1

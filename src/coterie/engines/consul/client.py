@@ -63,7 +63,7 @@ class ConsulClient:
         """The timeouts of the blocking queries that are in flight."""
         token = config.password
         if not (token.isascii() and token.isprintable()):
-            raise InvalidConfiguration("the token of Consul must be printable ASCII")
+            raise InvalidConfiguration("the token in a Consul URL must be printable ASCII")
         self._http = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0, ssl=config.tls_context() or True),
             headers={"x-consul-token": token} if token else None,
@@ -135,7 +135,7 @@ async def _read(response: aiohttp.ClientResponse) -> ConsulResponse:
     async for piece in response.content.iter_any():
         body += piece
         if len(body) > _MAX_RESPONSE_BYTES:
-            raise Unavailable(f"a response must have at most {_MAX_RESPONSE_BYTES:,} bytes")
+            raise Unavailable(f"a response from Consul exceeds the limit of {_MAX_RESPONSE_BYTES:,} bytes")
     return ConsulResponse(response.status, bytes(body), int(index) if index.isdecimal() else 0)
 
 
@@ -148,7 +148,9 @@ async def _send_once(
         return await send(request)
     except aiohttp.ClientConnectorCertificateError as error:
         hint = "set ca_file to the certificate of the server's CA"
-        raise InvalidConfiguration(f"{agent} is not trusted: {error.certificate_error}", hint=hint) from error
+        raise InvalidConfiguration(
+            f"the certificate of {agent} is not trusted: {error.certificate_error}", hint=hint
+        ) from error
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
         raise Unavailable(f"{agent} cannot be reached: {error}", outcome=Outcome.NOT_APPLIED) from error
     except aiohttp.ClientError as error:

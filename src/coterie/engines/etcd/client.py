@@ -305,5 +305,5 @@ def _tls_credentials(config: EtcdConfig) -> grpc.ChannelCredentials:
     try:
         ca, key, certificate = (Path(file).read_bytes() if file else None for file in files)
     except OSError as error:
-        raise InvalidConfiguration(f"cannot read a file that the URL names: {error}") from error
+        raise InvalidConfiguration(f"cannot read a TLS file that the etcd URL names: {error}") from error
     return grpc.ssl_channel_credentials(ca, key, certificate)

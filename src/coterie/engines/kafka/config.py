@@ -51,7 +51,7 @@ class KafkaConfig(ClientConfig):
             raise InvalidConfiguration(f"kafkas:// requires TLS, but 'security.protocol' is {security!r}")
         if self.user and not self.password:
             raise InvalidConfiguration(
-                "the URL has no password", hint="write kafka://user:password@host:9092"
+                "the Kafka URL has a user but no password", hint="write kafka://user:password@host:9092"
             )
 
     @property

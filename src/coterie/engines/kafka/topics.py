@@ -48,7 +48,9 @@ def kafka_name(prefix: str, topic: str) -> str:
     escaped = re.sub(rb"[^A-Za-z0-9._-]|-(?=x)", lambda found: b"-x%02X" % ord(found[0]), topic.encode())
     name = f"{prefix}.{escaped.decode()}"
     if len(name) > _MAX_NAME:
-        raise InvalidArgument(f"the topic {topic!r} has a name that is too long for Kafka")
+        raise InvalidArgument(
+            f"the Kafka name of the topic {topic!r} has {len(name)} characters; the limit is {_MAX_NAME}"
+        )
     return name
 
 

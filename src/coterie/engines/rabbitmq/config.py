@@ -45,9 +45,7 @@ class RabbitConfig(ClientConfig):
         """
         parts = split_url(url)
         if parts.scheme not in _PORTS:
-            raise InvalidConfiguration(
-                f"a URL that starts with {parts.scheme}: cannot be used here", hint=_FORM
-            )
+            raise InvalidConfiguration(f"a RabbitMQ URL cannot have the scheme {parts.scheme!r}", hint=_FORM)
         path = [unquote(name) for name in parts.path.split("/") if name]
         options = options_of(parts, ("exchange", "routing_key", "key_header", *CERTIFICATES))
         if options.get("exchange") and (not path or parts.path.endswith("/")):

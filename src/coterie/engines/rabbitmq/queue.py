@@ -71,7 +71,9 @@ class _Connection(TransportFactory):
             while self.channel is None or self.channel.is_closed:
                 await self.disconnect()
                 if self.closed:
-                    raise Unavailable("the queue is closed", outcome=Outcome.NOT_APPLIED)
+                    raise Unavailable(
+                        f"the client of {self._config.server_name} is closed", outcome=Outcome.NOT_APPLIED
+                    )
                 attempts -= 1
                 server = self._servers[0]
                 self._servers.rotate(-1)

@@ -52,7 +52,7 @@ class SpannerConfig(RecordConfig):
         if not is_emulated and os.environ.get("SPANNER_EMULATOR_HOST"):
             # Whoever has set it believes that no program reaches the real database.
             raise InvalidConfiguration(
-                "SPANNER_EMULATOR_HOST is set, but the URL names Spanner itself",
+                "SPANNER_EMULATOR_HOST is set, but the URL does not name an emulator",
                 hint=f"write {_ON_THE_EMULATOR}, or unset the variable",
             )
         emulator = servers_of(parts, 9010)[0] if is_emulated else ""

@@ -89,7 +89,7 @@ class ZooKeeperConnection:
         self._write(sized(pack(">iqiq", 0, 0, _SESSION_MS, 0) + sized(bytes(16)) + b"\0"))
         version, timeout_ms = unpack_from(">ii", await self._receive())
         if version or timeout_ms <= 0:
-            raise ConnectionError("the server's response is not that of ZooKeeper")
+            raise ConnectionError("the server sent an invalid ZooKeeper handshake")
         if self._config.user:
             login = sized("digest") + sized(f"{self._config.user}:{self._config.password}")
             self._write(sized(pack(">iii", _LOGIN_XID, Op.AUTH, 0) + login))
@@ -118,7 +118,7 @@ class ZooKeeperConnection:
                 zxid, code, body = await sent
         except TimeoutError:
             self.abort()
-            raise Unavailable("the server did not respond") from None
+            raise Unavailable(f"{self._config.server_name} did not respond") from None
         if body or not code:
             return zxid, body
         if code == ErrorCode.UNIMPLEMENTED:
@@ -147,7 +147,9 @@ class ZooKeeperConnection:
     async def _receive(self) -> bytes:
         size = int.from_bytes(await self._reader.readexactly(4))
         if not 16 <= size <= _MAX_RESPONSE_BYTES:
-            raise ConnectionError("the server's response is not that of ZooKeeper")
+            raise ConnectionError(
+                f"the server sent an invalid ZooKeeper response: its length is {size:,} bytes"
+            )
         return await self._reader.readexactly(size)
 
     async def _listen(self) -> None:
@@ -203,7 +205,7 @@ class ZooKeeperClient:
         except ssl.SSLCertVerificationError as error:
             hint = "set ca_file to the certificate of the server's CA"
             raise InvalidConfiguration(
-                f"{member} is not trusted: {error.verify_message}", hint=hint
+                f"the certificate of {member} is not trusted: {error.verify_message}", hint=hint
             ) from error
         except EOFError:
             why = f"{member} closed the connection: it has no quorum, or requires TLS or a certificate"

@@ -107,7 +107,7 @@ class ExternalLog:
         """Raise unless the topic is known to exist, and the client had the right to write when last asked."""
         if self._description is None:
             raise Unavailable(
-                f"{self._topic!r} was not found on its broker yet",
+                f"{self._topic!r} has not been found on its broker yet",
                 hint="check that the broker is running, and that the topic exists",
                 outcome=Outcome.NOT_APPLIED,
             )

@@ -111,7 +111,9 @@ class Avro(SchemaFormat):
         name = schema.names[branch]
         short = name.rpartition(".")[2]
         if short in self._types.codecs and name not in self._types.codecs:  # A union must not skip it.
-            raise InvalidArgument(f"the format must list the full name {name!r}, got {short!r}")
+            raise InvalidArgument(
+                f"the Avro format lists the type as {short!r}, but must list the full name {name!r}"
+            )
         return name
 
     def _split(self, value: bytes, headers: Headers) -> tuple[_Schema, bytes]:

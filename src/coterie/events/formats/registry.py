@@ -71,7 +71,7 @@ def split_prefix(value: bytes, headers: Headers) -> tuple[int | UUID, bytes]:
         return int.from_bytes(value[1:5]), value[5:]
     if len(value) >= 17 and value[0] == 1:
         return UUID(bytes=value[1:17]), value[17:]
-    raise InvalidArgument(f"the value must begin with a schema id, got {value[:8]!r}")
+    raise InvalidArgument(f"the event's value must begin with a schema id, got {value[:8]!r}")
 
 
 class Registry:

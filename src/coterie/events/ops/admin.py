@@ -254,7 +254,8 @@ async def drop_dead_letters(
 async def _to_resolve(runtime: Runtime, name: str, ids: tuple[str, ...], *, all_: bool) -> DeadLetters:
     if bool(ids) == all_:
         raise InvalidArgument(
-            "dead letters must be selected in exactly one way", hint="give either their ids or --all"
+            "dead letters must be selected either by id or with --all",
+            hint="give either their ids or --all",
         )
     letters = DeadLetters(runtime, _find(runtime, name))
     await letters.prune()

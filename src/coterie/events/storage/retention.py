@@ -52,7 +52,10 @@ class LogClock:
                 offset = await log.append(self._topic, 0, [Record(b"")])
                 records = (await log.read(self._topic, 0, offset, limit=1)).records
                 if not records:
-                    raise Unavailable(f"the log has lost the last record of {self._topic!r}")
+                    raise Unavailable(
+                        "cannot read the log's time: "
+                        f"a record just written to the internal topic {self._topic!r} is missing"
+                    )
                 self._time = records[0].time
                 self._read_at = self._monotonic()
                 await log.trim(self._topic, 0, offset)

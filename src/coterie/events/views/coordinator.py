@@ -89,7 +89,7 @@ async def check_version(runtime: Runtime, view: BaseView) -> None:
         was = item.value.kind
         if was not in {"", view._operator.kind}:
             raise InvalidConfiguration(
-                f"{view!r} cannot take over from {was}: calls would be lost, or made twice",
+                f"{view!r} cannot take over from {was}: its callbacks would be skipped, or run twice",
                 hint="give the view a new name, so that it handles all retained events of its topics",
             )
     if live == view.version:

@@ -203,7 +203,7 @@ class BaseView:
         for each in calls:
             if each.error:
                 raise InvalidArgument(
-                    f"a timer of the key {each.key!r} was dropped for {each.error}",
+                    f"a timer of the key {each.key!r} was dropped because of {each.error}",
                     hint="drop the dead letter",
                 )
             result = self._operator.run(txn, each)

@@ -107,7 +107,8 @@ class ContractFollower:
             block = await self._rpc.block(cursor.block)
             if cursor.parent not in {"", block.parent_hash} or cursor.hash not in {"", block.hash}:
                 raise CorruptData(
-                    f"{self._rpc.name} replaced a block that was considered final, up to {cursor.block}",
+                    f"{self._rpc.name} replaced a block that was considered final, "
+                    f"at or before block {cursor.block}",
                     hint="some published events are no longer on the chain. Follow it again under a new "
                     "name, with more confirmations",
                 )

@@ -88,7 +88,7 @@ class CallerHandshake:
         shared = [key for key in self._keys if _is_among(_prove(key, "listener", *bound), message.proof)]
         if not shared:
             raise PermissionDenied(
-                "the peer does not know the cluster key, or relays the connection",
+                "the peer does not know the cluster key, or a proxy relays the connection",
                 hint="check that COTERIE_CLUSTER_KEY is the same on all nodes. Through a proxy, "
                 "set COTERIE_TLS=always",
             )

@@ -181,7 +181,9 @@ class FileCredentials(NodeCredentials):
                 return
             new = self._build(*files)
             if new.certificate.identity != self.identity:
-                raise ValueError(f"the new identity {new.certificate.identity} needs a restart")
+                raise ValueError(
+                    f"the certificate has the new identity {new.certificate.identity}, which needs a restart"
+                )
             why = self.out_of_date(new.certificate)
             if why:
                 raise ValueError(why)

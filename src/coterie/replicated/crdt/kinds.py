@@ -413,7 +413,9 @@ def _fields(cls: type[Record], prefix: bytes) -> list[tuple[str, Any]]:
         return InvalidConfiguration(f"the record {cls.__name__} {reason}", hint=hint)
 
     if len(paths.names(prefix)) >= _MAX_DEPTH:
-        raise refusal(f"contains itself, or is nested {_MAX_DEPTH} deep", "refer to other records by key")
+        raise refusal(
+            f"contains itself, or is nested {_MAX_DEPTH} levels deep", "refer to other records by key"
+        )
     if cls.__setattr__ is not Record.__setattr__:
         raise refusal(
             "is frozen, or has its own `__setattr__`",

@@ -112,7 +112,7 @@ class ExportedRuns(Generic[A]):
             _log.warning("cannot read the result of the run %s for another app: %s", run.path, error)
             unreadable = Unavailable(
                 f"the run {run.path} has succeeded, but this node cannot read its result",
-                hint="that app's team finds the reason in its log; a new field of a result needs a default",
+                hint="the exporting app's log has the reason; a new field of a result needs a default",
                 outcome=Outcome.NOT_APPLIED,
             )
             raise mark_confidential(unreadable, is_secret=False) from None

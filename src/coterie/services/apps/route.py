@@ -180,7 +180,7 @@ class ProviderRoute:
     def _check_size(self, body: bytearray) -> None:
         if len(body) > _MAX_RESPONSE_BYTES:
             raise ResponseTooLarge(
-                f"a response of the app {self._app!r} must have at most {_MAX_RESPONSE_BYTES:,} bytes",
+                f"a response of the app {self._app!r} exceeds the limit of {_MAX_RESPONSE_BYTES:,} bytes",
                 hint="use a stream, or return a reference to the data",
                 outcome=Outcome.UNKNOWN,
             )

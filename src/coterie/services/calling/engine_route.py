@@ -138,7 +138,7 @@ class _EngineChannel:
     ) -> bytes:
         member = self._membership.view.members.get(self._node)
         if member is None:
-            raise Unavailable("the node has left the cluster", outcome=Outcome.NOT_APPLIED)
+            raise Unavailable(f"the node {self._node} has left the cluster", outcome=Outcome.NOT_APPLIED)
         return await self._route.request(member, target, bytes(body), timeout_s=timeout_s, metadata=metadata)
 
     def stream(self, target: str, body: bytes, **_options: object) -> _NoStream:

@@ -257,7 +257,7 @@ async def _skip(items: AsyncGenerator[object, None], replayed: deque[bytes], met
         item = await anext(items, _END)
         if item is _END or digest_of(item) != replayed.popleft():
             raise diverged(
-                f"{method.target} no longer begins with the items that an earlier attempt received"
+                f"the stream {method.target} no longer begins with the items that an earlier attempt received"
             )
 
 

@@ -41,7 +41,9 @@ class Frames:
         size = int.from_bytes(self.unread[:3])
         kind = self.unread[3]
         if size > _MAX_FRAME_BYTES:
-            raise ProtocolError("an HTTP/2 frame is too large")
+            raise ProtocolError(
+                f"an HTTP/2 frame is too large: {size:,} bytes; the limit is {_MAX_FRAME_BYTES:,}"
+            )
         frame = self._cut(_HEAD_BYTES + size)
         if frame is None:
             return None
@@ -50,11 +52,13 @@ class Frames:
         else:
             self._block_bytes = size
         if kind == _CONTINUATION and self._block_bytes > self._max_header_bytes:
-            raise ProtocolError("the HTTP/2 headers are too large")
+            raise ProtocolError(
+                f"the HTTP/2 headers are too large: the limit is {self._max_header_bytes:,} bytes"
+            )
         if kind == _SETTINGS:
             self._settings.update(frame[at : at + 2] for at in range(_HEAD_BYTES, len(frame), 6))
             if len(self._settings) > _MAX_SETTINGS:
-                raise ProtocolError("an HTTP/2 frame has too many settings")
+                raise ProtocolError(f"an HTTP/2 frame has too many settings: the limit is {_MAX_SETTINGS}")
         return frame
 
     def _cut(self, size: int) -> bytes | None:

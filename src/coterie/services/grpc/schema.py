@@ -164,7 +164,10 @@ class ProtoSchema:
         def read(message: Message) -> dict[str, object]:
             unknown = UnknownFieldSet(message)
             if len(unknown):  # The method might store its argument, and silently lose the unknown field.
-                raise ValueError(f"{name} has no field {unknown[0].field_number} of that type here")
+                raise ValueError(
+                    f"field number {unknown[0].field_number} of {name} is unknown to this server, "
+                    "or has another type"
+                )
             self._bytes_left -= least_bytes
             if self._bytes_left < 0:
                 raise TooLarge("as JSON, the request would be larger than max_body_bytes")

@@ -86,7 +86,9 @@ class GrpcServer(HttpListener):
             if await call.request("GET", "/openapi.json") == 200:  # It reveals as much as reflection.
                 await self._reflect(call.stream)
         elif await call.request("GET", "/grpc") == 404:  # Authenticate first, to hide which methods exist.
-            raise HttpError(501, "there is no such method", hint="see `coterie services proto`")
+            raise HttpError(
+                501, f"there is no such method: {path!r:.100}", hint="see `coterie services proto`"
+            )
 
     async def _check_health(self, call: GrpcCall, path: str) -> None:
         """Answer a gRPC health check. Probes have no credentials, so no authentication is needed."""
@@ -99,7 +101,7 @@ class GrpcServer(HttpListener):
         except (DecodeError, TimeoutError):
             raise HttpError(400, "the health check received no valid request within 1 s") from None
         if asked.service not in self._checked:
-            raise HttpError(404, "there is no such service")
+            raise HttpError(404, f"there is no such service: {asked.service!r:.100}")
         ready = await call.request("GET", "/readyz") == 200
         response = health_pb2.HealthCheckResponse(status="SERVING" if ready else "NOT_SERVING")
         with suppress(TimeoutError):

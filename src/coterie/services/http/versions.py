@@ -73,6 +73,6 @@ async def refer_to_other_versions(
     if any(answers.answered.values()):
         raise Unavailable(
             f"this node cannot read this call of {path}, but nodes of another version can",
-            hint="try again, so that it reaches one of those",
+            hint="try again, so that the call reaches one of those nodes",
             outcome=Outcome.NOT_APPLIED,
         )

@@ -74,7 +74,7 @@ class _Calls(Generic[A, R]):
         With the same `id`, or else the same `Idempotency-Key`, a repeated request finds the first run.
         """
         if id is not None and id.startswith(_BY_KEY):
-            raise InvalidArgument(f"ids that begin with {_BY_KEY!r} are reserved", hint="choose another one")
+            raise InvalidArgument(f"ids that begin with {_BY_KEY!r} are reserved", hint="choose another id")
         run_id = id
         if run_id is None:
             run_id = _id_of_request() or None
@@ -208,7 +208,7 @@ def _latest(app: Declarations, name: str) -> Workflow[..., Any]:
     rule = app.state(Permissions).rules.get(("manage", workflow.name))
     if rule and MEMBERS in rule.who:
         raise InvalidConfiguration(
-            f"{_SETTING}: with manage=MEMBERS, whoever may start {name!r} would reach all of its runs",
+            f"{_SETTING}: with manage=MEMBERS, whoever may start {name!r} could manage all of its runs",
             hint="name a role instead, or use the workflow from a method of a service",
         )
     if workflow._definition.queue is not None and workflow._definition.queue.per_key is not None:

@@ -117,6 +117,7 @@ class Limiter:
     def _refusal(self) -> Overloaded:
         self.refused += 1
         return Overloaded(
-            f"{self._name} has {self.in_flight} calls in flight and {len(self._queue)} waiting",
+            f"{self._name} is overloaded: it has {self.in_flight} calls in flight "
+            f"and {len(self._queue)} waiting",
             hint="try again later, or reduce concurrency",
         )

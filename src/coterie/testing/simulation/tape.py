@@ -108,7 +108,7 @@ class Edits:
             for label, plain in json.loads(text).items():
                 calm_from, values = plain if isinstance(plain, list) else (plain, {})
                 if not isinstance(calm_from, int | None):
-                    raise TypeError(f"{label!r} is calm from {calm_from!r}")
+                    raise TypeError(f"calm_from of {label!r} must be an integer or null, got {calm_from!r}")
                 edits[label] = Edit(calm_from, {int(index): value for index, value in values.items()})
         except (AttributeError, TypeError, ValueError) as error:
             short = text if len(text) <= _MAX_QUOTED else f"{text[:_MAX_QUOTED]}..."

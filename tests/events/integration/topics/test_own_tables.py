@@ -57,7 +57,7 @@ async def test_an_event_that_is_added_without_a_node_keeps_its_key_headers_and_d
         (7, {}, "an event of the topic 'orders'"),
         ("tea", {"after_s": 1e9}, "up to 10 years"),
         ("tea", {"key": "k" * 201}, "up to 200 characters"),
-        ("tea", {"headers": {"till": 3}}, "a header must be"),
+        ("tea", {"headers": {"till": 3}}, "a header must have a str name"),
         ("tea", {"headers": {"till": "3" * 40_000}}, "the limit is 32000"),
     ],
 )

@@ -205,7 +205,7 @@ async def tamper(it: Shop, attack: str) -> None:
         ("shadow", "among its records"),
         ("hide", "entry 7 is no longer found by its id"),
         ("redirect", "entry 7 is no longer found by its id"),
-        ("cut", "it has 299 entries, and a checkpoint has 300"),
+        ("cut", "it has 299 entries, but a checkpoint has 300"),
     ],
 )
 @virtual

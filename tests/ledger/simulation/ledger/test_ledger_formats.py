@@ -114,7 +114,7 @@ def test_a_receipt_needs_its_data_its_ledger_and_a_quorum() -> None:
         (str(WITNESSES[2]).replace("http:", "ftp:"), "must begin with"),
         (f"witness self {SIGNER.verifier}", "a witness that makes cosignatures"),
         (f"log {SIGNER.reveal()}", "not a public Ed25519 key"),
-        ("witnesses 2", "write `log KEY`"),
+        ("witnesses 2", "expected `log KEY`"),
     ],
 )
 def test_a_wrong_policy_is_refused(rest: str, complaint: str) -> None:

@@ -218,7 +218,7 @@ async def test_a_bad_request_is_refused_with_what_is_wrong(tmp_path: Path) -> No
             ({"size": "huge"}, "'huge'"),
             ({"pet": '{"type": "Dog", "name": "Rex"}, "size": "large"'}, "pet: "),
             ({"pet": "[" * 100_000}, "recursion"),
-            (b"\x08\x01", "no field 1"),
+            (b"\x08\x01", "field number 1 of"),
             (b"\xff", "not a valid ShopWeighRequest"),
         ]
         for request, told in bad:

@@ -226,7 +226,7 @@ class TwoTexts:
         (AnyObject, "AnyObject.f(x: int, y: object) -> int: values of type object cannot be sent"),
         (Deep, "values of type Callable cannot be sent or stored (use a dataclass"),
         (ResultObject, "ResultObject.f() -> object: values of type object cannot be sent"),
-        (DefaultsFirst, "DefaultsFirst.f: the parameter 'y' has no default, but one before it has"),
+        (DefaultsFirst, "DefaultsFirst.f: the parameter 'y' has no default, but follows one with a default"),
         (NoYield, "NoYield.f is annotated to return a stream, but has no `yield`"),
         (NoStream, "NoStream.f yields items, but is annotated to return int (annotate it"),
         (WrongDefault, "the default of `x` is not a valid int: Expected `int`, got `str`"),

@@ -63,5 +63,5 @@ def test_a_stand_in_needs_a_name_of_its_own(host: str) -> None:
 
 
 def test_only_a_stand_in_sends_webhooks() -> None:
-    with pytest.raises(NotRunning, match="only a stand-in"):
+    with pytest.raises(NotRunning, match="only by a stand-in"):
         Simulation(App("shop")).send_webhook(print)

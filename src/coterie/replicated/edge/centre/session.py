@@ -172,7 +172,7 @@ class EdgeSession:
 
     async def _sync(self, body: bytes) -> bytes:
         if self._waiting > 1:  # Allow for one cancelled request that has not ended yet.
-            raise Overloaded("an edge must wait for one such request to finish before it sends another")
+            raise Overloaded("the edge sent a sync request before its previous request had finished")
         self._waiting += 1
         request = None
         try:

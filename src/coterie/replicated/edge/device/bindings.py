@@ -114,7 +114,9 @@ class EdgeAccess:
                 (len(path) + ENTRY_BYTES) * (1 + len(old)) + len(new or b"") for path, old, new in added
             )
             if size > _MAX_UPDATE_BYTES or sum(len(old) or 1 for _, old, _ in added) > MAX_UPDATE_ENTRIES:
-                raise TooLarge(f"an update of {key!r} is too large to upload", hint="split it into several")
+                raise TooLarge(
+                    f"an update of {key!r} is too large to upload", hint="split it into several updates"
+                )
             return delta, entries
 
         await self.read(mapping, key, fresh=durable)

@@ -81,7 +81,9 @@ class CentreConnection:
         """Send a request to the centre, and return the reply or raise the centre's error."""
         body = msgspec.msgpack.encode(request)
         if len(body) > MAX_BODY_BYTES:
-            raise TooLarge(f"a request of an edge must have fewer than {MAX_BODY_BYTES:,} bytes")
+            raise TooLarge(
+                f"a request to the centre has {len(body):,} bytes; the limit is {MAX_BODY_BYTES:,}"
+            )
         try:
             async with self._request_lock:
                 answer: T = decode(await self._channel.request(SYNC, body, timeout_s=SILENCE_S), tp)

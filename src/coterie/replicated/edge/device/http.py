@@ -93,5 +93,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
     async for chunk in response.content.iter_any():
         body += chunk
         if len(body) > MAX_REPLY_BYTES:
-            raise TooLarge(f"a result has more than {MAX_REPLY_BYTES:,} bytes", outcome=Outcome.UNKNOWN)
+            raise TooLarge(
+                f"a result from the centre has more than {MAX_REPLY_BYTES:,} bytes", outcome=Outcome.UNKNOWN
+            )
     return bytes(body)

@@ -57,7 +57,7 @@ class _LocalSchedule(Schedule):
         except (Exception, SystemExit, asyncio.CancelledError):
             if is_cancelled():
                 raise
-            _log.exception("%r failed, and an edge node does not retry a tick", self.name)
+            _log.exception("the schedule %r failed, and an edge node does not retry a tick", self.name)
         finally:
             del self._running[tick]
 

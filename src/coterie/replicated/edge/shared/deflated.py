@@ -38,7 +38,7 @@ class Deflated:
             if message[0]:
                 plain = zlib.decompressobj(-15).decompress(plain, limit + 1)
         except (zlib.error, IndexError) as error:
-            raise ProtocolError(f"a malformed message: {error}") from error
+            raise ProtocolError(f"malformed message between an edge and the centre: {error}") from error
         if len(plain) > limit:
-            raise TooLarge(f"a message has more than {limit:,} bytes")
+            raise TooLarge(f"a message between an edge and the centre has more than {limit:,} bytes")
         return plain

@@ -240,4 +240,4 @@ def decode(data: bytes, tp: Any) -> Any:
     try:
         return msgspec.msgpack.decode(data, type=tp)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolError(f"a malformed message: {error}"[:200]) from error
+        raise ProtocolError(f"malformed message between an edge and the centre: {error}"[:200]) from error

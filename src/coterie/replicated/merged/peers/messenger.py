@@ -81,7 +81,10 @@ class Messenger:
 
         async def checked(request: tuple[int, msgspec.Raw]) -> msgspec.Raw:
             if request[0] != me:
-                raise Unavailable("another node has this address now", outcome=Outcome.NOT_APPLIED)
+                raise Unavailable(
+                    "the message was meant for a node that no longer has this address",
+                    outcome=Outcome.NOT_APPLIED,
+                )
             reply = _encode(await answer(self._decode(request[1], tp)))
             self.counters.bytes_sent += len(reply)
             return msgspec.Raw(reply)

@@ -142,7 +142,7 @@ class Durable:
             try:
                 listener(keys)
             except Exception:  # noqa: BLE001 - the other changes of the commit must still be published
-                _log.exception("a listener to %r raised an exception", self.name)
+                _log.exception("a listener of the map %r raised an exception", self.name)
 
     def replay(self, encoded: bytes) -> None:
         """Apply a record of the journal. Call `roll_back` after the last one."""

@@ -29,7 +29,7 @@ def test_each_kafka_name_maps_back_to_its_topic(topic: str) -> None:
 
 def test_a_name_that_is_too_long_is_refused() -> None:
     kafka_name("coterie", "t" * 241)
-    with pytest.raises(InvalidArgument, match="too long for Kafka"):
+    with pytest.raises(InvalidArgument, match=r"Kafka name .* characters; the limit is 249"):
         kafka_name("coterie", "t" * 242)
 
 
