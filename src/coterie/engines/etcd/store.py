@@ -131,7 +131,9 @@ class EtcdStore(BaseStore):
         for check, entry in zip(commit.checks, checked, strict=True):
             version = 0 if entry is None else entry.mod_revision
             if version != check.version:
-                raise Conflict(f"{check.key!r} is at version {version}, not {check.version}")
+                raise Conflict(
+                    f"version conflict on the key {check.key!r}: expected {check.version}, found {version}"
+                )
 
     async def _grant(self, ttl_s: float) -> int:
         request = LeaseGrantRequest(ttl=math.ceil(ttl_s))
