@@ -80,6 +80,15 @@ async def see_all_work_end(site: Site, *, but: str = "") -> None:
     assert not await site.runs("failed")
 
 
+async def see_only_the_endless_wait(site: Site) -> None:
+    """The relay and the subscription count as waiting too, until they have run for a while without errors."""
+    summary = ", and "
+    while ", and " in summary:
+        finding = await wait_for_finding(partial(site.manage, "coterie"), "the end of an outage")
+        summary = finding["summary"]
+    assert "the run export/1. The last error: the archive has closed" in summary
+
+
 @pytest.mark.parametrize("route", ROUTES)
 async def test_with_synchronous_replication_nothing_is_lost_or_doubled(route: Route) -> None:
     async with deploy(route, synchronous=True) as site:
@@ -100,8 +109,7 @@ async def test_with_synchronous_replication_nothing_is_lost_or_doubled(route: Ro
         assert {effect for effect in site.done() if effect[0] in WORK} == work_of(orders)
         assert not [effect for effect in repeated(noted(site)) if effect[0] not in PLAIN_WORK]
 
-        finding = await wait_for_finding(partial(site.manage, "coterie"), "the end of an outage")
-        assert "the run export/1. The last error: the archive has closed" in finding["summary"]
+        await see_only_the_endless_wait(site)
 
 
 async def test_with_asynchronous_replication_nothing_stays_stuck() -> None:

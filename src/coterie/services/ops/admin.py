@@ -81,7 +81,7 @@ def find_method(app: Declarations, name: str) -> MethodSpec:
         # Users often omit the service, so first look for a method with exactly this name.
         same = [target for target in known if target.partition(".")[2] == name]
         near = same[0] if same else most_similar(name, known)
-        hint = f"did you mean {near}?" if near else f"there are: {', '.join(sorted(known)) or 'none'}"
+        hint = f"did you mean {near}?" if near else f"choose from: {', '.join(sorted(known)) or 'none'}"
         raise InvalidArgument(f"the app {app.name!r} has no method {name!r}", hint=hint)
     return known[name]
 

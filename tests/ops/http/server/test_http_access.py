@@ -33,7 +33,7 @@ async def test_a_configured_token_is_required(serve: Serve) -> None:
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "[::]:0"])
 async def test_serving_beyond_loopback_needs_a_token(sample: Sample, address: str) -> None:
     server = sample.server(GatewayConfig(address=address))
-    with pytest.raises(InvalidConfiguration, match="requires a token"):
+    with pytest.raises(InvalidConfiguration, match="needs a token"):
         await server.start()
 
 

@@ -9,6 +9,7 @@ import asyncio
 import ssl
 import time
 from collections.abc import AsyncIterator
+from contextvars import Context
 from pathlib import Path
 
 import attacked_bank as bank
@@ -169,6 +170,10 @@ async def test_a_stolen_backup_is_unreadable_without_the_key(site: Site) -> None
     assert (b"lovelace" in disk, b"gold bars" in disk) == (True, False)
     thief = App("bank", payload_codec=Encrypting("g"))
     boxes = thief.map("boxes", str)
-    async with thief.connect(f"sqlite:///{loot}/vault.db"):
-        with pytest.raises(CorruptData, match="cannot decode"):
+
+    async def steal() -> None:
+        async with thief.connect(f"sqlite:///{loot}/vault.db"):
             await boxes.get("lovelace")
+
+    with pytest.raises(CorruptData, match="cannot decode"):
+        await asyncio.create_task(steal(), context=Context())  # Outside the bank's own connection.

@@ -121,7 +121,7 @@ def test_nodes_cope_with_a_restored_copied_retyped_or_damaged_replica(site: Site
     assert f"{journal.name} is damaged" in site.shell(again, 1)
     journal.write_bytes(sound)
     assert "`value.members[]` is int here" in site.shell(again, 2, NEW_TYPE="")
-    assert "its data is eventual" in site.shell(again, 2, CAUSAL="1")
+    assert "its stored data is eventual" in site.shell(again, 2, CAUSAL="1")
 
     shutil.rmtree(tmp_path / "b")
     (tmp_path / "copy").rename(tmp_path / "b")

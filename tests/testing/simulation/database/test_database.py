@@ -7,7 +7,9 @@ import platform
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -155,12 +157,16 @@ def test_a_common_bug_of_django_is_found(bug: str, promise: str, monkeypatch: py
             assert not any("SELECT" in each for each in writes)
 
 
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """A folder with a short path. The simulator avoids a TMPDIR that leaves no room for its sockets."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        yield Path(name)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_nothing_is_left_when_the_command_is_ended(
-    number: int, tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    folder = tmp_path_factory.mktemp("t")  # The path of a socket must be short.
+def test_nothing_is_left_when_the_command_is_ended(number: int, folder: Path, tmp_path: Path) -> None:
     command = [
         sys.executable,
         "-m",
@@ -172,7 +178,7 @@ def test_nothing_is_left_when_the_command_is_ended(
         "--faults",
         "none",
     ]
-    with subprocess.Popen(command, env={**os.environ, "TMPDIR": str(folder)}, cwd=folder.parent) as process:
+    with subprocess.Popen(command, env={**os.environ, "TMPDIR": str(folder)}, cwd=tmp_path) as process:
         while not any(folder.glob("*/[0-9]*/clock-*")):
             assert process.poll() is None
             time.sleep(0.05)

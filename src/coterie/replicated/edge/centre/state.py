@@ -38,7 +38,7 @@ class Centre:
         declared: dict[str, Any] = {**app.declared(MergedMap), **app.declared(StrongMap)}
         for name in names:
             if name not in declared:
-                hint = f"there are: {', '.join(declared) or 'none'}"
+                hint = f"declared maps: {', '.join(declared) or 'none'}"
                 raise InvalidConfiguration(f"edge_maps: the app declares no map {name!r}", hint=hint)
             check_syncable(declared[name])
         self.merged: dict[str, MergedMap[Any]] = {
