@@ -24,7 +24,7 @@ from coterie._core.effects.steps import FinalStep, Step
 from coterie._core.effects.supervisor import SUSPECT
 from coterie._core.kernel.runtime import Runtime
 from coterie._core.ports.log import Stored
-from coterie._core.ports.store import ABSENT, Check, Commit, Put
+from coterie._core.ports.store import ABSENT, Check, Commit, Put, version_of
 from coterie._core.storage.commits import in_parts
 from coterie.errors import Conflict, Outcome, outcome_of
 
@@ -167,6 +167,10 @@ class ProgressCheckpoint:
         self._subscription = subscription
         self._key = keys.cursor(subscription.name, owner.partition)
         self._saved: Cursor | None = None
+        self._version = ABSENT
+        """The version of the cursor's entry, as this node has last read or written it."""
+        self._unconfirmed: bytes | None = None
+        """The value of a write of the cursor that has failed, and may still have taken effect."""
         self._saving = asyncio.Lock()
         self._random = runtime.ports.entropy.random
         self._deaths = (0, 0)
@@ -185,6 +189,7 @@ class ProgressCheckpoint:
         entry = await self._store.get(self._key)
         cursor = None if entry is None else read_cursor(entry.value)
         self._saved = cursor
+        self._version = version_of(entry)
         held: set[str] = set()
         if cursor is None or not cursor.has_run:
             held = await self._keys_pending_in_parent(publisher)
@@ -352,9 +357,25 @@ class ProgressCheckpoint:
         cursor = replace(cursor, deaths=self._deaths)
         if cursor != self._saved:
             self._saved = None  # The commit may take effect although it fails.
-            await self.owner.commit(Commit((Put(self._key, encode(cursor)),)))
+            await self._replace_entry(encode(cursor))
             self._saved = cursor
         self.on_saved(cursor.committed)
+
+    async def _replace_entry(self, value: bytes) -> None:
+        """Overwrite the cursor. Raises `Conflict` if it is not the one that this node has last saved.
+
+        A failover that has lost that cursor has also lost the commits of the handlers. The progress in memory
+        would skip their events, so the consumer must load it again.
+        """
+        if self._unconfirmed is not None:
+            await self.owner.settle()
+            entry = await self._store.get(self._key)
+            if entry is not None and entry.value == self._unconfirmed:
+                self._version = entry.version
+        self._unconfirmed = value
+        commit = Commit((Put(self._key, value),), (), (Check(self._key, self._version),))
+        self._version = await self.owner.commit(commit)
+        self._unconfirmed = None
 
     async def commit_done(self, event: Stored, journal: int | None, put: Put) -> None:
         """Mark `event` as processed and write the entry `put` in one commit, exactly once despite outages.

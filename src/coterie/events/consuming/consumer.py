@@ -19,6 +19,7 @@ from coterie._core.effects.outages import OUTAGES
 from coterie._core.effects.selection import always_retried
 from coterie._core.effects.stalls import StalledWork, stalled_tasks
 from coterie._core.kernel.runtime import Runtime
+from coterie.errors import Conflict
 
 from ..external.consumer_groups import GroupMember
 from ..partitions.groups import Ownership
@@ -192,7 +193,8 @@ class _Dispatcher:
             await asyncio.wait(threaded, timeout=_CANCEL_S)
         await self._cancel_tasks()
         if not self._ended.done():
-            await self._checkpoint.save(self.progress, last=True)
+            with suppress(Conflict):  # A failover has lost commits, so the stored cursor is the right one.
+                await self._checkpoint.save(self.progress, last=True)
 
     async def _wait_for_threads(self) -> None:
         """Wait for the threads of handlers. They cannot be stopped, and would overlap the next attempt."""

@@ -16,9 +16,11 @@ from virtual import FaultyCluster, deploy, simulate, until, virtual
 
 from coterie import App, Retry, StrongMap, Transaction
 from coterie._core.ports.log import Record
+from coterie._core.ports.store import Commit, Put
 from coterie.errors import InvalidArgument, Unavailable
 from coterie.events import Event, Topic, View
 from coterie.events.storage.dead_letters import DeadLetters
+from coterie.events.storage.keys import TopicKeys
 
 KEYS = 12
 WAYS = ("plain", "many", "id", "transaction")
@@ -182,6 +184,24 @@ def test_a_group_notices_that_its_stream_was_replaced_by_a_longer_one(running: b
 
 def test_a_group_gets_the_new_events_of_a_restored_stream_that_is_still_shorter() -> None:
     simulate(partial(replace_the_stream, running=False, kept=4, new=3))
+
+
+@virtual
+async def test_a_running_group_handles_events_again_if_a_failover_has_lost_its_position() -> None:
+    """The handlers' effects were lost with that position, so the node must not trust its memory."""
+    app, numbers, _ = declare(None)
+    events = collect(numbers)
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish_many(range(3))
+        await asyncio.sleep(12)
+        replicated = (await cluster.store.scan(TopicKeys(app.name).cursors)).entries
+        await numbers.publish_many(range(3, 6))
+        await asyncio.sleep(12)
+        await cluster.store.commit(Commit(tuple(Put(entry.key, entry.value) for entry in replicated)))
+        await numbers.publish(6)
+        await asyncio.sleep(30)
+    assert sorted(each for each in values(events) if each < 6) == [0, 1, 2, 3, 3, 4, 4, 5, 5]
+    assert 6 in values(events)
 
 
 async def read_through_a_replacement(*, kept: int, new: int, start: Any, read: int) -> None:
