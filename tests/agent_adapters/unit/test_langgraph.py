@@ -135,7 +135,7 @@ async def test_an_agent_with_an_approval_a_command_and_a_structured_response(res
     ("work", "why"),
     [
         (lambda: interrupt("May I?"), "cannot interrupt its graph"),
-        (lambda: Command(graph=Command.PARENT, update={"day": date.min}), "holds a date"),
+        (lambda: Command(graph=Command.PARENT, update={"day": date.min}), "contains a date"),
     ],
 )
 async def test_a_tool_that_cannot_be_recorded_says_why(work: Callable[[], object], why: str) -> None:

@@ -196,7 +196,7 @@ async def test_connections_values_and_writers_are_bounded(monkeypatch: pytest.Mo
         for token in ("", "ck_wrong"):
             with pytest.raises(PermissionDenied, match="401"):
                 await stack.enter_async_context(raw(c, token))
-        for name, second, message in (("bob", "bob", "has 1 connections"), ("eve", "ada", "max_edges")):
+        for name, second, message in (("bob", "bob", "limit of 1 connections"), ("eve", "ada", "max_edges")):
             connection = await stack.enter_async_context(raw(c, await c.key(name)))
             with pytest.raises(Unavailable, match=message):
                 await stack.enter_async_context(raw(c, await c.key(second)))
@@ -406,6 +406,6 @@ async def test_an_edge_follows_no_redirect() -> None:
         return web.Response(status=307, headers={"location": "http://127.0.0.1:1/edge"})
 
     async with RawTestServer(redirect) as server:
-        with pytest.raises(Unavailable, match="answered 307"):
+        with pytest.raises(Unavailable, match="status 307"):
             async with dial(EdgeSettings(), f"ws://127.0.0.1:{server.port}"):
                 pass

@@ -70,7 +70,9 @@ async def test_a_call_rejected_by_the_service_releases_its_method_slot() -> None
         calls = [asyncio.ensure_future(work.light(name)) for name in ("a", "b")]
         await eventually(lambda: len(site.order) == 2)
         for _ in range(3):
-            with pytest.raises(Overloaded, match="Work on shop-1 has 2 calls in flight") as caught:
+            with pytest.raises(
+                Overloaded, match="Work on shop-1 is overloaded: it has 2 calls in flight"
+            ) as caught:
                 await work.heavy("too much")
             assert caught.value.outcome is Outcome.NOT_APPLIED
         site.gate.set()

@@ -227,7 +227,7 @@ async def test_a_client_has_a_rate_and_a_limit_of_its_own(faults: Faults) -> Non
         faults.slow = {"1"}
         first = asyncio.ensure_future(work.once())
         await eventually(lambda: faults.calls["1"] == 1)
-        with pytest.raises(Overloaded, match="Work has 1 calls in flight") as full:
+        with pytest.raises(Overloaded, match="Work is overloaded: it has 1 calls in flight") as full:
             await work.again()
         assert full.value.outcome is Outcome.NOT_APPLIED
         faults.release.set()

@@ -72,7 +72,9 @@ async def test_a_call_that_waits_too_long_is_rejected_as_not_applied() -> None:
     async with Cluster(app, nodes=1) as cluster, calling(app, cluster):
         first = asyncio.ensure_future(work.usual("first"))
         await eventually(lambda: site.order)
-        with pytest.raises(Overloaded, match=r"Work on shop-1 has 1 calls in flight") as caught:
+        with pytest.raises(
+            Overloaded, match=r"Work on shop-1 is overloaded: it has 1 calls in flight"
+        ) as caught:
             await work.usual("second")
         assert caught.value.outcome is Outcome.NOT_APPLIED
         assert caught.value.retry_after_s
