@@ -201,7 +201,8 @@ class ProgressCheckpoint:
         handled = await self._handled()
         end = (await publisher.log.bounds(*where)).next
         new = await replaced_from(publisher.log, *where, cursor.marks)
-        if new is not None or max(cursor.position, max(handled, default=-1) + 1) > end:
+        begun = map(self._offset, self.journal.keys)
+        if new is not None or max(cursor.position - 1, *handled, *begun, -1) >= end:
             new = end if new is None else new
             _log.error(
                 "%s: partition %d no longer has the events that the group has handled. It was recreated, or "

@@ -204,6 +204,33 @@ async def test_a_running_group_handles_events_again_if_a_failover_has_lost_its_p
     assert 6 in values(events)
 
 
+@virtual
+async def test_a_new_event_does_not_inherit_the_journal_of_one_that_a_failover_has_lost() -> None:
+    app, numbers, _ = declare(None)
+    seen = app.map("seen", int)
+
+    @numbers.subscribe(group="slow")
+    async def note(number: int) -> None:
+        await seen.put("last", number)
+        if number == 3:
+            await asyncio.sleep(3600)
+
+    async with FaultyCluster(app) as cluster:
+        await numbers.publish_many(range(3))
+        await asyncio.sleep(12)
+        replicated = (await cluster.store.scan(TopicKeys(app.name).cursors)).entries
+        await numbers.publish(3)
+        await asyncio.sleep(1)
+        await cluster.kill(0)
+        await cluster.store.commit(Commit(tuple(Put(entry.key, entry.value) for entry in replicated)))
+        del cluster.log._partition("post.numbers", 0).records[3:]
+        await cluster.add()
+        await asyncio.sleep(12)
+        await numbers.publish(4)
+        await asyncio.sleep(12)
+        assert await seen.get("last") == 4
+
+
 async def read_through_a_replacement(*, kept: int, new: int, start: Any, read: int) -> None:
     app, numbers, found = declare(None)
 

@@ -94,7 +94,7 @@ class _Acquisitions(_Recorder):
         lease = operation.result
         self._history.ok(noted, lease.token)
         fence = lease.fences[0].name if lease.fences else None
-        given = LockAcquisition(noted, lease.token, spec.mode is Mode.SHARED, spec.places, fence)
+        given = LockAcquisition(noted, lease.token, spec.mode is Mode.SHARED, spec.permits, fence)
         self._holders.add(given, f"{lease._key.rpartition('/')[0]}/")
         self._history.add(given, self._history.acquired)
         if not self._history.full:
