@@ -29,7 +29,8 @@ _RUN_RECORD_KEY = re.compile(r"/run/[^~][^/]*/[^/]+/$")
 def _is_rewritten(key: str) -> bool:
     """Return whether a key in a journal holds some state of the execution, and not a step."""
     name = key.rpartition("/")[2]
-    return name.startswith((TRIES, PARKED, BATCH)) or "/delays/" in key or key.endswith(REMOTE_SUFFIX)
+    is_a_wait = "/delays/" in key or "/stalls/" in key or key.endswith(REMOTE_SUFFIX)
+    return is_a_wait or name.startswith((TRIES, PARKED, BATCH))
 
 
 class Journal(MemoryWatch):

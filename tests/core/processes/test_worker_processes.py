@@ -43,8 +43,8 @@ async def test_a_bad_call_in_a_worker_process_fails_no_other_call(tmp_path: Path
         for how, message in {
             "segfault": "Segmentation fault",
             "exit": "SystemExit",
-            "_exit": "exit code 4",
-            "orphan": "exit code 5",
+            "_exit": "exited with code 4",
+            "orphan": "exited with code 5",
             "memory": "memory_mb of 300",
             "handle": "cannot use handles",
             "large": "more than 16 MiB",

@@ -99,7 +99,7 @@ async def test_a_suspended_writer_leaves_outcomes_unknown_and_then_continues(tmp
         with pytest.raises(Failure) as caught:
             await follower.put("key", "2")
         assert (caught.value.code, caught.value.outcome) == ("unavailable", "unknown")
-        assert "stopped?" in str(caught.value)
+        assert "is suspended" in str(caught.value)
         assert (await follower.ask("get", "key"))[0] == "1", "reads need no writer"
         leader.resume()
         version = await follower.put("key", "3")
@@ -124,7 +124,7 @@ async def test_a_new_process_can_read_while_the_writer_is_suspended(tmp_path: Pa
             with pytest.raises(Failure) as caught:
                 await newcomer.put("key", "2")
             assert caught.value.outcome == "unknown"
-            assert f"is process {leader.process.pid} stopped?" in str(caught.value)
+            assert f"process {leader.process.pid} is suspended" in str(caught.value)
         finally:
             await newcomer.kill()
 
