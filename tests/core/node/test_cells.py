@@ -186,6 +186,8 @@ def test_one_transaction_starts_runs_in_every_cell_and_reads_their_results(
 ) -> None:
     (tmp_path / "mysite").mkdir()
     (tmp_path / "mysite/settings.py").write_text(SETTINGS)
+    if framework == "django":
+        pytest.importorskip("coterie.django")
     (tmp_path / "mysite/tasks.py").write_text(DJANGO if framework == "django" else SQLALCHEMY)
     program = "coterie.django.setup" if framework == "django" else "mysite.tasks"
     engines = {f"COTERIE_APP_SHOP_{number}_ENGINE": servers.postgres_url() for number in range(2)}
@@ -215,6 +217,7 @@ def test_one_transaction_starts_runs_in_every_cell_and_reads_their_results(
 
 @pytest.mark.slow
 def test_a_django_test_runs_a_cell(tmp_path: Path) -> None:
+    pytest.importorskip("coterie.django")
     (tmp_path / "mysite").mkdir()
     for name, text in {"__init__": "", "settings": SETTINGS, "tasks": DJANGO, "tests": DJANGO_TEST}.items():
         (tmp_path / f"mysite/{name}.py").write_text(text)
