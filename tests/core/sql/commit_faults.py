@@ -1,7 +1,8 @@
 """Real nodes that are killed or frozen right before, or right after, each of their SQL commits.
 
-Each node reaches the program's PostgreSQL through a proxy of its own, which reads along. So any library will
-do, if its driver sends the text of each statement: psycopg2, or psycopg without prepared statements.
+Each node reaches the program's PostgreSQL or MariaDB through a proxy of its own, which reads along. So any
+library will do, if its driver sends the text of each statement: psycopg2, PyMySQL, or psycopg without
+prepared statements.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ from typing import NamedTuple
 import sqlalchemy as sa
 from seeds import exhaustive
 
-_WRITE = re.compile(rb'(?:INSERT INTO|UPDATE|DELETE FROM) "?\w+')
+_WRITE = re.compile(rb'(?:INSERT(?: IGNORE)? INTO|UPDATE|DELETE(?: \w+)? FROM) "?\w+')
+_END = re.compile(rb"(COMMIT|ROLLBACK)(?:\0|\Z)")
+"""PostgreSQL's protocol ends a statement with a zero, and MySQL's with its packet."""
+_AUTOCOMMIT = re.compile(rb"SET AUTOCOMMIT = ([01])")
 
 
 class Fault(NamedTuple):
@@ -48,6 +52,28 @@ class Commit(NamedTuple):
     """Such as `INSERT INTO coterie_step, UPDATE orders, UPDATE coterie_step`."""
     number: int
     """Among those with the same writes, from 1."""
+
+
+class _Transaction:
+    """Follows the transactions of one connection."""
+
+    def __init__(self) -> None:
+        self._writes: list[bytes] = []
+        self._has_begun = False
+        self._autocommits = True
+        """MySQL's drivers turn this off instead of sending BEGIN."""
+
+    def committed_by(self, request: bytes, writes: list[bytes]) -> list[bytes]:
+        """Note a request with its `writes`. Return all writes that the server will now commit."""
+        self._writes += writes
+        self._has_begun |= b"BEGIN" in request
+        if setting := _AUTOCOMMIT.search(request):
+            self._autocommits = setting[1] == b"1"
+        end = _END.search(request)
+        if end is None and (self._has_begun or not self._autocommits):
+            return []
+        ended, self._writes, self._has_begun = self._writes, [], False
+        return [] if end and end[1] == b"ROLLBACK" else ended
 
 
 class Nodes:
@@ -123,14 +149,16 @@ class Nodes:
         assert all(each.poll() is None for each in self._processes.values()), "a node has ended by itself"
 
     def _start(self, port: int) -> None:
-        url = self._database.set(host="127.0.0.1", port=port, query={"sslmode": "disable"})
+        is_postgres = self._database.get_backend_name() == "postgresql"
+        without_tls = {"sslmode": "disable"} if is_postgres else {"ssl_disabled": "true"}
+        url = self._database.set(host="127.0.0.1", port=port, query=without_tls)
         self._processes[port] = subprocess.Popen(
             self._command, cwd=self._folder, env={**os.environ, **self._environment(url)}
         )
 
     def _new_writes(self, data: bytes) -> list[bytes]:
         """Return the writes in `data`. While two relays overlap, both delete a batch, which counts once."""
-        batch = re.search(rb"DELETE FROM coterie_outbox WHERE .* AND token IN (\(.*?\))", data)
+        batch = re.search(rb"DELETE .*FROM coterie_outbox .* AND token IN (\(.*?\))", data)
         if batch is not None:
             if batch[1] in self._deleted_batches:
                 return []
@@ -162,12 +190,10 @@ class Nodes:
         from_server, to_server = await asyncio.open_connection(self._database.host, self._database.port)
 
         async def requests() -> None:
-            writes, is_open = list[bytes](), False
+            transaction = _Transaction()
             while data := await from_node.read(1 << 20):
-                is_open = (is_open or b"BEGIN" in data) and not re.search(b"(COMMIT|ROLLBACK)\0", data)
-                writes = [] if b"ROLLBACK\0" in data else writes + self._new_writes(data)
-                if writes and not is_open:  # A COMMIT, or a statement that commits by itself.
-                    fault, writes = self._fault_at(writes), []
+                if writes := transaction.committed_by(data, self._new_writes(data)):
+                    fault = self._fault_at(writes)
                     if fault is not None and fault.is_after:
                         on_answer.append(fault)
                     elif fault is not None:

@@ -15,6 +15,7 @@ import httpx
 import pytest
 import sqlalchemy as sa
 from commit_faults import FAULTS, Fault, Nodes
+from seeds import exhaustive
 
 from coterie.testing import Cluster
 
@@ -98,7 +99,7 @@ async def test_each_order_of_the_fastapi_shop_reaches_its_final_state(shop: dict
 
 @pytest.mark.slow
 @pytest.mark.servers("postgres")
-@pytest.mark.parametrize("urls", ["postgresql+psycopg2"], indirect=True)
+@pytest.mark.parametrize("urls", ["postgresql+psycopg2", exhaustive("mysql+pymysql")], indirect=True)
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
 async def test_the_books_balance_after_a_fault_at_each_commit(
     shop: dict[str, Any], urls: Urls, fault: Fault, tmp_path: Path, postgres_url: str
