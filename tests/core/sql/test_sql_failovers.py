@@ -294,6 +294,16 @@ async def test_a_starting_node_tells_a_wrong_database_from_an_outage(
             pass
 
 
+@pytest.mark.exhaustive
+@on_servers
+async def test_a_handshake_that_gets_no_answer_is_an_outage(urls: Urls) -> None:
+    with lab.MovingAddress(None, acknowledges=True) as address:
+        address.vanish()
+        with pytest.raises(Unavailable):
+            async with shop_behind(address, urls).running():
+                pass
+
+
 @on_servers
 async def test_an_outage_that_a_lifespan_meets_is_an_outage(urls: Urls) -> None:
     shop = Shop((urls[0].set(port=1), urls[1]))

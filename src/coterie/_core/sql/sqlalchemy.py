@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import re
 from collections.abc import Awaitable, Callable, Generator, Sequence
@@ -53,6 +54,8 @@ _AFTER_COMMIT = "coterie_after_commit"
 _text = lru_cache(maxsize=64)(sa.text)
 _ENGINES: WeakSet[sa.Engine] = WeakSet()
 _WITH_CONNECT_TIMEOUT = {"aiomysql", "mysqldb", "psycopg", "psycopg2", "pymysql"}
+_PYMYSQL_TIMEOUTS = ("read_timeout", "write_timeout")
+_MYSQL_CANNOT_CONNECT = 2003
 _COPIES_OPTIONS = tuple(map(int, re.findall(r"\d+", sa.__version__)[:3])) >= (2, 0, 48)
 """Whether `do_connect` gets the options of one connection. Older versions pass those of the whole engine."""
 
@@ -67,6 +70,7 @@ def _adopt(engine: sa.Engine) -> None:
         sa.event.listen(engine, "checkout", _SharedPool().on_checkout)
         if _COPIES_OPTIONS:
             sa.event.listen(engine, "do_connect", _limit_connecting)
+            sa.event.listen(engine, "connect", _limit_new_connection, insert=True)
 
 
 class _SharedPool:
@@ -84,6 +88,10 @@ class _SharedPool:
             limit_silence_of(entry.driver_connection)
 
 
+class _HandshakeTimeout(float):
+    """A timeout that is removed once PyMySQL has connected. Its `connect_timeout` covers only TCP."""
+
+
 def _limit_connecting(
     dialect: sa.Dialect, _entry: object, _arguments: object, options: dict[str, Any]
 ) -> None:
@@ -91,11 +99,44 @@ def _limit_connecting(
         return
     if dialect.driver in _WITH_CONNECT_TIMEOUT:
         options |= with_connect_limits(options)
+    if dialect.driver == "pymysql":
+        for name in _PYMYSQL_TIMEOUTS:
+            if options.get(name) is None:
+                options[name] = _HandshakeTimeout(options.get("connect_timeout") or CONNECT_TIMEOUT_S)
+    elif dialect.driver == "aiomysql":
+        options.setdefault("async_creator_fn", _connect_aiomysql)
     elif dialect.driver == "asyncpg":
         options.setdefault("timeout", CONNECT_TIMEOUT_S)
         if isinstance(options.get("host"), list) and isinstance(options.get("port"), list):
             options.setdefault("target_session_attrs", "read-write")
             options.setdefault("async_creator_fn", _connect_asyncpg)
+
+
+def _limit_new_connection(_connection: object, entry: sa.pool.ConnectionPoolEntry) -> None:
+    """Limit the silence before the first statements, which SQLAlchemy sends before the checkout."""
+    driver = entry.driver_connection
+    for name in _PYMYSQL_TIMEOUTS:
+        if isinstance(getattr(driver, f"_{name}", None), _HandshakeTimeout):
+            setattr(driver, f"_{name}", None)  # PyMySQL has no public way to change it.
+    if is_coteries_work():
+        limit_silence_of(driver)
+
+
+async def _connect_aiomysql(**options: Any) -> Any:
+    """Connect, with a timeout that includes the handshake. aiomysql's `connect_timeout` covers only TCP."""
+    import aiomysql
+
+    connection = aiomysql.Connection(**options)
+    try:
+        async with asyncio.timeout(options.get("connect_timeout") or CONNECT_TIMEOUT_S):
+            await connection.ping(reconnect=True)
+    except BaseException as error:
+        connection.close()
+        if isinstance(error, TimeoutError):
+            message = f"timed out while connecting to the MySQL server on {connection.host!r}"
+            raise aiomysql.OperationalError(_MYSQL_CANNOT_CONNECT, message) from error
+        raise
+    return connection
 
 
 async def _connect_asyncpg(*arguments: object, host: list[str], port: list[int], **options: object) -> Any:
