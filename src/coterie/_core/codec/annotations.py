@@ -11,8 +11,10 @@ from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from ..errors import InvalidConfiguration
 
-__all__ = ["signature_of", "type_of", "unaliased", "with_types"]
+__all__ = ["set_annotations", "signature_of", "type_of", "unaliased", "with_types"]
 
+_VALUE_FORMAT = 1
+"""`annotationlib.Format.VALUE`."""
 _LENIENTLY: dict[str, Any] = {}
 _annotations_of: Callable[[Callable[..., object]], dict[str, object]] = inspect.get_annotations
 if sys.version_info >= (3, 14):
@@ -28,6 +30,20 @@ def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True
     Since Python 3.14 such annotations need no quotes, and `inspect.signature` raises `NameError` for them.
     """
     return inspect.signature(function, follow_wrapped=follow_wrapped, **_LENIENTLY)
+
+
+def set_annotations(callable_object: object, annotations: dict[str, Any]) -> None:
+    """Annotate an object that acts as a function, so that `functools.wraps` passes the annotations on.
+
+    Since Python 3.14, `wraps` copies `__annotate__` instead of `__annotations__`.
+    """
+
+    def annotate(wanted_format: int, /) -> dict[str, Any]:
+        if wanted_format != _VALUE_FORMAT:
+            raise NotImplementedError  # Then `annotationlib` derives that format from the values.
+        return annotations
+
+    vars(callable_object).update(__annotations__=annotations, __annotate__=annotate)
 
 
 def type_of(function: Callable[..., object], name: str) -> Any:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, 
 import msgspec
 from msgspec.structs import replace
 
-from coterie._core.codec.annotations import signature_of
+from coterie._core.codec.annotations import set_annotations, signature_of
 from coterie._core.codec.values import Codec
 from coterie._core.concurrency.deadlines import deadline
 from coterie._core.concurrency.synchronous import Synchronous, counts_as_async
@@ -202,7 +202,7 @@ class RemoteWorkflow(StepKind, Synchronous, Generic[P, R]):
         self.__qualname__: str = f"{provider}.{function.__name__}"
         self.__doc__ = function.__doc__
         self.__signature__: inspect.Signature = signature_of(function)
-        self.__annotations__: dict[str, Any] = {"return": definition.result.type}
+        set_annotations(self, {"return": definition.result.type})
         given = _with_optional_fields(definition.arguments.type)
         self._provided = _Provided(caller, provider, definition, connect(definition.name, given), given)
 
