@@ -20,7 +20,6 @@ from typing import Annotated, Any
 
 import aiohttp
 import httpx
-import lab
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
@@ -30,7 +29,6 @@ from coterie.access import ANYONE
 from coterie.services import client, idempotency_key, service
 
 from .._harness import PREVIOUS, Goal, Row, Sample, compare, loop_factory, main, take_turns, worker
-from ..work.tasks import cpu_time_s, start_server
 from .http import HOST, Order, serve_aiohttp, serve_with_uvicorn
 
 __all__ = ["TITLE", "run"]
@@ -177,7 +175,7 @@ async def connect(stack: AsyncExitStack, name: str, url: str, token: str) -> dic
 
 
 async def measure(
-    name: str, ready: str, method: str, *, in_flight: int, count: int, pids: list[int]
+    name: str, ready: str, method: str, *, in_flight: int, count: int, servers_cpu_s: Callable[[], float]
 ) -> Sample:
     """Return the CPU time of a call in milliseconds, with the latencies."""
     latencies_s = []
@@ -192,14 +190,19 @@ async def measure(
     async with AsyncExitStack() as stack:
         call = (await connect(stack, name, *ready.split()))[method]
         await call()
-        before_s = time.process_time() + cpu_time_s(pids)
+        before_s = time.process_time() + servers_cpu_s()
         await asyncio.gather(*(keep_calling(call) for _ in range(in_flight)))
-        used_s = time.process_time() + cpu_time_s(pids) - before_s
+        used_s = time.process_time() + servers_cpu_s() - before_s
     return Sample.of(1000 * used_s / len(latencies_s), latencies_s)
 
 
 def run(quick: bool = False) -> list[Row]:
     """Measure both methods with one and with 16 calls in flight."""
+    # One provider imports this module with the previous release, and the lab needs this one.
+    import lab
+
+    from ..work.tasks import cpu_time_s, start_server
+
     rounds, count = (3, 160) if quick else (7, 800)
     with ExitStack() as stack:
         runner = stack.enter_context(asyncio.Runner(loop_factory=loop_factory))
@@ -213,8 +216,9 @@ def run(quick: bool = False) -> list[Row]:
         def candidate(name: str, method: str, in_flight: int) -> Callable[[], Sample]:
             process, ready = servers[name]
             pids: list[Any] = [process.pid, postgres.members[0].pid]
+            servers_cpu_s = partial(cpu_time_s, pids)
             return lambda: runner.run(
-                measure(name, ready, method, in_flight=in_flight, count=count, pids=pids)
+                measure(name, ready, method, in_flight=in_flight, count=count, servers_cpu_s=servers_cpu_s)
             )
 
         parts = {

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from benchmarks import __main__ as command
-from benchmarks._harness import Goal, Sample, compare, percentile, take_turns
+from benchmarks._harness import PREVIOUS, Goal, Sample, compare, percentile, take_turns
 from benchmarks.events import nexmark
 from benchmarks.events._nexmark_events import QUERIES, generate
 
@@ -115,6 +115,14 @@ def test_a_query_of_nexmark_has_the_results_of_a_plain_loop(query: int, tmp_path
     expected = dict(QUERIES[query].results(events))
     assert len(expected) > 1
     assert nexmark.coterie(query, events, expected, tmp_path) > 0  # It raises if they differ.
+
+
+@pytest.mark.exhaustive
+@pytest.mark.servers("postgres")
+def test_a_benchmark_runs_a_provider_on_the_previous_release() -> None:
+    command = [sys.executable, "-m", "benchmarks.services.apps", "--quick", "--json"]
+    done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
+    assert PREVIOUS in {row["name"] for row in json.loads(done.stdout)}
 
 
 @pytest.mark.exhaustive
