@@ -261,7 +261,10 @@ def type_info(tp: Any) -> inspect.Type:
         tuples = (each for each in choices if get_origin(each) is tuple and ... not in get_args(each))
         limits = (getattr(each, name) for each in choices if isinstance(each, Meta) for name in _LIMITS)
         if any(limit is not None for limit in limits) and any(tuples):
-            raise TypeError("a union cannot have both a tuple of fixed length and limits; use a NamedTuple")
+            raise TypeError(
+                "a union cannot combine a fixed-length tuple with constraints of msgspec.Meta, such as ge=; "
+                "replace the tuple with a NamedTuple"
+            )
         for each in choices:
             pending += get_args(each)
             cls = get_origin(each) or each

@@ -219,8 +219,8 @@ class SchemaMigrations(Protocol):
 
 
 UPGRADE_THROUGH_0_3 = (
-    "for data of Coterie 0.2, stop the app, install Coterie 0.3, and run `coterie migrate TARGET`. "
-    "Then do the same with each later release. Older data needs an empty engine"
+    "for data of Coterie 0.2, stop the app, install Coterie 0.3, and run `coterie migrate TARGET` and your "
+    "project's own migrations. Then do the same with each later release. Older data needs an empty engine"
 )
 
 
@@ -228,7 +228,7 @@ def skipped_release_hint() -> str:
     """Say what to do with data or nodes that are more than one release behind."""
     return (
         f"upgrade one minor release at a time, up to Coterie {PREVIOUS_RELEASE}: for each, run `coterie "
-        "migrate TARGET`, and replace all processes. Then install this one"
+        "migrate TARGET` and your project's own migrations, and replace all processes. Then install this one"
     )
 
 

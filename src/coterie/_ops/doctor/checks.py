@@ -216,8 +216,8 @@ CHECKS = DoctorChecks({
     ),
     "long_wait": DoctorCheck(
         "warning", "workflows", "coterie runs show TARGET RUN",
-        "Such a wait uses no attempts, so it neither fails nor ends by itself. Nothing is lost, and the work "
-        "continues once the cause is removed.",
+        "Retries during an outage do not count as attempts, so this work keeps waiting instead of failing. "
+        "Nothing is lost, and it continues once the cause is fixed.",
         causes=_WAITING,
     ),
     "all_paused": DoctorCheck(
@@ -265,8 +265,9 @@ CHECKS = DoctorChecks({
     ),
     "outbox_stalled": DoctorCheck(
         "warning", "workflows", "coterie logs errors TARGET",
-        "Starts and other messages wait in your database, and none is lost. One node moves them: make sure "
-        "that nodes run and reach it, and that no open transaction has locked coterie_outbox.",
+        "New runs and other messages stay in the table coterie_outbox until a node relays them; none is "
+        "lost. Check that a node is running and can connect to your database, and that no open transaction "
+        "has locked that table.",
         causes=ENGINE_DOWN,
     ),
     "outbox_stuck": DoctorCheck(

@@ -199,7 +199,11 @@ class _MethodFallback(msgspec.Struct, frozen=True, eq=False):
             return spec.decode_result(result.last_good)
         # The earlier attempt ran a version of the application that had a fallback function.
         if self.function is None:
-            raise InvalidConfiguration(f"an earlier attempt used a fallback function for {spec.target}")
+            raise InvalidConfiguration(
+                f"cannot replay the call of {spec.target}: an earlier attempt used a fallback function, but "
+                "this version of the code has none",
+                hint="restore the fallback function until this work has finished",
+            )
         # A replay calls the function again so that its steps replay too, but the first recorded value wins.
         value = spec.result.encode(await self.function(*args, **kwargs))
         name = f"the fallback of {spec.target}"

@@ -141,7 +141,7 @@ def _new_socket(
     fileno: int | None = None,
 ) -> SimulatedSocket:
     if fileno is not None:
-        raise refuse("a socket of a real descriptor", "create a new socket")
+        raise refuse("creating a socket from an existing file descriptor", "create a new socket")
     family = socket.AF_INET if family == -1 else family
     kind = socket.SOCK_STREAM if type == -1 else type
     return SimulatedSocket(here.descriptors, here.stack, family, kind, max(0, proto))
