@@ -1,4 +1,4 @@
-"""Reports an option that would have no effect where it is given, or that is given by its former name.
+"""Reports an option that would have no effect where it is given, is deprecated, or has a former name.
 
 An option without effect is refused. If the previous release accepted it, it causes a warning for one
 release first.
@@ -11,7 +11,7 @@ import logging
 
 from .errors import InvalidConfiguration
 
-__all__ = ["refuse_option", "warn_of_old_name", "warn_of_option"]
+__all__ = ["refuse_option", "warn_of_deprecated", "warn_of_old_name", "warn_of_option"]
 
 _log = logging.getLogger("coterie")
 
@@ -31,3 +31,9 @@ def warn_of_option(option: str, where: str, *, hint: str) -> None:
 def warn_of_old_name(old: str, new: str, kind: str = "setting") -> None:
     """Log once that a setting, or another `kind` of thing, has been given by its former name."""
     _log.warning("the %s %s was renamed to %s, and the next release will not accept it", kind, old, new)
+
+
+@functools.cache
+def warn_of_deprecated(option: str) -> None:
+    """Log once that an option has been given which still works, but only in this release."""
+    _log.warning("%s is deprecated, and the next release will not accept it", option)

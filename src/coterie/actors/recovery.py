@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from coterie import Principal
 from coterie._core.effects.supervisor import Again, Done, Failed
+from coterie._core.kernel.remote_methods import method_in
 from coterie._core.ports.store import Check, Commit, Entry, Put
 from coterie.errors import Outcome, Parked, Unavailable
 
@@ -111,7 +112,7 @@ async def find_unfinished(actor: StoredActor, entry: Entry | None, waiting_id: s
     if found.parked:
         words = (actor.resources.spec.name, actor.key, UNFINISHED)
         raise Parked(
-            f"{actor.name} is parked: its message {found.target.partition('(')[0]} has had effects, "
+            f"{actor.name} is parked: its message {method_in(found.target)} has had effects, "
             f"and cannot be finished ({found.error.partition(':')[0]})",  # The rest is for operators.
             hint=f"correct the cause, and run `coterie actors resume-reminder TARGET {shlex.join(words)}`; "
             "`cancel-reminder` ends the message instead",

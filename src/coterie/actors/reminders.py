@@ -18,6 +18,7 @@ from coterie._core.cluster.claims import Lost
 from coterie._core.concurrency.background import wait_at_most
 from coterie._core.effects.stalls import StalledWork
 from coterie._core.effects.supervisor import SUSPECT, Again, Done, Failed
+from coterie._core.kernel.remote_methods import method_in
 from coterie._core.ports.store import Check, Commit, Entry, Put
 from coterie._core.storage.reading import pages
 from coterie.errors import Conflict, Unavailable
@@ -210,7 +211,7 @@ class Reminders:
             isinstance(verdict, Failed) and reminder.every_s is not None and verdict.tries.deaths < SUSPECT
         )
         if verdict.error is not None:
-            what = f"the reminder {reminder.target.partition('(')[0]} of {reminder.actor_key!r}"
+            what = f"the reminder {method_in(reminder.target)} of {reminder.actor_key!r}"
             resources.report_failure(what, verdict, is_skipped=is_skipped)
         if is_skipped:
             await self._skip_period(entry, reminder)

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from coterie._core.no_effect import warn_of_deprecated
 from coterie._ops.http import GatewayConfig
-from coterie._ops.http.config import _warn_of_deprecated
 from coterie.errors import InvalidConfiguration
 
 
@@ -59,12 +59,12 @@ def test_the_table_of_the_file_sets_all_but_address_and_token() -> None:
 def test_a_deprecated_setting_keeps_working_with_one_warning(
     name: str, value: object, caplog: pytest.LogCaptureFixture
 ) -> None:
-    _warn_of_deprecated.cache_clear()
+    warn_of_deprecated.cache_clear()
     for _ in range(2):
         config = GatewayConfig.from_table({name: value, "session_s": 60}, token="")
         assert getattr(config, name) == value
     assert caplog.messages == [
-        f"the setting {name} in [gateway] is deprecated, and Coterie 0.6 will not accept it"
+        f"the setting {name} in [gateway] is deprecated, and the next release will not accept it"
     ]
 
 

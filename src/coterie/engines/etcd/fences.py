@@ -10,8 +10,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from coterie._core.engines.common.commits import stale_token
 from coterie.engines.api import Fence
-from coterie.errors import Fenced
 
 from .messages import Compare, KeyValue, RequestOp, compare_absent, compare_mod, put_op
 
@@ -70,10 +70,7 @@ class Fences:
         token = int(entry.value)
         self._remember(fence.name, entry.mod_revision, token)
         if fence.token < token:
-            raise Fenced(
-                f"the fence {fence.name!r} rejected the token {fence.token}: "
-                f"it has already seen the newer token {token}"
-            )
+            raise stale_token(fence.name, fence.token, token)
 
     def _remember(self, name: str, revision: int, token: int) -> None:
         # If this is older than what was known, the next commit finds out.

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from coterie._core.engines.common.batching import Batcher
-from coterie._core.engines.common.commits import lease_lost
+from coterie._core.engines.common.commits import lease_lost, version_conflict
 from coterie._core.engines.common.store import BaseStore
 from coterie._core.ports.usage import Usage
 from coterie.engines.api import Commit, Entry, KeyRange, Page, StoreGuarantees
@@ -131,9 +131,7 @@ class EtcdStore(BaseStore):
         for check, entry in zip(commit.checks, checked, strict=True):
             version = 0 if entry is None else entry.mod_revision
             if version != check.version:
-                raise Conflict(
-                    f"version conflict on the key {check.key!r}: expected {check.version}, found {version}"
-                )
+                raise version_conflict(check.key, check.version, version)
 
     async def _grant(self, ttl_s: float) -> int:
         request = LeaseGrantRequest(ttl=math.ceil(ttl_s))

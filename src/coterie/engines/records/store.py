@@ -12,10 +12,10 @@ from contextlib import suppress
 from functools import partial
 
 from coterie._core.concurrency.background import Background
-from coterie._core.engines.common.commits import lease_lost
+from coterie._core.engines.common.commits import lease_lost, stale_token
 from coterie._core.engines.common.store import BaseStore
 from coterie.engines.api import Commit, Entropy, Entry, Fence, Page, StoreGuarantees, Watch
-from coterie.errors import Conflict, CorruptData, Fenced, Outcome, Unavailable
+from coterie.errors import Conflict, CorruptData, Outcome, Unavailable
 
 from .leases import RecordLeases, alive_key
 from .requests import Requests
@@ -145,10 +145,7 @@ class BaseRecordStore(BaseStore):
         if record is None or int(record.value) != fence.token:
             record = await self.requests.get(key)
         if record is not None and int(record.value) > fence.token:
-            raise Fenced(
-                f"the fence {fence.name!r} rejected the token {fence.token}: "
-                f"it has already seen the newer token {int(record.value)}"
-            )
+            raise stale_token(fence.name, fence.token, int(record.value))
         version = record.version if record else 0
         if plan.guards.setdefault(key, version) != version:
             raise ConditionFailed(key)  # The commit names the fence twice, and it has changed in between.

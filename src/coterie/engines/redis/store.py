@@ -6,11 +6,11 @@ import math
 from collections.abc import Iterator
 
 from coterie._core.concurrency.background import collect
-from coterie._core.engines.common.commits import lease_lost
+from coterie._core.engines.common.commits import lease_lost, range_changed, stale_token, version_conflict
 from coterie._core.engines.common.feed import Feed, FeedWatch
 from coterie._core.engines.common.store import BaseStore
 from coterie.engines.api import Change, ChangeBatch, Commit, Entry, Page, StoreGuarantees
-from coterie.errors import Conflict, Fenced, InvalidArgument, LeaseLost
+from coterie.errors import Conflict, InvalidArgument, LeaseLost
 
 from . import scripts
 from .client import RedisClient, Word
@@ -132,19 +132,14 @@ def _refusal(commit: Commit, answer: list[bytes]) -> Conflict | LeaseLost:
     """Return the error for a commit that the script did not apply."""
     if answer[0] == b"conflict":
         key = answer[1].decode()
-        expected = ", ".join(str(check.version) for check in commit.checks if check.key == key)
-        return Conflict(f"version conflict on the key {key!r}: expected {expected}, found {int(answer[2])}")
+        found = int(answer[2])
+        failed = next(check for check in commit.checks if check.key == key and check.version != found)
+        return version_conflict(key, failed.version, found)
     if answer[0] == b"range":
         read = commit.ranges[int(answer[1]) - 1]
-        return Conflict(
-            f"the key range {read.prefix!r} up to {read.last!r} has changed: expected {read.count} entries, "
-            f"found {int(answer[2])}"
-        )
+        return range_changed(read.prefix, read.count, int(answer[2]))
     if answer[0] == b"fenced":
         name = answer[1].decode()
-        latest = int(answer[2]) - _TOKEN_OFFSET
-        given = ", ".join(str(fence.token) for fence in commit.fences if fence.name == name)
-        return Fenced(
-            f"the fence {name!r} rejected the token {given}: it has already seen the newer token {latest}"
-        )
+        oldest = min(fence.token for fence in commit.fences if fence.name == name)
+        return stale_token(name, oldest, int(answer[2]) - _TOKEN_OFFSET)
     return lease_lost(int(answer[1]))

@@ -202,7 +202,8 @@ class ProgressCheckpoint:
         end = (await publisher.log.bounds(*where)).next
         new = await replaced_from(publisher.log, *where, cursor.marks)
         begun = map(self._offset, self.journal.keys)
-        if new is not None or max(cursor.position - 1, *handled, *begun, -1) >= end:
+        last_seen = max(cursor.position - 1, *handled, *begun, -1)
+        if new is not None or last_seen >= end:
             new = end if new is None else new
             _log.error(
                 "%s: partition %d no longer has the events that the group has handled. It was recreated, or "
@@ -356,8 +357,7 @@ class ProgressCheckpoint:
 
     async def _write(self, cursor: Cursor) -> None:
         cursor = replace(cursor, deaths=self._deaths)
-        if cursor != self._saved:
-            self._saved = None  # The commit may take effect although it fails.
+        if cursor != self._saved or self._unconfirmed is not None:
             await self._replace_entry(encode(cursor))
             self._saved = cursor
         self.on_saved(cursor.committed)

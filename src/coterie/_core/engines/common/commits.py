@@ -1,11 +1,20 @@
-"""Checks that the integers in a commit fit in 64 bits, and lease helpers that engines share."""
+"""What engines share about commits: the check of their integers, leases, and the errors of a refusal."""
 
 from __future__ import annotations
 
-from ...errors import InvalidArgument, LeaseLost
+from ...errors import Conflict, Fenced, InvalidArgument, LeaseLost
 from ...ports.store import Commit
 
-__all__ = ["GRACE_S", "RECONNECT_S", "is_lease", "lease_lost", "validate_numbers"]
+__all__ = [
+    "GRACE_S",
+    "RECONNECT_S",
+    "is_lease",
+    "lease_lost",
+    "range_changed",
+    "stale_token",
+    "validate_numbers",
+    "version_conflict",
+]
 
 GRACE_S = 60
 """After an outage, a server gives each lease its full TTL again, up to this many seconds.
@@ -44,4 +53,21 @@ def lease_lost(lease: int) -> LeaseLost:
     """Return the error for a lease that has expired, was revoked, or never existed."""
     return LeaseLost(
         f"the lease {lease} has expired or was revoked", hint="grant a new one and write its entries again"
+    )
+
+
+def version_conflict(key: str, expected: int, found: int) -> Conflict:
+    """Return the error for a key that does not have the version which a commit checks."""
+    return Conflict(f"version conflict on the key {key!r}: expected {expected}, found {found}")
+
+
+def range_changed(prefix: str, expected: int, found: int) -> Conflict:
+    """Return the error for a key range that does not have the number of entries which a commit checks."""
+    return Conflict(f"the key range {prefix!r} has changed: expected {expected} entries, found {found}")
+
+
+def stale_token(fence: str, token: int, latest: int) -> Fenced:
+    """Return the error for a fencing token that is older than the `latest` one of its fence."""
+    return Fenced(
+        f"the fence {fence!r} rejected the token {token}: it has already seen the newer token {latest}"
     )

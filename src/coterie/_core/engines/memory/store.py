@@ -10,7 +10,7 @@ import asyncio
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 
-from ...errors import Conflict, Fenced, Outcome, Unavailable
+from ...errors import Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.store import (
     ABSENT,
@@ -27,7 +27,7 @@ from ...ports.store import (
     validate_scan,
     validate_ttl,
 )
-from ..common.commits import lease_lost
+from ..common.commits import lease_lost, range_changed, stale_token, version_conflict
 from .guarantees import STORE
 from .leases import Leases
 from .watches import MemoryWatch
@@ -160,24 +160,16 @@ class MemoryStore:
         for fence in commit.fences:
             latest = self._tokens.get(fence.name, 0)
             if fence.token < latest:
-                raise Fenced(
-                    f"the fence {fence.name!r} rejected the token {fence.token}: "
-                    f"it has already seen the newer token {latest}"
-                )
+                raise stale_token(fence.name, fence.token, latest)
         for check in commit.checks:
             entry = self._entries.get(check.key)
             version = ABSENT if entry is None else entry.version
             if version != check.version:
-                raise Conflict(
-                    f"version conflict on the key {check.key!r}: expected {check.version}, found {version}"
-                )
+                raise version_conflict(check.key, check.version, version)
         for read in commit.ranges:
             count = sum(not read.last or entry.key <= read.last for entry in self._entries_under(read.prefix))
             if count != read.count:
-                raise Conflict(
-                    f"the key range {read.prefix!r} up to {read.last!r} has changed: "
-                    f"expected {read.count} entries, found {count}"
-                )
+                raise range_changed(read.prefix, read.count, count)
         for put in commit.puts:
             if put.lease and put.lease not in self._leases:
                 raise lease_lost(put.lease)

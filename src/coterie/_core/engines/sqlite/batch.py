@@ -14,11 +14,11 @@ from typing import Any
 
 import msgspec
 
-from ...errors import Conflict, CoterieError, Fenced, Outcome, Unavailable
+from ...errors import CoterieError, Outcome, Unavailable
 from ...ports.clock import Clock
 from ...ports.log import no_partition
 from ...ports.store import ABSENT, Change, Fence, KeyRange, Put
-from ..common.commits import lease_lost
+from ..common.commits import lease_lost, range_changed, stale_token, version_conflict
 from ..common.prefixes import prefix_upper_bound
 from .operations import (
     Append,
@@ -285,9 +285,7 @@ class Applier:
             if version is None:
                 version = self._version(check.key)
             if version != check.version:
-                raise Conflict(
-                    f"version conflict on the key {check.key!r}: expected {check.version}, found {version}"
-                )
+                raise version_conflict(check.key, check.version, version)
         for read in commit.ranges:
             self._check_range(read)
         for put in puts:
@@ -332,19 +330,13 @@ class Applier:
         end = read.last + "\0" if read.last else prefix_upper_bound(read.prefix) or b""
         [count] = self._execute(_COUNT, (read.prefix, end)).fetchone()
         if count != read.count:
-            raise Conflict(
-                f"the key range {read.prefix!r} up to {read.last!r} has changed: "
-                f"expected {read.count} entries, found {count}"
-            )
+            raise range_changed(read.prefix, read.count, count)
 
     def _check_fences(self, fences: Sequence[Fence]) -> None:
         for fence in fences:
             row = self._execute("SELECT token FROM fences WHERE name = ?", (fence.name,)).fetchone()
             if row is not None and row[0] > fence.token:
-                raise Fenced(
-                    f"the fence {fence.name!r} rejected the token {fence.token}: "
-                    f"it has already seen the newer token {row[0]}"
-                )
+                raise stale_token(fence.name, fence.token, row[0])
 
     # Leases
 

@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from coterie._core.kernel.remote_methods import method_in
 from coterie._core.node import Ports
 from coterie._core.ports.context import Metadata
 from coterie._core.ports.log import Log, Record
@@ -189,6 +190,4 @@ class _Channel(_Port[Channel]):
         send = partial(self._inner.request, target, body, timeout_s=timeout_s, metadata=metadata)
         if target.startswith("_"):  # Coterie's internal requests get no aimed faults.
             return await send()
-        return await self._sender.send_with_faults(
-            _with_caller(f"a call of {target.partition('(')[0]}"), send
-        )
+        return await self._sender.send_with_faults(_with_caller(f"a call of {method_in(target)}"), send)
