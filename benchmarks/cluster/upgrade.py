@@ -24,6 +24,7 @@ from lab import servers as lab
 
 import coterie
 from coterie._core.engines.postgres.migrations import PostgresMigrations
+from coterie._core.engines.postgres.scripts import read_script
 
 from .._harness import Row, Sample, compare, figure, loop_factory, main, previous_source
 
@@ -70,10 +71,9 @@ class Site:
     async def alter_the_table(self, open_s: float) -> None:
         """Migrate behind a transaction that stays open for `open_s`."""
         request = await self._call(previous_source(), "keep_a_transaction_open")
+        additions = read_script("additions.sql") + LATER_ADDITIONS  # The routines need this release's own.
         async with asyncio.TaskGroup() as group:
-            migrating = group.create_task(
-                PostgresMigrations(self._url, LATER_ADDITIONS).apply(lambda _: None)
-            )
+            migrating = group.create_task(PostgresMigrations(self._url, additions).apply(lambda _: None))
             await asyncio.sleep(open_s)
             if migrating.done():
                 raise RuntimeError("the migration has not waited for the open transaction")
