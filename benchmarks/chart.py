@@ -1,6 +1,6 @@
 """Draws a saved run of the benchmark `shop` as bars, for docs/reference/benchmarks.md.
 
-python -m benchmarks.chart benchmarks/results/published-shop.json > docs/images/shop.svg
+python -m benchmarks.chart benchmarks/results/published.json > docs/images/shop.svg
 """
 
 from __future__ import annotations
