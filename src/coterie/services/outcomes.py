@@ -12,7 +12,7 @@ from coterie._core.concurrency.stepping import within
 from coterie._core.effects.error_registry import ErrorRegistry, mark_confidential
 from coterie._core.ports.context import CURRENT, Call
 from coterie._core.ports.wire import Failure
-from coterie._core.telemetry.failures import method_failed
+from coterie._core.telemetry.failures import METHOD_FAILED
 from coterie._core.telemetry.logs import ErrorGroups, describe_error, mark_logged, request_id
 from coterie._core.telemetry.tracing import trace_ids
 from coterie.errors import DeadlineExceeded, KeyReused, Outcome, Unavailable
@@ -97,7 +97,7 @@ def log_undeclared(error: BaseException, errors: ErrorRegistry, target: str, cal
         return
     token = CURRENT.set(call)  # A stream fails in the context of its reader.
     try:
-        _log.error("%s: %s", method_failed(target, type(error).__name__), error, exc_info=error)
+        _log.error(METHOD_FAILED, target, type(error).__name__, error, exc_info=error)
         mark_logged(error)
     finally:
         CURRENT.reset(token)

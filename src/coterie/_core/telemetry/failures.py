@@ -15,18 +15,15 @@ import msgspec
 from .logs import redact
 from .red import Meter
 
-__all__ = ["RECENT_S", "Failing", "Failures", "method_failed"]
+__all__ = ["METHOD_FAILED", "RECENT_S", "Failing", "Failures"]
 
+METHOD_FAILED = "the method %s failed with %s: %s"
+"""The format of the log line for a method's exception. The doctor finds such lines by it."""
 RECENT_S = 300.0
 """For how long failures, errors and dropped log lines count as a current problem."""
 _ENDS_A_STREAK = 100
 """This many consecutive successes end a streak, so work that fails more rarely never has a long streak."""
 _FEWEST_TO_RECOVER = 10
-
-
-def method_failed(method: str, error_type: str) -> str:
-    """Return the start of the log line for a method's exception. The doctor finds such lines by it."""
-    return f"the method {method} failed with {error_type}"
 
 
 class Failing(msgspec.Struct, frozen=True, kw_only=True):
