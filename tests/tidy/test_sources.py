@@ -199,7 +199,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
 @pytest.mark.slow
 def test_only_what_needs_an_extra_or_is_listed_is_imported_late() -> None:
     needs_aiohttp = ["HttpConnection", "websocket import dial", "http import Gateways", "import HttpClient"]
-    may_be_missing = ["_typeshed", "google.protobuf", "pamqp", "psycopg", "yarl"]
+    may_be_missing = ["_typeshed", "aiomysql", "google.protobuf", "pamqp", "psycopg", "yarl"]
     needs_an_extra = re.compile(
         r"_ops\.cli\.|tls\.reloading|certificates|oidc|otel|prometheus|"
         + "|".join(EXTRAS + needs_aiohttp + may_be_missing)
