@@ -263,7 +263,7 @@ def type_info(tp: Any) -> inspect.Type:
         if any(limit is not None for limit in limits) and any(tuples):
             raise TypeError(
                 "a union cannot combine a fixed-length tuple with constraints of msgspec.Meta, such as ge=; "
-                "replace the tuple with a NamedTuple"
+                "use a NamedTuple instead of the tuple"
             )
         for each in choices:
             pending += get_args(each)
