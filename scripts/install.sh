@@ -234,7 +234,7 @@ install_celery_versions() {
 # `pytest --races` uses private state of SQLAlchemy, so its tests also run on the oldest supported version.
 install_oldest_sqlalchemy() {
   rm -rf "$VENV/oldest-sqlalchemy"
-  pip_install "$VENV" --no-deps --target "$VENV/oldest-sqlalchemy" sqlalchemy==2.0.43
+  pip_install "$VENV" --no-deps --target "$VENV/oldest-sqlalchemy" sqlalchemy==2.0.48
 }
 
 # The frameworks that the benchmarks compare with. A benchmark leaves out a peer whose server is missing.

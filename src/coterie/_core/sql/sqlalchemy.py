@@ -56,8 +56,8 @@ _ENGINES: WeakSet[sa.Engine] = WeakSet()
 _WITH_CONNECT_TIMEOUT = {"aiomysql", "mysqldb", "psycopg", "psycopg2", "pymysql"}
 _PYMYSQL_TIMEOUTS = ("read_timeout", "write_timeout")
 _MYSQL_CANNOT_CONNECT = 2003
-_COPIES_OPTIONS = tuple(map(int, re.findall(r"\d+", sa.__version__)[:3])) >= (2, 0, 48)
-"""Whether `do_connect` gets the options of one connection. Older versions pass those of the whole engine."""
+_HAS_OPTIONS_PER_CONNECTION = tuple(map(int, re.findall(r"\d+", sa.__version__)[:3])) >= (2, 0, 48)
+"""Older versions pass the options of the whole engine to `do_connect`."""
 
 
 def _adopt(engine: sa.Engine) -> None:
@@ -68,9 +68,8 @@ def _adopt(engine: sa.Engine) -> None:
         if engine.driver == "aiomysql":
             sa.event.listen(engine, "handle_error", _detect_closed_socket)
         sa.event.listen(engine, "checkout", _SharedPool().on_checkout)
-        if _COPIES_OPTIONS:
-            sa.event.listen(engine, "do_connect", _limit_connecting)
-            sa.event.listen(engine, "connect", _limit_new_connection, insert=True)
+        sa.event.listen(engine, "do_connect", _limit_connecting)
+        sa.event.listen(engine, "connect", _limit_new_connection, insert=True)
 
 
 class _SharedPool:
@@ -289,9 +288,9 @@ class Alchemy(Connector):
     """The `Connector` for a database that is reached through a session factory or an engine."""
 
     def __init__(self, sessions: object) -> None:
-        if not hasattr(sa.Dialect, "detect_autocommit_setting"):
+        if not _HAS_OPTIONS_PER_CONNECTION:
             raise InvalidConfiguration(
-                f"app.sqlalchemy needs SQLAlchemy 2.0.43 or later, got {sa.__version__}",
+                f"app.sqlalchemy needs SQLAlchemy 2.0.48 or later, got {sa.__version__}",
                 hint="pip install 'coterie[sqlalchemy]'",
             )
         self._sessions = Sessions(sessions)
