@@ -72,7 +72,9 @@ class _Transaction:
         end = _END.search(request)
         if end is None and (self._has_begun or not self._autocommits):
             return []
-        ended, self._writes, self._has_begun = self._writes, [], False
+        ended = self._writes
+        self._writes = []
+        self._has_begun = False
         return [] if end and end[1] == b"ROLLBACK" else ended
 
 

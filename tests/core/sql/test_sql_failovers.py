@@ -299,8 +299,24 @@ async def test_a_starting_node_tells_a_wrong_database_from_an_outage(
 async def test_a_handshake_that_gets_no_answer_is_an_outage(urls: Urls) -> None:
     with lab.MovingAddress(None, acknowledges=True) as address:
         address.vanish()
-        with pytest.raises(Unavailable):
+        with pytest.raises(Unavailable, match=r"(?i)timed? ?out"):
             async with shop_behind(address, urls).running():
+                pass
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("urls", [PSYCOPG], indirect=True)
+async def test_a_server_that_vanishes_while_a_connection_is_set_up_is_an_outage(urls: Urls) -> None:
+    with lab.MovingAddress(address_of(urls[1])) as address:
+        shop = shop_behind(address, urls)
+
+        @sa.event.listens_for(shop.engine, "connect")
+        def set_up(connection: psycopg.Connection, _entry: object) -> None:
+            address.vanish()
+            connection.execute("SET search_path TO public")
+
+        with pytest.raises(Unavailable):
+            async with shop.running():
                 pass
 
 

@@ -1,4 +1,4 @@
-"""A Django project's node meets failovers in which the old server closes nothing, with both psycopgs."""
+"""A Django project's node meets failovers in which the old server closes nothing."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+import sqlalchemy as sa
+from core.sql.mariadb_server import mariadb
 from lab import servers as lab
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("postgres")]
@@ -29,6 +31,10 @@ DATABASES = {"default": {
 }}
 if os.environ["DRIVER"] == "pool":
     DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": {"min_size": 40}}}
+if os.environ["DRIVER"] == "pymysql":
+    __import__("pymysql").install_as_MySQLdb()
+    DATABASES["default"] |= {"ENGINE": "django.db.backends.mysql", "USER": "root"}
+    os.environ["COTERIE_ENGINE"] = "sqlite:///engine.db"
 """
 TASKS = """
 import pathlib
@@ -37,7 +43,8 @@ from coterie.django import app, db
 
 @app.task
 def query(name: str) -> None:
-    connection.cursor().execute("SELECT pg_sleep(0.5)")
+    # MySQL's statement outlasts the timeout of the handshake.
+    connection.cursor().execute("DO sleep(6)" if connection.vendor == "mysql" else "SELECT pg_sleep(0.5)")
     pathlib.Path(name).touch()
 
 @app.task
@@ -61,8 +68,8 @@ class Site:
             sys.executable, "-m", "django", *words, cwd=self._folder, env=environment
         )
 
-    async def manage(self, server: lab.Cluster, *words: str) -> None:
-        process = await self._manage(server.addresses, *words)
+    async def manage(self, server: lab.Address, *words: str) -> None:
+        process = await self._manage([server], *words)
         assert await process.wait() == 0
 
     @asynccontextmanager
@@ -74,7 +81,7 @@ class Site:
             process.kill()
             await process.wait()
 
-    async def complete(self, server: lab.Cluster, task: str, prefix: str) -> None:
+    async def complete(self, server: lab.Address, task: str, prefix: str) -> None:
         """Start more runs through the outbox than the node has threads, and wait for them."""
         names = [f"{prefix}-{number}" for number in range(4)]
         code = f"from mysite.tasks import *\nfor name in {names}: db.start({task}.options(id=name), name)"
@@ -91,21 +98,40 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Site:
 @pytest.mark.parametrize("task", ["query", "pay"])
 async def test_work_resumes_after_the_address_has_moved(site: Site, task: str) -> None:
     async with lab.start("postgres") as server:
-        await site.manage(server, "migrate")
-        with lab.MovingAddress(server.addresses[0]) as address:
+        primary = server.addresses[0]
+        await site.manage(primary, "migrate")
+        with lab.MovingAddress(primary) as address:
             async with site.node(address.address):
-                await site.complete(server, task, "before")
-                address.move(server.addresses[0])
-                await site.complete(server, task, "after")
+                await site.complete(primary, task, "before")
+                address.move(primary)
+                await site.complete(primary, task, "after")
 
 
 @pytest.mark.timeout(130)  # By default, a driver waits at least this long for a silent host.
 @pytest.mark.parametrize("task", ["query", "pay"])
 async def test_work_resumes_beside_a_silent_first_host(site: Site, task: str) -> None:
     async with lab.start("postgres") as server:
-        await site.manage(server, "migrate")
-        with lab.MovingAddress(server.addresses[0]) as first:
-            async with site.node(first.address, server.addresses[0]):
-                await site.complete(server, task, "before")
+        primary = server.addresses[0]
+        await site.manage(primary, "migrate")
+        with lab.MovingAddress(primary) as first:
+            async with site.node(first.address, primary):
+                await site.complete(primary, task, "before")
                 first.vanish()
-                await site.complete(server, task, "after")
+                await site.complete(primary, task, "after")
+
+
+async def test_work_resumes_after_a_handshake_of_pymysql_got_no_answer(tmp_path: Path) -> None:
+    site = Site(tmp_path, "pymysql")
+    with mariadb(tmp_path / "mariadb") as url:
+        with sa.create_engine(url, poolclass=sa.NullPool).connect() as connection:
+            connection.execute(sa.text("CREATE DATABASE coterie"))
+        primary = lab.Address(str(url.host), url.port or 0)
+        await site.manage(primary, "migrate")
+        with lab.MovingAddress(primary, acknowledges=True) as address:
+            async with site.node(address.address):
+                await site.complete(primary, "pay", "before")
+                address.vanish()
+                address.disconnect()
+                await asyncio.sleep(5)  # The relay connects again, and gets no answer.
+                address.move(primary)
+                await site.complete(primary, "pay", "after")

@@ -28,6 +28,7 @@ __all__ = [
 
 CONNECT_TIMEOUT_S = 5
 """For each host. By default, the drivers wait one or two minutes before they try the next host or address."""
+_PYMYSQL_TIMEOUTS = ("read_timeout", "write_timeout")
 _LIMITED: WeakSet[object] = WeakSet()
 _LAST_REACHED: dict[tuple[str, str], int] = {}
 """By host and port, the number of the last connection that libpq has opened."""
@@ -51,11 +52,22 @@ def as_coteries_work() -> Generator[None, None, None]:
         _IS_COTERIES_WORK.reset(token)
 
 
-def with_connect_limits(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Complete the options of libpq or a MySQL driver, so that connecting soon reaches the primary."""
+class _HandshakeTimeout(float):
+    """A timeout that `limit_silence_of` removes once PyMySQL has connected."""
+
+
+def with_connect_limits(options: Mapping[str, Any], driver_name: str) -> dict[str, Any]:
+    """Complete the options of libpq or a MySQL driver, so that connecting soon reaches the primary.
+
+    Pass the new connection to `limit_silence_of`.
+    """
     completed = dict(options)
-    if "PGCONNECT_TIMEOUT" not in os.environ:
+    if not driver_name.startswith("psycopg") or "PGCONNECT_TIMEOUT" not in os.environ:
         completed.setdefault("connect_timeout", CONNECT_TIMEOUT_S)
+    if driver_name == "pymysql":  # Its `connect_timeout` covers only TCP, and not the handshake.
+        for name in _PYMYSQL_TIMEOUTS:
+            if completed.get(name) is None and completed["connect_timeout"] is not None:
+                completed[name] = _HandshakeTimeout(completed["connect_timeout"])
     if "," in str(options.get("host")) and "hostaddr" not in options:
         wanted = os.environ.get("PGTARGETSESSIONATTRS", "read-write")
         if completed.setdefault("target_session_attrs", wanted) in {"read-write", "primary"}:
@@ -92,6 +104,9 @@ def limit_silence_of(driver: Any) -> bool:
     descriptor = _descriptor_of(driver)
     if descriptor is None:
         return False
+    for name in _PYMYSQL_TIMEOUTS:
+        if isinstance(getattr(driver, f"_{name}", None), _HandshakeTimeout):
+            setattr(driver, f"_{name}", None)  # PyMySQL has no public way to change it.
     # libpq turns keepalives on by default. If they are off, the user has said so.
     uses_libpq = any(base.__module__.startswith("psycopg") for base in type(driver).__mro__)
     limit_silence(descriptor, enable=not uses_libpq)

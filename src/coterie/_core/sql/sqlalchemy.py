@@ -54,7 +54,6 @@ _AFTER_COMMIT = "coterie_after_commit"
 _text = lru_cache(maxsize=64)(sa.text)
 _ENGINES: WeakSet[sa.Engine] = WeakSet()
 _WITH_CONNECT_TIMEOUT = {"aiomysql", "mysqldb", "psycopg", "psycopg2", "pymysql"}
-_PYMYSQL_TIMEOUTS = ("read_timeout", "write_timeout")
 _MYSQL_CANNOT_CONNECT = 2003
 _HAS_OPTIONS_PER_CONNECTION = tuple(map(int, re.findall(r"\d+", sa.__version__)[:3])) >= (2, 0, 48)
 """Older versions pass the options of the whole engine to `do_connect`."""
@@ -87,22 +86,14 @@ class _SharedPool:
             limit_silence_of(entry.driver_connection)
 
 
-class _HandshakeTimeout(float):
-    """A timeout that is removed once PyMySQL has connected. Its `connect_timeout` covers only TCP."""
-
-
 def _limit_connecting(
     dialect: sa.Dialect, _entry: object, _arguments: object, options: dict[str, Any]
 ) -> None:
     if not is_coteries_work():
         return
     if dialect.driver in _WITH_CONNECT_TIMEOUT:
-        options |= with_connect_limits(options)
-    if dialect.driver == "pymysql":
-        for name in _PYMYSQL_TIMEOUTS:
-            if options.get(name) is None:
-                options[name] = _HandshakeTimeout(options.get("connect_timeout") or CONNECT_TIMEOUT_S)
-    elif dialect.driver == "aiomysql":
+        options |= with_connect_limits(options, dialect.driver)
+    if dialect.driver == "aiomysql":
         options.setdefault("async_creator_fn", _connect_aiomysql)
     elif dialect.driver == "asyncpg":
         options.setdefault("timeout", CONNECT_TIMEOUT_S)
@@ -113,12 +104,8 @@ def _limit_connecting(
 
 def _limit_new_connection(_connection: object, entry: sa.pool.ConnectionPoolEntry) -> None:
     """Limit the silence before the first statements, which SQLAlchemy sends before the checkout."""
-    driver = entry.driver_connection
-    for name in _PYMYSQL_TIMEOUTS:
-        if isinstance(getattr(driver, f"_{name}", None), _HandshakeTimeout):
-            setattr(driver, f"_{name}", None)  # PyMySQL has no public way to change it.
     if is_coteries_work():
-        limit_silence_of(driver)
+        limit_silence_of(entry.driver_connection)
 
 
 async def _connect_aiomysql(**options: Any) -> Any:
@@ -127,7 +114,7 @@ async def _connect_aiomysql(**options: Any) -> Any:
 
     connection = aiomysql.Connection(**options)
     try:
-        async with asyncio.timeout(options.get("connect_timeout") or CONNECT_TIMEOUT_S):
+        async with asyncio.timeout(options["connect_timeout"]):
             await connection.ping(reconnect=True)
     except BaseException as error:
         connection.close()
