@@ -220,7 +220,7 @@ class Shop:
         await victim.start()
         await asyncio.sleep(1)
 
-    async def _rate(self, seconds: float, buyers: int) -> Sample:
+    async def rate(self, seconds: float, buyers: int) -> Sample:
         """Return the orders for each CPU-second."""
         pids = self._servers + [pid for worker in self._workers for pid in worker.pids]
         before = cpu_time_s(pids)
@@ -230,7 +230,7 @@ class Shop:
 
     async def measure(self, seconds: float) -> tuple[Sample, Sample, Sample]:
         """Return the rate with all buyers, that with one buyer, and the longest wait around a kill."""
-        rates = await self._rate(seconds, BUYERS), await self._rate(seconds, 1)
+        rates = await self.rate(seconds, BUYERS), await self.rate(seconds, 1)
         return *rates, Sample(max(await self._trade(self._crash())))
 
     async def audit(self) -> tuple[int, int, int]:
@@ -283,10 +283,32 @@ def beside_the_best(
     return compare(part, samples, in_flight=buyers, unit=unit, beside=next(iter(peers), None), goals=goals)
 
 
+def by_release(*, rounds: int) -> list[Row]:
+    """Compare with the previous release in many short rounds, because the machine's speed varies more."""
+    shops = {PREVIOUS: Shop("coterie_sql", previous=True), "coterie_sql": Shop("coterie_sql")}
+    goals = [Goal("coterie_sql", of=PREVIOUS, at_least=1)]
+    stack = AsyncExitStack()
+    rows = []
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+
+        def rate(shop: Shop, buyers: int) -> Sample:
+            return runner.run(shop.rate(1.5, buyers))
+
+        try:
+            for shop in shops.values():
+                runner.run(shop.open(stack))
+            for buyers in (BUYERS, 1):
+                turns = {name: partial(rate, shop, buyers) for name, shop in shops.items()}
+                rates = take_turns(turns, rounds=rounds, warm_up=0)
+                rows += compare("orders, by release", rates, in_flight=buyers, unit="per CPU-s", goals=goals)
+        finally:
+            runner.run(stack.aclose())
+    return rows
+
+
 def run(quick: bool = False) -> list[Row]:
     """Measure all systems, by turns."""
     shops, stack = {name: Shop(name) for name in (*OURS, *chosen_peers())}, AsyncExitStack()
-    shops[PREVIOUS] = Shop("coterie_sql", previous=True)
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         try:
             for shop in shops.values():
@@ -300,13 +322,10 @@ def run(quick: bool = False) -> list[Row]:
         finally:
             runner.run(stack.aclose())
     busy, quiet, waits = ({name: [each[i] for each in of] for name, of in samples.items()} for i in range(3))
-    del shops[PREVIOUS], waits[PREVIOUS], audits[PREVIOUS]
     rows = []
     for buyers, rates, floor in ((BUYERS, busy, 0.8), (1, quiet, 0.7)):
-        releases = {PREVIOUS: rates.pop(PREVIOUS), "coterie_sql": rates["coterie_sql"]}
         rows += beside_the_best("orders", "per CPU-s", rates, buyers=buyers, at_least=floor)
-        goals = [Goal("coterie_sql", of=PREVIOUS, at_least=1)]
-        rows += compare("orders, by release", releases, in_flight=buyers, unit="per CPU-s", goals=goals)
+    rows += by_release(rounds=1 if quick else 15)
     rows += beside_the_best("longest interruption", "s", waits, at_most=1)
     rows += beside_the_best("lines of code", "lines", {name: [Sample(lines_of_code(name))] for name in shops})
     for place, part in enumerate(("lost", "doubled", "repeated")):

@@ -17,7 +17,7 @@ _PATIENCE_S = 0.1
 """How long a transaction waits for its turn, before it goes to the pool regardless."""
 _TURN_S = 0.05
 """A turn ends after this long, so that a transaction that is blocked holds up no others."""
-_SHORT_S = 0.02
+_SHORT_S = 0.01
 """Longer transactions take no turns, because they need more connections for their rate."""
 _CREDIT = 10
 """For how many long transactions one short one makes up."""
