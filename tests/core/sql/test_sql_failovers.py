@@ -299,9 +299,11 @@ async def test_a_starting_node_tells_a_wrong_database_from_an_outage(
 async def test_a_handshake_that_gets_no_answer_is_an_outage(urls: Urls) -> None:
     with lab.MovingAddress(None, acknowledges=True) as address:
         address.vanish()
-        with pytest.raises(Unavailable, match=r"(?i)timed? ?out"):
+        with pytest.raises(Unavailable) as raised:
             async with shop_behind(address, urls).running():
                 pass
+    expected = TimeoutError if urls[0].get_driver_name() == "asyncpg" else sa.exc.OperationalError
+    assert isinstance(raised.value.__cause__, expected)
 
 
 @pytest.mark.exhaustive
@@ -315,9 +317,10 @@ async def test_a_server_that_vanishes_while_a_connection_is_set_up_is_an_outage(
             address.vanish()
             connection.execute("SET search_path TO public")
 
-        with pytest.raises(Unavailable):
+        with pytest.raises(Unavailable) as raised:
             async with shop.running():
                 pass
+    assert isinstance(raised.value.__cause__, sa.exc.OperationalError)  # The node's own limit has no cause.
 
 
 @on_servers

@@ -120,7 +120,9 @@ async def test_work_resumes_beside_a_silent_first_host(site: Site, task: str) ->
                 await site.complete(primary, task, "after")
 
 
-async def test_work_resumes_after_a_handshake_of_pymysql_got_no_answer(tmp_path: Path) -> None:
+async def test_work_resumes_after_a_handshake_of_pymysql_got_no_answer(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     site = Site(tmp_path, "pymysql")
     with mariadb(tmp_path / "mariadb") as url:
         with sa.create_engine(url, poolclass=sa.NullPool).connect() as connection:
@@ -135,3 +137,4 @@ async def test_work_resumes_after_a_handshake_of_pymysql_got_no_answer(tmp_path:
                 await asyncio.sleep(5)  # The relay connects again, and gets no answer.
                 address.move(primary)
                 await site.complete(primary, "pay", "after")
+    assert "did not respond within" not in capfd.readouterr().err  # Only the relay has that last resort.
