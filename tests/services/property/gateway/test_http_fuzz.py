@@ -59,15 +59,17 @@ SCHEMA = schemathesis.openapi.from_asgi("/openapi.json", _Served()).exclude(path
     suppress_health_check=list(HealthCheck),
 )
 def test_every_operation_answers_as_described(case: schemathesis.Case) -> None:
-    case.call_and_validate(
-        checks=[
-            not_a_server_error,
-            status_code_conformance,
-            content_type_conformance,
-            response_headers_conformance,
-            response_schema_conformance,
-        ]
-    )
+    response = case.call()
+    checks = [
+        status_code_conformance,
+        content_type_conformance,
+        response_headers_conformance,
+        response_schema_conformance,
+    ]
+    # A generated timeout may be too short for any call.
+    if not (response.status_code == 504 and "Coterie-Timeout" in (case.headers or {})):
+        checks.append(not_a_server_error)
+    case.validate_response(response, checks=checks)
 
 
 JSON = st.recursive(
