@@ -51,6 +51,12 @@ def query(name: str) -> None:
 @db.transaction
 def pay(name: str) -> None:
     query.sync.local(name)
+
+@app.task
+def query_on_own_connection(name: str) -> None:
+    with connection.Database.connect(**connection.get_connection_params()) as own:
+        own.cursor().execute("DO sleep(6)")
+    pathlib.Path(name).touch()
 """
 
 
@@ -131,7 +137,7 @@ async def test_work_resumes_after_a_handshake_of_pymysql_got_no_answer(
         await site.manage(primary, "migrate")
         with lab.MovingAddress(primary, acknowledges=True) as address:
             async with site.node(address.address):
-                await site.complete(primary, "pay", "before")
+                await site.complete(primary, "query_on_own_connection", "before")
                 address.vanish()
                 address.disconnect()
                 await asyncio.sleep(5)  # The relay connects again, and gets no answer.

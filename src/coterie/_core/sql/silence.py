@@ -16,6 +16,7 @@ from weakref import WeakSet
 from ..ports.context import CURRENT, is_detached
 from ..system.keepalives import LIBPQ_OPTIONS, Keepalives, limit_silence
 from ..system.libpq import pair_hosts
+from .connector import Dialect
 
 __all__ = [
     "CONNECT_TIMEOUT_S",
@@ -23,6 +24,7 @@ __all__ = [
     "is_coteries_work",
     "limit_silence_of",
     "with_connect_limits",
+    "with_handshake_timeout",
     "with_keepalives",
 ]
 
@@ -52,22 +54,11 @@ def as_coteries_work() -> Generator[None, None, None]:
         _IS_COTERIES_WORK.reset(token)
 
 
-class _HandshakeTimeout(float):
-    """A timeout that `limit_silence_of` removes once PyMySQL has connected."""
-
-
-def with_connect_limits(options: Mapping[str, Any], driver_name: str) -> dict[str, Any]:
-    """Complete the options of libpq or a MySQL driver, so that connecting soon reaches the primary.
-
-    Pass the new connection to `limit_silence_of`.
-    """
+def with_connect_limits(options: Mapping[str, Any], dialect: Dialect) -> dict[str, Any]:
+    """Complete the options of libpq or a MySQL driver, so that connecting soon reaches the primary."""
     completed = dict(options)
-    if not driver_name.startswith("psycopg") or "PGCONNECT_TIMEOUT" not in os.environ:
+    if dialect is Dialect.MYSQL or "PGCONNECT_TIMEOUT" not in os.environ:
         completed.setdefault("connect_timeout", CONNECT_TIMEOUT_S)
-    if driver_name == "pymysql":  # Its `connect_timeout` covers only TCP, and not the handshake.
-        for name in _PYMYSQL_TIMEOUTS:
-            if completed.get(name) is None and completed["connect_timeout"] is not None:
-                completed[name] = _HandshakeTimeout(completed["connect_timeout"])
     if "," in str(options.get("host")) and "hostaddr" not in options:
         wanted = os.environ.get("PGTARGETSESSIONATTRS", "read-write")
         if completed.setdefault("target_session_attrs", wanted) in {"read-write", "primary"}:
@@ -86,6 +77,23 @@ def _last_reached_first(options: Mapping[str, Any]) -> dict[str, str]:
     return {"host": ",".join(host for host, _ in addresses), "port": ",".join(port for _, port in addresses)}
 
 
+class _HandshakeTimeout(float):
+    """A timeout that is removed once PyMySQL has connected."""
+
+
+def with_handshake_timeout(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Extend PyMySQL's `connect_timeout`, which covers only TCP, to the handshake.
+
+    Pass the new connection to `limit_silence_of`. Until then, the timeout also limits its statements.
+    """
+    completed = dict(options)
+    timeout_s = options.get("connect_timeout")
+    for name in _PYMYSQL_TIMEOUTS:
+        if timeout_s is not None and options.get(name) is None:
+            completed[name] = _HandshakeTimeout(timeout_s)
+    return completed
+
+
 def with_keepalives(options: Mapping[str, Any]) -> dict[str, Any]:
     """Complete libpq's options, so that they have the effect of `limit_silence_of`."""
     keepalives = Keepalives.from_libpq(options)
@@ -95,9 +103,9 @@ def with_keepalives(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def limit_silence_of(driver: Any) -> bool:
-    """Apply `limit_silence` to a connection, and note its host. Return whether the connection was new.
+    """Apply `limit_silence` to a connection, remove its handshake timeout, and note its host.
 
-    Ignores SQLite and unknown drivers.
+    Return whether the connection was new. Ignores SQLite and unknown drivers.
     """
     if driver in _LIMITED:
         return False

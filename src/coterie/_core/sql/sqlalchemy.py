@@ -29,6 +29,7 @@ from .silence import (
     is_coteries_work,
     limit_silence_of,
     with_connect_limits,
+    with_handshake_timeout,
 )
 
 __all__ = ["Alchemy", "add_tables"]
@@ -92,8 +93,10 @@ def _limit_connecting(
     if not is_coteries_work():
         return
     if dialect.driver in _WITH_CONNECT_TIMEOUT:
-        options |= with_connect_limits(options, dialect.driver)
-    if dialect.driver == "aiomysql":
+        options |= with_connect_limits(options, Dialect.called(dialect.name))
+    if dialect.driver == "pymysql":
+        options |= with_handshake_timeout(options)
+    elif dialect.driver == "aiomysql":
         options.setdefault("async_creator_fn", _connect_aiomysql)
     elif dialect.driver == "asyncpg":
         options.setdefault("timeout", CONNECT_TIMEOUT_S)
