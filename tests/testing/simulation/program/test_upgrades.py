@@ -108,5 +108,5 @@ def test_a_broken_upgrade_is_found(name: str, promise: str) -> None:
     with old_program(new, name, str(BROKEN / f"{name}_v1.py")) as old:
         campaign = upgraded(name, BROKEN, old, 10, duration_s=30.0, faults=())
         assert campaign.failing is not None, campaign.progress
-        assert campaign.replay(campaign.failing, Edits()).result.promise == promise
+        assert campaign.replay(campaign.failing.seed, Edits()).result.promise == promise
         assert upgraded(name, BROKEN, (), 2, duration_s=30.0, faults=()).failing is None
