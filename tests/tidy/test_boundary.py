@@ -77,9 +77,15 @@ def test_importing_coterie_loads_no_extension() -> None:
     assert packages == {"_core", "errors"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
-def test_the_core_and_the_tutorial_pass_in_a_copy_without_extensions(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "option",
+    [
+        pytest.param("--collect-only", marks=pytest.mark.slow),  # Most mistakes are imports.
+        pytest.param("-n2", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_the_core_and_the_tutorial_pass_in_a_copy_without_extensions(tmp_path: Path, option: str) -> None:
     shutil.copytree(PACKAGE, tmp_path / "coterie")
     for each in EXTENSIONS:
         shutil.rmtree(tmp_path / "coterie" / each)
@@ -93,7 +99,7 @@ def test_the_core_and_the_tutorial_pass_in_a_copy_without_extensions(tmp_path: P
         "-m",
         "pytest",
         "-q",
-        "-n2",
+        option,
         "-m",
         "not exhaustive",
         "-k",

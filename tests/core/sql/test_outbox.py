@@ -18,12 +18,12 @@ from virtual import until
 
 from coterie import receive, step
 from coterie._core.cluster.node_requests import TIMEOUT_S
+from coterie._core.ports.store import Commit
 from coterie._core.sql import block, relay
 from coterie._core.sql.block import TablesBlock
 from coterie._core.system import SystemClock
 from coterie._ops.doctor.diagnosis import Finding
 from coterie._ops.doctor.doctor import doctor
-from coterie.engines.api import Commit
 from coterie.errors import InvalidArgument, NotFound, TooLarge
 
 Urls = tuple[sa.URL, sa.URL]

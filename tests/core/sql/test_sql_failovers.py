@@ -21,7 +21,6 @@ from own_shop import Shop, sell
 from sqlalchemy.orm import Session
 
 from coterie import Retry
-from coterie.celery import CeleryWorker
 from coterie.errors import InvalidConfiguration, Unavailable
 
 pytestmark = pytest.mark.slow
@@ -105,7 +104,7 @@ async def test_a_connect_timeout_does_not_fail_the_transaction_of_a_celery_task(
         url = urls[0].set(port=address.address.port, query={"connect_timeout": "2"})
         shop, failures = Shop((url, urls[1]), poolclass=sa.NullPool), list[type]()
         celery = Celery("shop", broker="coterie://", set_as_current=False)
-        CeleryWorker(shop.app, celery)
+        pytest.importorskip("coterie.celery").CeleryWorker(shop.app, celery)
         task = celery.task(name="sell", shared=False)(shop.transaction(sell))
 
         @sa.event.listens_for(shop.engine, "handle_error")
