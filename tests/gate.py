@@ -26,8 +26,10 @@ from __future__ import annotations
 import functools
 import re
 import resource
+import subprocess
 from collections import Counter
 from collections.abc import Generator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
@@ -170,6 +172,13 @@ def _cpu_time_s() -> float:
     return sum(usage.ru_utime + usage.ru_stime for usage in usages)
 
 
+def _print_exit_status(node: Any) -> None:
+    """Say how a crashed worker has ended, which pytest-xdist does not. A negative status is a signal."""
+    with suppress(subprocess.TimeoutExpired):
+        status = node.gateway._io.popen.wait(timeout=5)
+        node.config.get_terminal_writer().line(f"\n[{node.gateway.id}] has ended with the status {status}")
+
+
 class Summary:
     """Prints where the CPU time went, which tests were flaky, and what did not run.
 
@@ -194,9 +203,11 @@ class Summary:
         getattr(session.config, "workeroutput", {})["left_out"] = dict(self._left_out)
 
     @pytest.hookimpl(optionalhook=True)
-    def pytest_testnodedown(self, node: Any) -> None:
+    def pytest_testnodedown(self, node: Any, error: object) -> None:
         """Take the counts of a worker. All workers collect the same tests."""
         self._left_out |= Counter(getattr(node, "workeroutput", {}).get("left_out"))
+        if error is not None:
+            _print_exit_status(node)
 
     def pytest_runtest_logstart(self) -> None:
         self._measured_at_s = _cpu_time_s()
