@@ -93,6 +93,17 @@ async def test_a_server_that_becomes_read_only_gives_no_strong_read_on_an_open_c
             await prices.get("tea")
 
 
+async def test_a_last_attempt_that_runs_out_of_time_does_not_hide_why_the_others_failed() -> None:
+    async with lab.start("postgres") as server:
+        with lab.MovingAddress(server.addresses[0]) as address:
+            async with app.connect(url_of(address.address, options="timeout_s=4")):
+                await prices.put("tea", 100)
+                await make_read_only(server)
+                asyncio.get_running_loop().call_later(2, address.vanish)
+                with pytest.raises(Unavailable, match="does not accept writes"):
+                    await prices.get("tea")
+
+
 async def test_a_lock_whose_release_a_failover_has_lost_is_freed_and_a_held_one_is_not() -> None:
     async with (
         lab.start("postgres", members=3, network="proxy", settings=QUICK) as server,

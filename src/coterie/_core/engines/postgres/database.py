@@ -132,6 +132,7 @@ class PostgresDatabase:
         """
         outcome = Outcome.NOT_APPLIED
         pause_s = _BACK_OFF_S[0]
+        trouble: Exception | None = None
         if statement in self._retry_after:
             await asyncio.sleep(min(self._retry_after[statement], deadline) - self._loop.time())
         while True:
@@ -139,10 +140,10 @@ class PostgresDatabase:
                 connection = await self.pool.take(deadline, listener=listener)
                 return await self._fetch(connection, statement, values, deadline, listener)
             except _ReadOnlyMeanwhile:
-                trouble: Exception = read_only_error(self.config)
+                trouble = read_only_error(self.config)
                 outcome = Outcome.UNKNOWN
             except CoterieError as error:  # The pool could not provide a connection.
-                trouble = error
+                trouble = self._choose_cause(trouble, error, deadline)
                 if not isinstance(error, Unavailable) or self.pool.closed:
                     error.outcome = outcome
                     raise
@@ -163,6 +164,12 @@ class PostgresDatabase:
             if self.pool.closed or is_unsafe_to_retry or self._loop.time() + pause_s >= deadline:
                 raise self._outage(trouble, outcome, deadline) from trouble
             await asyncio.sleep(pause_s)
+
+    def _choose_cause(self, earlier: Exception | None, latest: Exception, deadline: float) -> Exception:
+        """Keep an attempt that merely ran out of time from hiding why the server refused the others."""
+        if isinstance(earlier, Unavailable) and self._loop.time() > deadline - _TIMER_ERROR_S:
+            return earlier
+        return latest
 
     def _outage(self, trouble: Exception, outcome: Outcome, deadline: float) -> Unavailable:
         if isinstance(trouble, Unavailable) and trouble.hint:  # It names the host, and says what to do.
