@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
 from typing import NamedTuple
@@ -13,6 +14,8 @@ from typing import NamedTuple
 import sqlalchemy as sa
 
 _READY_FOR_QUERY = b"Z\0\0\0\5"
+_TRY_AGAIN = struct.pack("!iiq", 1, 8, -1)
+"""The binary form of `o_codes = {-1}`: the array's lower bound, and its first element's size and value."""
 
 
 class Exchange(NamedTuple):
@@ -29,6 +32,11 @@ class Exchange(NamedTuple):
     @property
     def ended_runs(self) -> int:
         return self.request.count(b'"status":"done"')
+
+    @property
+    def must_be_sent_again(self) -> bool:
+        """Whether the server wrote nothing, because a lock was taken, for example."""
+        return _TRY_AGAIN in self.response
 
     @property
     def claimed_run(self) -> bool:

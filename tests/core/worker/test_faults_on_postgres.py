@@ -184,14 +184,12 @@ async def test_the_end_of_an_unrelated_run_brings_no_claim_while_a_queue_is_full
     @shop.app.task
     async def greet() -> None: ...
 
-    ids = {f"greeting-{number}" for number in range(10)}
     proxy = EngineProxy(postgres_url)
     async with proxy.listening() as url, running(shop.app, url), shop.app.connect(postgres_url):
         holder, _ = [await hang.options(queue=shop.single).start() for _ in range(2)]
         await until_status(holder, "running")
-        for id_ in ids:
-            await results(await greet.options(id=id_).start())
-    ends = [each for each in proxy.commits if each.ended_runs]
-    # An end that finds a lock taken is sent again.
-    assert {id_ for id_ in ids for each in ends if id_.encode() in each.request} == ids
+        for _ in range(10):
+            await results(await greet.start())
+    ends = [each for each in proxy.commits if each.ended_runs and not each.must_be_sent_again]
+    assert len(ends) == 10
     assert sum(b'"pools"' in each.request for each in ends) < 5, "only a poll's claim may join an end"

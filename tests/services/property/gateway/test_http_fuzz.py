@@ -67,7 +67,7 @@ def test_every_operation_answers_as_described(case: schemathesis.Case) -> None:
         response_schema_conformance,
     ]
     # A generated timeout may be too short for any call.
-    if not (response.status_code == 504 and "Coterie-Timeout" in (case.headers or {})):
+    if response.status_code != 504 or float((case.headers or {}).get("Coterie-Timeout", "inf")) >= 1:
         checks.append(not_a_server_error)
     case.validate_response(response, checks=checks)
 
