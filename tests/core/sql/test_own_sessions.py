@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
@@ -573,3 +575,15 @@ def test_a_test_that_rolls_back_leaves_nothing(urls: Urls) -> None:
         with pytest.raises(InvalidConfiguration, match=r"\.function\(session"):
             transaction()
     assert site.names == []
+
+
+@pytest.mark.slow
+def test_a_version_of_sqlalchemy_that_shares_options_between_connections_is_refused() -> None:
+    program = (
+        "import coterie, sqlalchemy\n"
+        "sqlalchemy.__version__ = '2.0.47'\n"
+        "coterie.App('shop').sqlalchemy(sqlalchemy.create_engine('sqlite:///shop.db'))"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "InvalidConfiguration" in done.stderr
+    assert "needs SQLAlchemy 2.0.48 or later, got 2.0.47" in done.stderr

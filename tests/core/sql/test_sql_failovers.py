@@ -295,7 +295,11 @@ async def test_a_starting_node_tells_a_wrong_database_from_an_outage(
 
 @pytest.mark.exhaustive
 @on_servers
-async def test_a_handshake_that_gets_no_answer_is_an_outage(urls: Urls) -> None:
+async def test_a_handshake_that_gets_no_answer_is_an_outage(
+    urls: Urls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if urls[0].get_backend_name() == "mysql":
+        monkeypatch.setenv("PGCONNECT_TIMEOUT", "600")  # It applies only to libpq.
     with lab.MovingAddress(None, acknowledges=True) as address:
         address.vanish()
         with pytest.raises(Unavailable) as raised:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -31,10 +31,29 @@ DATABASES = {"default": {
 }}
 if os.environ["DRIVER"] == "pool":
     DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": {"min_size": 40}}}
-if os.environ["DRIVER"] == "pymysql":
+if os.environ["DRIVER"] in {"pymysql", "own backend"}:
     __import__("pymysql").install_as_MySQLdb()
     DATABASES["default"] |= {"ENGINE": "django.db.backends.mysql", "USER": "root"}
     os.environ["COTERIE_ENGINE"] = "sqlite:///engine.db"
+if os.environ["DRIVER"] == "own backend":
+    DATABASES["default"]["ENGINE"] = "mysite"
+"""
+BACKEND = """
+from django.db.backends.mysql import base
+
+class DatabaseWrapper(base.DatabaseWrapper):
+    def get_new_connection(self, conn_params):
+        # Like a pool, it returns a connection that wraps the driver's.
+        return Pooled(super().get_new_connection(conn_params))
+
+class Pooled:
+    def __init__(self, driver):
+        self.driver = driver
+
+    def __getattr__(self, name):
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self.driver, name)
 """
 TASKS = """
 import pathlib
@@ -64,6 +83,7 @@ class Site:
     def __init__(self, folder: Path, driver: str) -> None:
         (folder / "mysite").mkdir()
         (folder / "mysite/settings.py").write_text(SETTINGS)
+        (folder / "mysite/base.py").write_text(BACKEND)
         (folder / "mysite/tasks.py").write_text(TASKS)
         self._folder = folder
         self._environment = os.environ | {"DJANGO_SETTINGS_MODULE": "mysite.settings", "DRIVER": driver}
@@ -101,6 +121,14 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Site:
     return Site(tmp_path, request.param)
 
 
+@pytest.fixture
+def mysql(tmp_path: Path) -> Iterator[lab.Address]:
+    with mariadb(tmp_path / "mariadb") as url:
+        with sa.create_engine(url, poolclass=sa.NullPool).connect() as connection:
+            connection.execute(sa.text("CREATE DATABASE coterie"))
+        yield lab.Address(str(url.host), url.port or 0)
+
+
 @pytest.mark.parametrize("task", ["query", "pay"])
 async def test_work_resumes_after_the_address_has_moved(site: Site, task: str) -> None:
     async with lab.start("postgres") as server:
@@ -127,20 +155,25 @@ async def test_work_resumes_beside_a_silent_first_host(site: Site, task: str) ->
 
 
 async def test_work_resumes_after_a_handshake_of_pymysql_got_no_answer(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+    tmp_path: Path, mysql: lab.Address, capfd: pytest.CaptureFixture[str]
 ) -> None:
     site = Site(tmp_path, "pymysql")
-    with mariadb(tmp_path / "mariadb") as url:
-        with sa.create_engine(url, poolclass=sa.NullPool).connect() as connection:
-            connection.execute(sa.text("CREATE DATABASE coterie"))
-        primary = lab.Address(str(url.host), url.port or 0)
-        await site.manage(primary, "migrate")
-        with lab.MovingAddress(primary, acknowledges=True) as address:
-            async with site.node(address.address):
-                await site.complete(primary, "query_on_own_connection", "before")
-                address.vanish()
-                address.disconnect()
-                await asyncio.sleep(5)  # The relay connects again, and gets no answer.
-                address.move(primary)
-                await site.complete(primary, "pay", "after")
+    await site.manage(mysql, "migrate")
+    with lab.MovingAddress(mysql, acknowledges=True) as address:
+        async with site.node(address.address):
+            await site.complete(mysql, "query_on_own_connection", "before")
+            address.vanish()
+            address.disconnect()
+            await asyncio.sleep(5)  # The relay connects again, and gets no answer.
+            address.move(mysql)
+            await site.complete(mysql, "pay", "after")
     assert "did not respond within" not in capfd.readouterr().err  # Only the relay has that last resort.
+
+
+async def test_a_backend_that_connects_in_its_own_way_gets_no_timeout_on_its_statements(
+    tmp_path: Path, mysql: lab.Address
+) -> None:
+    site = Site(tmp_path, "own backend")
+    await site.manage(mysql, "migrate")
+    async with site.node(mysql):
+        await site.complete(mysql, "query", "slow")

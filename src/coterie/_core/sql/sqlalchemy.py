@@ -57,7 +57,7 @@ _ENGINES: WeakSet[sa.Engine] = WeakSet()
 _WITH_CONNECT_TIMEOUT = {"aiomysql", "mysqldb", "psycopg", "psycopg2", "pymysql"}
 _MYSQL_CANNOT_CONNECT = 2003
 _HAS_OPTIONS_PER_CONNECTION = tuple(map(int, re.findall(r"\d+", sa.__version__)[:3])) >= (2, 0, 48)
-"""Older versions pass the options of the whole engine to `do_connect`."""
+"""Whether `do_connect` gets the options of one connection. Older versions pass those of the whole engine."""
 
 
 def _adopt(engine: sa.Engine) -> None:
