@@ -94,14 +94,20 @@ async def test_a_server_that_becomes_read_only_gives_no_strong_read_on_an_open_c
 
 
 async def test_a_last_attempt_that_runs_out_of_time_does_not_hide_why_the_others_failed() -> None:
-    async with lab.start("postgres") as server:
+    async with lab.start("postgres") as server, back_door(server) as admin:
         with lab.MovingAddress(server.addresses[0]) as address:
             async with app.connect(url_of(address.address, options="timeout_s=4")):
                 await prices.put("tea", 100)
+                clients = "pg_stat_activity WHERE client_port IS NOT NULL AND pid <> pg_backend_pid()"
+                pids = await admin.fetchval(f"SELECT array_agg(pid) FROM {clients}")
                 await make_read_only(server)
-                asyncio.get_running_loop().call_later(2, address.vanish)
+                reading = asyncio.ensure_future(prices.get("tea"))
+                # Coterie closes each connection once it has seen that the server is read-only.
+                are_closed = "SELECT count(*) = 0 FROM pg_stat_activity WHERE pid = ANY($1)"
+                await eventually(lambda: admin.fetchval(are_closed, pids))
+                address.vanish()
                 with pytest.raises(Unavailable, match="does not accept writes"):
-                    await prices.get("tea")
+                    await reading
 
 
 async def test_a_lock_whose_release_a_failover_has_lost_is_freed_and_a_held_one_is_not() -> None:

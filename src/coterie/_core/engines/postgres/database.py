@@ -167,15 +167,18 @@ class PostgresDatabase:
 
     def _choose_cause(self, earlier: Exception | None, latest: Exception, deadline: float) -> Exception:
         """Keep an attempt that merely ran out of time from hiding why the server refused the others."""
-        if isinstance(earlier, Unavailable) and self._loop.time() > deadline - _TIMER_ERROR_S:
+        if isinstance(earlier, Unavailable) and self._has_passed(deadline):
             return earlier
         return latest
+
+    def _has_passed(self, deadline: float) -> bool:
+        return self._loop.time() > deadline - _TIMER_ERROR_S
 
     def _outage(self, trouble: Exception, outcome: Outcome, deadline: float) -> Unavailable:
         if isinstance(trouble, Unavailable) and trouble.hint:  # It names the host, and says what to do.
             return Unavailable(trouble.message, hint=trouble.hint, outcome=outcome)
         was_sent = not isinstance(trouble, CoterieError)
-        if was_sent and self._loop.time() > deadline - _TIMER_ERROR_S and not self.pool.locked:
+        if was_sent and self._has_passed(deadline) and not self.pool.locked:
             return Unavailable(
                 f"a statement on {self.config.server_name} timed out after "
                 f"{self.config.operation_timeout_s:g} s",
