@@ -31,8 +31,8 @@ import os
 import statistics
 import sys
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Awaitable, Callable, Generator, Iterable
+from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
@@ -283,44 +283,47 @@ def beside_the_best(
     return compare(part, samples, in_flight=buyers, unit=unit, beside=next(iter(peers), None), goals=goals)
 
 
+@contextmanager
+def opened(shops: Iterable[Shop]) -> Generator[asyncio.Runner, None, None]:
+    """Keep the shops open, and yield the runner of their event loop."""
+    stack = AsyncExitStack()
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        try:
+            for shop in shops:
+                runner.run(shop.open(stack))
+            yield runner
+        finally:
+            runner.run(stack.aclose())
+
+
 def by_release(*, rounds: int) -> list[Row]:
     """Compare with the previous release in many short rounds, because the machine's speed varies more."""
     shops = {PREVIOUS: Shop("coterie_sql", previous=True), "coterie_sql": Shop("coterie_sql")}
     goals = [Goal("coterie_sql", of=PREVIOUS, at_least=1)]
-    stack = AsyncExitStack()
     rows = []
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
+    with opened(shops.values()) as runner:
 
         def rate(shop: Shop, buyers: int) -> Sample:
             return runner.run(shop.rate(1.5, buyers))
 
-        try:
-            for shop in shops.values():
-                runner.run(shop.open(stack))
-            for buyers in (BUYERS, 1):
-                turns = {name: partial(rate, shop, buyers) for name, shop in shops.items()}
-                rates = take_turns(turns, rounds=rounds, warm_up=0)
-                rows += compare("orders, by release", rates, in_flight=buyers, unit="per CPU-s", goals=goals)
-        finally:
-            runner.run(stack.aclose())
+        for buyers in (BUYERS, 1):
+            turns = {name: partial(rate, shop, buyers) for name, shop in shops.items()}
+            rates = take_turns(turns, rounds=rounds, warm_up=0)
+            rows += compare("orders, by release", rates, in_flight=buyers, unit="per CPU-s", goals=goals)
     return rows
 
 
 def run(quick: bool = False) -> list[Row]:
     """Measure all systems, by turns."""
-    shops, stack = {name: Shop(name) for name in (*OURS, *chosen_peers())}, AsyncExitStack()
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
-        try:
-            for shop in shops.values():
-                runner.run(shop.open(stack))
-            turns = {
-                name: (lambda shop=shop: runner.run(shop.measure(3 if quick else 5)))
-                for name, shop in shops.items()
-            }
-            samples = take_turns(turns, rounds=1 if quick else 3, warm_up=0)
-            audits = {name: runner.run(shop.audit()) for name, shop in shops.items()}
-        finally:
-            runner.run(stack.aclose())
+    shops = {name: Shop(name) for name in (*OURS, *chosen_peers())}
+    with opened(shops.values()) as runner:
+
+        def measure(shop: Shop) -> tuple[Sample, Sample, Sample]:
+            return runner.run(shop.measure(3 if quick else 5))
+
+        turns = {name: partial(measure, shop) for name, shop in shops.items()}
+        samples = take_turns(turns, rounds=1 if quick else 3, warm_up=0)
+        audits = {name: runner.run(shop.audit()) for name, shop in shops.items()}
     busy, quiet, waits = ({name: [each[i] for each in of] for name, of in samples.items()} for i in range(3))
     rows = []
     for buyers, rates, floor in ((BUYERS, busy, 0.8), (1, quiet, 0.7)):
