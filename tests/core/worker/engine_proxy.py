@@ -14,8 +14,8 @@ from typing import NamedTuple
 import sqlalchemy as sa
 
 _READY_FOR_QUERY = b"Z\0\0\0\5"
-_TRY_AGAIN = struct.pack("!iiq", 1, 8, -1)
-"""The binary form of `o_codes = {-1}`: the array's lower bound, and its first element's size and value."""
+_TRY_AGAIN = struct.pack("!iq", 8, -1)
+"""The code -1 as an element of the array `o_codes`: its size in bytes, and its value."""
 
 
 class Exchange(NamedTuple):
@@ -34,8 +34,8 @@ class Exchange(NamedTuple):
         return self.request.count(b'"status":"done"')
 
     @property
-    def must_be_sent_again(self) -> bool:
-        """Whether the server wrote nothing, because a lock was taken, for example."""
+    def may_be_sent_again(self) -> bool:
+        """Whether the server may have left out an operation of the batch, because a lock was taken."""
         return _TRY_AGAIN in self.response
 
     @property

@@ -190,6 +190,6 @@ async def test_the_end_of_an_unrelated_run_brings_no_claim_while_a_queue_is_full
         await until_status(holder, "running")
         for _ in range(10):
             await results(await greet.start())
-    ends = [each for each in proxy.commits if each.ended_runs and not each.must_be_sent_again]
-    assert len(ends) == 10
+    ends = [each for each in proxy.commits if each.ended_runs]
+    assert 10 <= len(ends) <= 10 + sum(each.may_be_sent_again for each in ends)
     assert sum(b'"pools"' in each.request for each in ends) < 5, "only a poll's claim may join an end"
