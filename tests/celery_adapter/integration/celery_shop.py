@@ -186,7 +186,8 @@ def limited():
 
 @signals.task_postrun.connect
 def die_after_the_commit(task, args, **_):
-    if task.name == "sell" and not lines(args[0]):
+    # The signal is global, and tests that run their own tasks may have imported this module.
+    if task.app is celery and task.name == "sell" and not lines(args[0]):
         write(args[0])
         os.kill(os.getpid(), signal.SIGKILL)
 
