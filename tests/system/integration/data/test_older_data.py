@@ -53,7 +53,9 @@ async def flush(cluster: lab.Cluster, _: Path) -> None:
 
 async def drop_schema(cluster: lab.Cluster, _: Path) -> None:
     connection = await asyncpg.connect(cluster.url)
-    await connection.execute("DROP SCHEMA coterie CASCADE")
+    while await connection.fetchval("SELECT to_regnamespace('coterie') IS NOT NULL"):
+        with suppress(asyncpg.DeadlockDetectedError):  # A running client locks the tables in another order.
+            await connection.execute("DROP SCHEMA coterie CASCADE")
     await connection.close()
 
 
