@@ -136,6 +136,7 @@ class Cluster:
             await self._launch(member)
         await self._wait_ready(self._members)
         await driver.finish()
+        await self._poll(driver.check_finished, "the set-up to reach all members", self._members)
 
     @property
     def driver(self) -> Driver:

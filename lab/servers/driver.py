@@ -145,6 +145,9 @@ class Driver(abc.ABC):
     async def finish(self) -> None:  # noqa: B027 - most have nothing to do
         """Finish the first start, when all members serve: add users, for instance."""
 
+    async def check_finished(self) -> None:  # noqa: B027 - most replicate before they answer
+        """Raise `NotYet` unless all members have what `finish` has created."""
+
     async def promote(self, member: Member) -> None:
         """Make a replica the primary, for engines that do not elect one."""
         raise LabError(f"{self.name} elects its leaders by itself, so no member can be promoted")

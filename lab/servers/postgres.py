@@ -82,6 +82,13 @@ class Postgres(Driver):
     async def finish(self) -> None:
         await self._query(self.primary, f"CREATE DATABASE {_DATABASE}")
 
+    async def check_finished(self) -> None:
+        replicas = [member for member in self.site.members if member is not self.primary]
+        for replica in replicas:
+            databases = await self._query(replica, "SELECT datname FROM pg_database")
+            if _DATABASE not in databases.split():
+                raise NotYet(f"{replica.name} does not have the database {_DATABASE} yet")
+
     async def prepare_again(self, member: Member) -> None:
         if member is not self.primary and not (member.data / "standby.signal").exists():
             shutil.rmtree(member.data)

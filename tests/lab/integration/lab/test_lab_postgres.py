@@ -57,6 +57,14 @@ async def test_one_member_keeps_what_it_committed_when_it_is_killed() -> None:
 
 
 @pytest.mark.slow
+async def test_a_cluster_has_started_only_when_its_slow_replicas_have_the_database() -> None:
+    async with lab.start("postgres", members=3, settings={"recovery_min_apply_delay": "1s"}) as cluster:
+        for replica in (1, 2):
+            async with connected(cluster, replica) as connection:
+                assert await connection.fetchval("SELECT pg_is_in_recovery()")
+
+
+@pytest.mark.slow
 async def test_a_replica_is_promoted_by_hand_and_the_others_follow() -> None:
     async with lab.start("postgres", members=3, network="proxy") as cluster:
         async with connected(cluster) as connection:

@@ -189,6 +189,8 @@ async def test_clients_serve_what_a_replica_has_that_was_behind() -> None:
         following = asyncio.create_task(follow(store, replay))
         await store.commit(Commit((Put("a", b"old"), Put("b", b"old")), fences=(Fence("lock", 5),)))
         replica = await asyncpg.connect(cluster.urls[1])
+        while await replica.fetchval("SELECT to_regclass('coterie.fences') IS NULL"):
+            await asyncio.sleep(0.01)
         while await replica.fetchval("SELECT count(*) FROM coterie.fences") == 0:
             await asyncio.sleep(0.01)
         await replica.close()
