@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Generator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar, copy_context
 from typing import TypeVar
 
@@ -27,10 +27,15 @@ class Hooks:
         self.attribute_names: list[str] = []
         """The names of those attributes."""
 
-    @contextmanager
-    def enter(self) -> Generator[None, None, None]:
+    def enter(self) -> AbstractContextManager[None]:
         """Enter the hooks in `around`. The caller must have a copy of the context to itself."""
         _HOOKED_THREAD.set(threading.get_ident())
+        if not self.around:  # A batch comes here for each input, and a generator is slow to enter.
+            return nullcontext()
+        return self._enter_each()
+
+    @contextmanager
+    def _enter_each(self) -> Generator[None, None, None]:
         with ExitStack() as stack:
             for manager in self.around:
                 stack.enter_context(manager())
