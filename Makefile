@@ -86,7 +86,7 @@ dist: $(call installed,release-tools server-valkey) ## The source archive and th
 	.venv/release/conda/bin/actionlint
 	rm -rf dist
 	.venv/release/bin/uv build --quiet --python .venv/release/bin/python
-	.venv/release/bin/pytest --noconftest tests/release/check_dist.py -m 'not slow and not exhaustive' $(ARGS)
+	.venv/release/bin/pytest --noconftest tests/release/check_dist.py -m 'not nightly' $(ARGS)
 
 format: $(call installed,dev console-tools) ## Format the code, and fix what the linter can
 	$(BIN)/ruff format .

@@ -1,14 +1,12 @@
 """A pytest plugin that sorts the tests into three tiers, and reports on what a run cost and left out.
 
-A test's markers and its folder decide to which tier it belongs. The first row that matches wins:
+A test is fast unless it is marked `ci` or `nightly`, and a server counts as the tier that installs it:
 
-    end_to_end                 `make test`, although it is slow; the list is short on purpose
-    exhaustive                 `make test-all`
-    neither slow nor servers   `make test`, or `make test-slow` in `COSTLY_FOLDERS`; the test takes less than
-                               about 0.25 s of CPU time
-    in_ci                      `make test-slow`; such as one end-to-end test of each extension
-    in `FOLDERS_IN_CI`         `make test-slow`, if it needs no other servers than `CORE_SERVERS`
-    any other test             `make test-all`
+    no marker                       `make test`; it takes less than about 0.25 s of CPU time
+    ci, or `SERVERS_IN_CI`          `make test-slow`
+    nightly, or any other server    `make test-all`
+
+The slowest marker wins. The one exception is `end_to_end`: a short list of tests that are always fast.
 
 A tier does not import a file whose text shows that it has no test of that tier. So `make test` needs only the
 packages that its own files import. Mark a whole file with `pytestmark` if it imports any other package.
@@ -41,13 +39,9 @@ from requirements import NOT_TESTED, not_tested
 Tier = Literal["fast", "slow", "all"]
 TARGETS: dict[Tier, str] = {"fast": "make test", "slow": "make test-slow", "all": "make test-all"}
 SERVERS = {*PROGRAMS, *PLATFORMS, "browser"}
-CORE_SERVERS = {"browser", "pgbouncer", "postgres"}
-SERVERS_IN_CI = CORE_SERVERS | {"redis"}
-FOLDERS_IN_CI = ("celery_adapter", "core", "deployment", "django_adapter", "ops/cli", "ops/console", "tidy")
-COSTLY_FOLDERS = {"conformance", "http", "integration", "peers", "property", "services", "simulation"}
-"""The folders of these names have so many quick tests that `make test` has no room for them."""
+SERVERS_IN_CI = {"browser", "pgbouncer", "postgres", "redis"}
 
-_SLOW_FILE = re.compile(r'^pytestmark = (\[[^\]]*)?pytest\.mark\.(slow|exhaustive|servers\(")', re.MULTILINE)
+_MARKS_OF_FILE = re.compile(r"^pytestmark = (\[.*?\]$|[^\n]*)", re.MULTILINE | re.DOTALL)
 
 
 def servers_of(item: pytest.Item) -> set[str]:
@@ -63,36 +57,21 @@ def tier_of(item: pytest.Item) -> Tier:
     servers = servers_of(item)
     if item.get_closest_marker("end_to_end"):
         return "fast"
-    if item.get_closest_marker("exhaustive"):
+    if item.get_closest_marker("nightly") or servers - SERVERS_IN_CI:
         return "all"
-    if not servers and not item.get_closest_marker("slow"):
-        return "slow" if _is_in_costly_folder(item.path, item.config) else "fast"
-    if item.get_closest_marker("in_ci"):
+    if item.get_closest_marker("ci") or servers:
         return "slow"
-    if _is_in_ci_folder(item.path, item.config) and servers <= CORE_SERVERS:
-        return "slow"
-    return "all"
-
-
-def _is_in_ci_folder(path: Path, config: pytest.Config) -> bool:
-    return any(path.is_relative_to(config.rootpath / "tests" / folder) for folder in FOLDERS_IN_CI)
-
-
-def _is_in_costly_folder(path: Path, config: pytest.Config) -> bool:
-    return not COSTLY_FOLDERS.isdisjoint(path.relative_to(config.rootpath).parts)
+    return "fast"
 
 
 def may_have_tests_of_the_tier(path: Path, config: pytest.Config) -> bool:
     """Return False if the text of a test file shows that the chosen tier would run none of its tests."""
     text = path.read_text()
-    has_quick_tests = not _SLOW_FILE.search(text)
-    is_costly = _is_in_costly_folder(path, config)
+    marks = "".join(_MARKS_OF_FILE.findall(text))
     if config.getoption("tier") == "fast":
-        return "pytest.mark.end_to_end" in text or (has_quick_tests and not is_costly)
+        return "pytest.mark.end_to_end" in text or not re.search(r'mark\.(ci|nightly|servers\(")', marks)
     if config.getoption("tier") == "slow":
-        return (
-            "pytest.mark.in_ci" in text or _is_in_ci_folder(path, config) or (has_quick_tests and is_costly)
-        )
+        return "mark.nightly" not in marks
     return True
 
 

@@ -26,7 +26,7 @@ from requirements import require_network_namespaces
 from shop_platform import EXAMPLE, PORTS, ShopPlatform
 from sqlalchemy import NullPool, create_engine
 
-pytestmark = pytest.mark.servers("postgres", "pgbouncer")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres", "pgbouncer")]
 
 NEW_FIELDS = {
     "checkout": [("    quantity: int\n", "    quantity: int\n    is_gift: bool = False\n")],

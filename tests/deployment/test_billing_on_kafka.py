@@ -32,7 +32,7 @@ from engines.integration.kafka.secured import PASSWORD, SecuredKafka, secured_ka
 from lab.servers.pooler import Pooler
 from long_waits import wait_for_finding
 
-pytestmark = pytest.mark.servers("kafka", "postgres", "pgbouncer")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("kafka", "postgres", "pgbouncer")]
 
 MANAGE = Path(__file__).parents[2] / "examples" / "kafka" / "django_billing" / "manage.py"
 GROUP = "acme.billing.v1"

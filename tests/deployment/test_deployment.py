@@ -30,7 +30,7 @@ from long_waits import wait_for_finding
 from requirements import require_network_namespaces
 from warehouse_oracle import Warehouse
 
-pytestmark = pytest.mark.servers("postgres", "pgbouncer")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres", "pgbouncer")]
 
 UNFINISHED = ("scheduled", "queued", "retrying", "running", "waiting")
 TRANSACTIONS = ("charge", "slow_charge", "refund")

@@ -31,7 +31,12 @@ from long_waits import wait_for_finding
 from requirements import program, require_network_namespaces
 
 # Linux gives up on a silent connection after 924 s, so a longer limit could hide a stall.
-pytestmark = [pytest.mark.servers("etcd", "patroni", "postgres"), pytest.mark.timeout(900)]
+
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.servers("etcd", "patroni", "postgres"),
+    pytest.mark.timeout(900),
+]
 
 UNFINISHED = ("scheduled", "queued", "running", "retrying", "waiting", "parked")
 

@@ -19,7 +19,7 @@ from real_containers.images import build_images
 
 import coterie
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 COMPOSE = ("docker-compose", "--file", ROOT / "deploy/compose.yaml")
 DOCTOR = ("python", "manage.py", "coterie", "doctor")

@@ -35,7 +35,8 @@ from rolling_platform import Database, Effect, Platform, Process, Release
 from coterie._core.engines.postgres.migrations import PostgresMigrations
 
 # About 20 processes start, so a machine that is ten times slower needs more than the usual ten minutes.
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(1500)]
 
 APPS = ("shop", "depot")
 UNFINISHED = ("scheduled", "queued", "running", "retrying", "waiting", "parked")
@@ -279,7 +280,7 @@ async def platform(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncItera
     "platform",
     [
         pytest.param("postgres", marks=pytest.mark.servers("postgres", "pgbouncer")),
-        pytest.param("sqlite", marks=pytest.mark.exhaustive),
+        pytest.param("sqlite", marks=pytest.mark.nightly),
     ],
     indirect=True,
 )

@@ -20,7 +20,7 @@ from lab.servers.pooler import Pooler
 from spending import Order, Total
 from virtual import until
 
-pytestmark = pytest.mark.servers("postgres", "pgbouncer")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres", "pgbouncer")]
 
 CUSTOMERS = 12
 PATIENCE_S = 400

@@ -100,10 +100,11 @@ def name(page: Path) -> str:
 
 def with_its_markers(page: Path) -> object:
     servers = re.findall(r'lab\.start\("(\w+)"', page.read_text())
-    tier = pytest.mark.end_to_end if page.name == "README.md" else pytest.mark.slow
-    return pytest.param(page, marks=[tier, pytest.mark.servers(*servers)])
+    tier = [pytest.mark.end_to_end] if page.name == "README.md" else []
+    return pytest.param(page, marks=[*tier, pytest.mark.servers(*servers)])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "page", [with_its_markers(page) for page in PAGES if examples(page.read_text())], ids=name
 )

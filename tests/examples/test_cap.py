@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.nightly
+
 EXAMPLE = Path(__file__).parents[2] / "examples/cap.py"
 
 
-@pytest.mark.slow
 def test_a_strong_map_refuses_in_a_partition_and_an_eventual_map_converges() -> None:
     assert subprocess.check_output([sys.executable, EXAMPLE], text=True).splitlines() == [
         "While sydney is cut off:",

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.nightly
+
 EXAMPLE = Path(__file__).parents[2] / "examples" / "deliveries.py"
 
 
-@pytest.mark.slow
 def test_the_deliveries_example_names_the_rewritten_record(tmp_path: Path) -> None:
     assert subprocess.check_output([sys.executable, EXAMPLE], cwd=tmp_path, text=True).splitlines() == [
         "The bakery checks: all is as it was",

@@ -23,7 +23,11 @@ from requirements import program
 
 from coterie.testing.postgres import temporary_postgres
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.servers("postgres"),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+]
 
 ROOT = Path(__file__).parents[2]
 SECRETS = {"SECRET_KEY": "test", "POSTGRES_PASSWORD": "test"}

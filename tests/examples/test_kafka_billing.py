@@ -14,7 +14,7 @@ import pytest
 
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]
+pytestmark = pytest.mark.ci
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "kafka"
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 KILL_NOTICED = re.compile(
     r"\S+Z shop-\d WARNING coterie.membership: shop-\d has crashed; its work moves to other nodes\n"
@@ -53,8 +53,7 @@ def ask(line: str) -> str:
         return str(answer.readline().decode())
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 def test_the_books_balance(tmp_path: Path) -> None:
     done = main_job(cwd=tmp_path)
     assert (done.returncode, KILL_NOTICED.sub("", done.stderr)) == (0, "")
@@ -72,7 +71,7 @@ def test_the_books_balance(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
     job = subprocess.Popen(**how("--serve", cwd=tmp_path), stdout=subprocess.PIPE)
     try:
@@ -104,7 +103,7 @@ def test_the_shop_stays_open_for_a_person_to_play_with(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_unknown_engine_is_reported(tmp_path: Path) -> None:
     done = main_job("--engine", "mongo", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (1, "")
@@ -112,12 +111,13 @@ def test_an_unknown_engine_is_reported(tmp_path: Path) -> None:
     assert len(done.stderr.splitlines()) == 1
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @pytest.mark.parametrize(
     "engine",
     [
         *("etcd", "etcd+redis", "postgres", "postgres+kafka", "redis"),
-        *(pytest.param(name, marks=pytest.mark.exhaustive) for name in ("zookeeper+postgres", "consul")),
+        *(pytest.param(name, marks=pytest.mark.nightly) for name in ("zookeeper+postgres", "consul")),
     ],
 )
 def test_the_books_balance_with_faults_in_the_engine_too(tmp_path: Path, engine: str) -> None:
@@ -132,7 +132,7 @@ def test_the_books_balance_with_faults_in_the_engine_too(tmp_path: Path, engine:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.servers("spanner", "redis")
 def test_the_books_balance_on_the_emulator_of_spanner(tmp_path: Path) -> None:
     done = main_job("--engine", "spanner+redis", cwd=tmp_path)
@@ -141,14 +141,14 @@ def test_the_books_balance_on_the_emulator_of_spanner(tmp_path: Path) -> None:
         assert words in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("shop", "complaint"),
     [
         ("lost_update", r"\d+ delivered is not \d+ left and \d+ sold"),
-        exhaustive("forgotten_sale", r"lost: buyers hold receipts for \d+ articles, the books have \d+"),
-        exhaustive("sold_again", r"sold twice: the books have \d+ articles sold, buyers ordered \d+"),
-        exhaustive("shipped_again", r"shipped twice: \d+ parcels for \d+ orders"),
+        nightly("forgotten_sale", r"lost: buyers hold receipts for \d+ articles, the books have \d+"),
+        nightly("sold_again", r"sold twice: the books have \d+ articles sold, buyers ordered \d+"),
+        nightly("shipped_again", r"shipped twice: \d+ parcels for \d+ orders"),
     ],
 )
 def test_a_broken_shop_is_caught(tmp_path: Path, shop: str, complaint: str) -> None:

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 from virtual import until
 
 from coterie.errors import CoterieError
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "microservices"
 APPS = ("checkout", "inventory", "shipping")
@@ -51,7 +51,6 @@ def taken(shop: Any) -> int:
         return int(connection.exec_driver_sql("SELECT delivered - stock FROM products").scalar_one())
 
 
-@pytest.mark.in_ci
 async def test_a_release_puts_back_only_what_its_order_has_reserved_in_either_order(shop: Any) -> None:
     stock = shop.checkout.stock
     item = shop.checkout.Item("tea", 2)
@@ -69,7 +68,6 @@ async def test_a_release_puts_back_only_what_its_order_has_reserved_in_either_or
         assert taken(shop) == 2
 
 
-@pytest.mark.in_ci
 async def test_each_kind_of_order_ends_as_it_should(shop: Any) -> None:
     orders = {"fine": (2, "home"), "sold out": (10_001, "home"), "declined": (5, "home"), "nowhere": (2, "")}
     async with cluster_of(shop) as cluster:
@@ -96,11 +94,12 @@ def run(*arguments: str, **environment: str) -> str:
     return ran.stdout
 
 
+@pytest.mark.nightly
 def test_the_script_kills_replicas_and_audits_the_books() -> None:
     assert "The books balance" in run("run.py", "--orders=20")
 
 
-@pytest.mark.parametrize("universes", [pytest.param(1, marks=pytest.mark.in_ci), exhaustive(20)])
+@pytest.mark.parametrize("universes", [pytest.param(1, marks=pytest.mark.ci), nightly(20)])
 def test_the_books_balance_in_the_simulator(universes: int) -> None:
     printed = run(
         "-m",
@@ -115,6 +114,7 @@ def test_the_books_balance_in_the_simulator(universes: int) -> None:
     assert "Every promise was kept" in printed
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 def test_each_simulated_app_gets_its_own_postgresql_database() -> None:
     urls = {f"{name.upper()}_DATABASE_URL": f"postgresql+psycopg://db.example/{name}" for name in APPS}

@@ -27,7 +27,7 @@ def order(*, quantity: int = 2, amount: int = 700) -> shop.Order:
     return shop.Order("o-1", "tea", quantity, amount)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_an_order_is_sold_charged_and_shipped_once() -> None:
     async def check() -> None:
         async with aclosing(shop.parcels.watch()) as shipped:
@@ -40,7 +40,7 @@ async def test_an_order_is_sold_charged_and_shipped_once() -> None:
     assert receipt == "receipt-o-1"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("refused", "error"), [(order(quantity=6), shop.SoldOut), (order(amount=0), shop.Declined)]
 )

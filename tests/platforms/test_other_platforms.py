@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from celery_adapter.integration.workers import CELERY, PATIENCE_S, WAIT, imported_shop, started_worker
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]
+pytestmark = pytest.mark.ci
 
 PROGRAM = """
 import subprocess, sys

@@ -59,7 +59,7 @@ def case(extra: str, tools: str, tests: str, *marks: pytest.MarkDecorator) -> ob
     return pytest.param(extra, tools, tests, id=extra or "core", marks=marks)
 
 
-SLOW, EXHAUSTIVE = pytest.mark.slow, pytest.mark.exhaustive
+NIGHTLY = pytest.mark.nightly
 CASES = [
     case(
         "",
@@ -102,13 +102,13 @@ CASES = [
     case("ethereum", "", "ledger/unit/ethereum"),
     case("spanner", "", "engines/unit/engines/test_spanner_config.py"),
     case("yarn", "", "integrations/integration/hadoop/test_yarn_jobs.py -k refused"),
-    case("etcd", "", conformance("etcd"), SLOW),
-    case("kafka", "", conformance("kafka"), SLOW),
-    case("rabbitmq", "", "engines/integration/rabbitmq -k 'arrive or routes or reported'", SLOW),
-    case("cassandra", "cryptography", "engines/integration/cassandra -k logins", EXHAUSTIVE),
-    case("spark", "pydantic", "integrations/integration/hadoop/test_spark_source.py -k columns", EXHAUSTIVE),
+    case("etcd", "", conformance("etcd"), NIGHTLY),
+    case("kafka", "", conformance("kafka"), NIGHTLY),
+    case("rabbitmq", "", "engines/integration/rabbitmq -k 'arrive or routes or reported'", NIGHTLY),
+    case("cassandra", "cryptography", "engines/integration/cassandra -k logins", NIGHTLY),
+    case("spark", "pydantic", "integrations/integration/hadoop/test_spark_source.py -k columns", NIGHTLY),
 ]
-"""An extra, what else its tests need, and a few of them. A mark names the target that has their servers."""
+"""An extra, what else its tests need, and a few of them. Only `make test-all` installs the servers of the marked ones."""
 
 IMPORT_ALL = """
 import importlib, pkgutil, coterie

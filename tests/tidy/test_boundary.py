@@ -67,7 +67,7 @@ def test_the_interfaces_for_extensions_and_engines_stay_small() -> None:
     assert len(api.__all__) <= 66
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_importing_coterie_loads_no_extension() -> None:
     program = "import coterie, sys; coterie.App('shop'); print(*sys.modules)"
     loaded = subprocess.run(
@@ -77,12 +77,13 @@ def test_importing_coterie_loads_no_extension() -> None:
     assert packages == {"_core", "errors"}
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     "option",
     [
-        pytest.param("--collect-only", marks=pytest.mark.slow),  # Most mistakes are imports.
-        pytest.param("-n2", marks=pytest.mark.exhaustive),
+        pytest.param("--collect-only", marks=pytest.mark.ci),  # Most mistakes are imports.
+        pytest.param("-n2", marks=pytest.mark.nightly),
     ],
 )
 def test_the_core_and_the_tutorial_pass_in_a_copy_without_extensions(tmp_path: Path, option: str) -> None:
@@ -101,7 +102,7 @@ def test_the_core_and_the_tutorial_pass_in_a_copy_without_extensions(tmp_path: P
         "-q",
         option,
         "-m",
-        "not exhaustive",
+        "not nightly",
         "-k",
         f"not ({other_engines})",
     ]

@@ -29,7 +29,7 @@ def test_links_lead_somewhere() -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_the_tables_and_the_types_of_sync_are_what_the_code_says() -> None:
     ran = subprocess.run(
         [sys.executable, "docs/generate.py", "--check"], cwd=ROOT, capture_output=True, text=True, check=False
@@ -47,7 +47,7 @@ def is_command(words: list[str]) -> bool:
     return found is not None
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_every_command_that_is_shown_exists() -> None:
     shown = re.compile(
         r"(?:^ *|[`(/]|(?<!b)\"|[$:;|#] +|manage.py )coterie((?: [a-z][a-z-]*(?![\w/:-]|\.\w))+)",

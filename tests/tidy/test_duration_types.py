@@ -9,7 +9,7 @@ import griffe
 import pytest
 from test_public_types import ROOT, definition_of, exports_of, is_extension, public_modules
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]
+pytestmark = pytest.mark.ci
 
 DURATION = re.compile(r"\w*(?<!per)_s|delay|duration|every|expires|interval|per|seconds|timeout|ttl")
 FURTHER_MODULES = ("ledger.ethereum", "testing.races")

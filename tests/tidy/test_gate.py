@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 TESTS = """
 import time
@@ -35,22 +35,22 @@ def test_finds_no_server_that_it_has_not_named():
         find("postgres")
 
 @pytest.mark.end_to_end
-@pytest.mark.slow
+@pytest.mark.ci
 def test_whole():
     until = time.process_time() + 0.5
     while time.process_time() < until:
         pass
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seeds", [1, pytest.param(9, marks=pytest.mark.exhaustive)])
+@pytest.mark.ci
+@pytest.mark.parametrize("seeds", [1, pytest.param(9, marks=pytest.mark.nightly)])
 def test_long(seeds):
     pass
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_lacks_a_program():
     program("no-such-program")
 
-@pytest.mark.in_ci
+@pytest.mark.end_to_end
 @pytest.mark.servers("postgress")
 def test_misspelt():
     pass
@@ -84,7 +84,9 @@ def test_the_fast_tier_reports_its_cpu_time_and_what_it_left_out(tmp_path: Path)
     printed = run("fast", tmp_path, "-n2")
     assert named("PASSED", printed) == {"test_whole", "test_finds_no_server_that_it_has_not_named"}, printed
     assert named("FAILED", printed) == {"test_plain", "test_on[sqlite]"}
-    assert "4  of the tests of `make test-slow`\n      2  of the tests of `make test-all`" in printed
+    assert named("ERROR", printed) == {"test_misspelt"}
+    assert "there is no server 'postgress'" in printed
+    assert "3  of the tests of `make test-slow`\n      2  of the tests of `make test-all`" in printed
     [cpu_s] = re.findall(r"([\d.]+) s  tests/core/test_sample.py::test_whole", printed)
     assert float(cpu_s) >= 0.5
 
@@ -92,9 +94,7 @@ def test_the_fast_tier_reports_its_cpu_time_and_what_it_left_out(tmp_path: Path)
 def test_the_slow_tier_fails_without_a_program_and_repeats_only_tests_with_servers(tmp_path: Path) -> None:
     printed = run("slow", tmp_path)
     assert named("PASSED", printed) == {"test_long[1]", "test_on[postgres]"}, printed
-    assert named("FLAKY, and repeated:", printed) - {"test_misspelt"} == {"test_on[postgres]"}
-    assert named("ERROR", printed) == {"test_misspelt"}
-    assert "there is no server 'postgress'" in printed
+    assert named("FLAKY, and repeated:", printed) == {"test_on[postgres]"}
     assert named("FAILED", printed) == {"test_lacks_a_program"}
     assert "NOT TESTED: no-such-program is not installed" in printed
 
@@ -108,20 +108,9 @@ def test_a_run_of_all_tests_lists_what_is_missing(tmp_path: Path) -> None:
     assert "No test was left out" in printed
 
 
-def test_ci_runs_only_the_marked_slow_tests_of_an_extension(tmp_path: Path) -> None:
-    printed = run("slow", tmp_path, files={"events/test_sample.py": TESTS})
-    assert named("(?:PASSED|FAILED|ERROR)", printed) == {"test_misspelt"}, printed
-
-
-def test_the_quick_tests_of_a_costly_folder_run_in_the_slow_tier(tmp_path: Path) -> None:
-    files = {"events/simulation/test_sample.py": TESTS}
-    assert named("(?:PASSED|FAILED)", run("fast", tmp_path, files=files)) == {"test_whole"}
-    assert "test_plain" in named("(?:PASSED|FAILED)", run("slow", tmp_path, files=files))
-
-
 @pytest.mark.parametrize("tier", ["fast", "slow"])
 def test_a_tier_does_not_import_a_file_of_another_tier(tier: str, tmp_path: Path) -> None:
-    text = "import pytest, not_installed\npytestmark = pytest.mark.slow\n"
+    text = "import pytest, not_installed\npytestmark = pytest.mark.nightly\n"
     printed = run(tier, tmp_path, files={"events/test_sample.py": text})
     assert "not_installed" not in printed
     assert "1  whole files" in printed

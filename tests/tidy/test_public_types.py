@@ -15,7 +15,7 @@ from coterie.events import Topic
 from coterie.testing.sync_types import BlockingCluster
 from coterie.types import BlockingHandle
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 ROOT = Path(__file__).parents[2]
 SUBMODULES = (

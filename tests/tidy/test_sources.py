@@ -101,7 +101,7 @@ def lines_of_docstring(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return lines_of(function.body[0]) if ast.get_docstring(function) else 0
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_function_fits_a_screen() -> None:
     """Its docstring does not count: that of a command is its whole `--help`."""
     long_functions = {
@@ -113,7 +113,7 @@ def test_a_function_fits_a_screen() -> None:
     assert not long_functions
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_file_says_what_it_is() -> None:
     assert not [
         name
@@ -122,7 +122,7 @@ def test_a_file_says_what_it_is() -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_file_says_what_it_offers() -> None:
     silent = []
     for name, tree in trees().items():
@@ -141,7 +141,7 @@ def test_a_file_says_what_it_offers() -> None:
     assert not silent
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_an_engine_is_named_only_by_itself() -> None:
     # The memory engine is what tests are made of, and its wire is one way to listen.
     engines = [engine for engine in all_engines() if engine.name != "memory"]
@@ -188,7 +188,7 @@ def test_time_and_chance_come_from_the_ports() -> None:
     assert not found
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_no_modules_import_each_other_in_a_circle() -> None:
     """Imports inside functions count, and so do those that only a type checker sees."""
     graph = grimp.build_graph("coterie", cache_dir=None)
@@ -196,7 +196,7 @@ def test_no_modules_import_each_other_in_a_circle() -> None:
     graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which names the circle
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_only_what_needs_an_extra_or_is_listed_is_imported_late() -> None:
     needs_aiohttp = ["HttpConnection", "websocket import dial", "http import Gateways", "import HttpClient"]
     may_be_missing = ["_typeshed", "aiomysql", "google.protobuf", "pamqp", "psycopg", "yarl"]
@@ -238,7 +238,7 @@ def test_no_mutant_patches_source_text() -> None:
     assert not [name for name, text in texts.items() if "getsource" in text and re.search(r"\bexec\(", text)]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_decision_does_no_io() -> None:
     machines = {
         name: TEXTS[name]
@@ -251,7 +251,7 @@ def test_a_decision_does_no_io() -> None:
     assert not {name: lines for name, text in machines.items() if (lines := imports_of(text, *io))}
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_every_exported_name_exists_once() -> None:
     for module_info in walk_packages(coterie.__path__, "coterie."):
         if module_info.name.endswith("__main__") or module_info.name in {*NEED_A_PROJECT, NEEDS_SPARK}:
@@ -270,7 +270,7 @@ def loaded_by(program: str) -> set[str]:
     return set(out.split())
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_engines_and_extras_are_loaded_only_when_they_are_used() -> None:
     loaded = loaded_by("import coterie; coterie.App('shop').map('stock', int)")
     assert not loaded & set(EXTRAS)

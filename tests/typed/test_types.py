@@ -14,7 +14,7 @@ from zipfile import ZipFile
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 HERE = Path(__file__).parent
 PROGRAMS = [*HERE.glob("programs/*.py"), HERE.parent / "replicated/unit/crdt/five_programs.py"]

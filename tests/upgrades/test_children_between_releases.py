@@ -10,7 +10,7 @@ from core.runs.real_nodes import query
 from test_waits_between_releases import Program
 from virtual import until
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres")]
 
 FAMILY = """
 from coterie import App, step

@@ -14,7 +14,7 @@ import pytest
 from msgspec import json
 from previous_release import environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]
+pytestmark = pytest.mark.ci
 
 # What a node does with a schedule's record when it wakes. The time is given, since a test cannot wait for it.
 DECIDER = """

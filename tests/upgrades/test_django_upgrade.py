@@ -14,7 +14,7 @@ import pytest
 import servers
 from previous_release import environment, execute
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres"), pytest.mark.timeout(300)]
 
 SETTINGS = """
 from urllib.parse import urlsplit
@@ -135,6 +135,7 @@ def database(tmp_path: Path) -> str:
     return url
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("database")
 def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path) -> None:
     old = Project(tmp_path)
@@ -155,7 +156,6 @@ def test_celery_messages_are_neither_lost_nor_repeated(tmp_path: Path) -> None:
     assert new.notes(0) == ["chained", "delayed", "forgotten", "late", "outbox"]
 
 
-@pytest.mark.in_ci
 def test_djangos_check_and_plan_include_the_engine(tmp_path: Path, database: str) -> None:
     project = Project(tmp_path, old=False)
     project.manage("migrate")
@@ -166,6 +166,7 @@ def test_djangos_check_and_plan_include_the_engine(tmp_path: Path, database: str
     assert not (tmp_path / ".coterie").exists()
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("database")
 def test_the_migrate_command_of_a_later_app_still_runs(tmp_path: Path) -> None:
     commands = tmp_path / "later/management/commands"
@@ -175,6 +176,7 @@ def test_the_migrate_command_of_a_later_app_still_runs(tmp_path: Path) -> None:
     assert "the project's own" in Project(tmp_path, old=False).manage("migrate", "--settings=later")
 
 
+@pytest.mark.nightly
 def test_a_database_of_0_2_is_refused_although_its_runs_are_elsewhere(tmp_path: Path, database: str) -> None:
     project = Project(tmp_path, old=False)
     project.manage("migrate", "coterie", "0002")
@@ -182,6 +184,7 @@ def test_a_database_of_0_2_is_refused_although_its_runs_are_elsewhere(tmp_path: 
     assert "install Coterie 0.3" in project.manage("migrate", status=1)
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("database")
 def test_a_database_of_0_3_is_refused_whatever_its_engine_shows(tmp_path: Path) -> None:
     old, new = Project(tmp_path), Project(tmp_path, old=False)
@@ -195,6 +198,7 @@ def test_a_database_of_0_3_is_refused_whatever_its_engine_shows(tmp_path: Path) 
     new.manage("migrate")
 
 
+@pytest.mark.nightly
 def test_migrate_works_before_the_outbox_of_a_project_without_migrations_exists(tmp_path: Path) -> None:
     settings = SETTINGS.format(url=new_database()) + "MIGRATION_MODULES = dict(coterie=None)"
     (tmp_path / "settings.py").write_text(settings)

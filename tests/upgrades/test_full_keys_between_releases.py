@@ -15,7 +15,7 @@ from core.runs.real_nodes import query
 from previous_release import environment
 from virtual import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 PROGRAM = """
 import pathlib

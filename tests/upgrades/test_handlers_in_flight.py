@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from previous_release import environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]
+pytestmark = pytest.mark.ci
 
 
 def test_a_handler_continues_the_journal_of_any_attempt(tmp_path: Path) -> None:

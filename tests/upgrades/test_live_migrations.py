@@ -23,7 +23,7 @@ from coterie._core.engines.postgres.migrations import PostgresMigrations
 from coterie._core.engines.postgres.scripts import ROUTINES_REVISION
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.in_ci, pytest.mark.servers("postgres", "pgbouncer")]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres", "pgbouncer")]
 
 COLUMN = "ALTER TABLE coterie.run_rows ADD COLUMN IF NOT EXISTS later text;"
 INDEX = "CREATE INDEX CONCURRENTLY IF NOT EXISTS run_rows_later ON coterie.run_rows (ended);"

@@ -26,7 +26,7 @@ from coterie._core.system import SystemClock, SystemEntropy
 from coterie.engines.api import Commit, Put, Store
 from coterie.errors import CoterieError
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(300)]
 
 T = TypeVar("T")
 
@@ -68,6 +68,7 @@ def empty(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return f"sqlite:///{tmp_path}/bookshop.db"
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 def test_work_in_every_state_is_finished_after_the_upgrade(empty: str) -> None:
     begin(empty)
@@ -76,6 +77,7 @@ def test_work_in_every_state_is_finished_after_the_upgrade(empty: str) -> None:
     finish(empty)
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("postgres", "kafka")
 def test_a_kafka_subscription_continues_where_it_was(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
@@ -90,6 +92,7 @@ def test_a_kafka_subscription_continues_where_it_was(
     finish(postgres_url)
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 def test_an_old_web_process_can_start_runs_after_the_migration(empty: str) -> None:
     with running("start_late", empty, old=True) as web:
@@ -116,7 +119,6 @@ def store(url: str, entries: dict[str, bytes]) -> None:
     with_store(url, lambda opened: opened.commit(Commit(puts)))
 
 
-@pytest.mark.in_ci
 @pytest.mark.parametrize("command", ["runs", "migrate", "migrate --check"])
 @pytest.mark.parametrize(
     ("entries", "way_forward"),
@@ -139,7 +141,6 @@ def test_a_release_that_is_two_away_is_refused_with_the_way_forward(
     assert way_forward in " ".join(refused.stderr.split())
 
 
-@pytest.mark.in_ci
 def test_a_web_process_names_the_command_as_its_operators_type_it(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/bookshop.db"
     store(url, {"format/4": b""})
@@ -149,7 +150,6 @@ def test_a_web_process_names_the_command_as_its_operators_type_it(tmp_path: Path
         pass
 
 
-@pytest.mark.in_ci
 def test_a_rollback_by_one_release_is_accepted(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/bookshop.db"
     store(url, {"format/5": b"", "format/release/0.6": b"0.5"})
@@ -157,7 +157,6 @@ def test_a_rollback_by_one_release_is_accepted(tmp_path: Path) -> None:
     assert run(url, "runs").returncode == 0
 
 
-@pytest.mark.in_ci
 @pytest.mark.parametrize("command", ["migrate", "run --http=off"])
 def test_a_running_node_that_is_two_releases_behind_is_named(tmp_path: Path, command: str) -> None:
     url = f"sqlite:///{tmp_path}/bookshop.db"
@@ -168,7 +167,6 @@ def test_a_running_node_that_is_two_releases_behind_is_named(tmp_path: Path, com
     assert "forgotten still runs Coterie 0.3.0" in refused.stderr
 
 
-@pytest.mark.in_ci
 @pytest.mark.servers
 @pytest.mark.parametrize("by", ["migrate", "a node"])
 def test_every_engine_records_the_release_and_the_previous_one_still_runs(empty: str, by: str) -> None:
@@ -186,7 +184,6 @@ def test_every_engine_records_the_release_and_the_previous_one_still_runs(empty:
     assert node.returncode == 0
 
 
-@pytest.mark.in_ci
 def test_a_check_creates_no_file(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/data/bookshop.db"
     assert run(url, "migrate", "--check").returncode == 0
@@ -197,7 +194,6 @@ def test_a_check_creates_no_file(tmp_path: Path) -> None:
     assert sorted(tmp_path.rglob("*")) == before
 
 
-@pytest.mark.in_ci
 @needs_postgres
 def test_a_check_changes_nothing_and_a_migration_is_applied_once(old: str) -> None:
     before = dump(old, "--schema-only")
@@ -210,6 +206,7 @@ def test_a_check_changes_nothing_and_a_migration_is_applied_once(old: str) -> No
     finish(old)
 
 
+@pytest.mark.nightly
 @needs_postgres
 def test_a_watch_of_topics_misses_nothing_when_the_routines_are_migrated_and_restored(old: str) -> None:
     server, _, schema = old.partition("?schema=")
@@ -234,7 +231,6 @@ def test_a_watch_of_topics_misses_nothing_when_the_routines_are_migrated_and_res
     with_store(old, watch_through)
 
 
-@pytest.mark.in_ci
 @needs_postgres
 def test_the_printed_sql_gives_the_schema_of_a_new_engine(old: str) -> None:
     execute(old, run(old, "migrate", "--sql").stdout)
@@ -245,6 +241,7 @@ def test_the_printed_sql_gives_the_schema_of_a_new_engine(old: str) -> None:
     assert run(old, "runs").returncode == 0
 
 
+@pytest.mark.nightly
 @needs_postgres
 @pytest.mark.parametrize(
     "authorize",
@@ -262,6 +259,7 @@ def test_the_role_of_the_nodes_may_use_a_table_that_an_administrator_adds(old: s
         execute(old, f"DO $$ BEGIN ASSERT has_table_privilege('{role}', 'full_keys', '{privilege}'); END $$")
 
 
+@pytest.mark.nightly
 @needs_postgres
 def test_two_migrations_take_turns(old: str) -> None:
     migrations = [start_migrating(old), start_migrating(old)]
@@ -271,6 +269,7 @@ def test_two_migrations_take_turns(old: str) -> None:
     assert run(old, "migrate", "--check").returncode == 0
 
 
+@pytest.mark.nightly
 @needs_postgres
 @pytest.mark.parametrize(
     ("command", "change", "message"),
@@ -294,6 +293,7 @@ def test_an_unusable_database_is_left_unchanged(old: str, command: str, change: 
     assert dump(old) == before
 
 
+@pytest.mark.nightly
 @needs_postgres
 def test_a_current_schema_with_outdated_sequences_is_not_called_up_to_date(old: str) -> None:
     run(old, "migrate")
@@ -301,6 +301,7 @@ def test_a_current_schema_with_outdated_sequences_is_not_called_up_to_date(old: 
     assert "behind their tables" in run(old, "migrate").stderr
 
 
+@pytest.mark.nightly
 @needs_postgres
 def test_nothing_is_copied_into_a_schema_with_outdated_sequences(old: str, tmp_path: Path) -> None:
     run(old, "migrate")
@@ -309,6 +310,7 @@ def test_nothing_is_copied_into_a_schema_with_outdated_sequences(old: str, tmp_p
     assert "behind their tables" in copied.stderr
 
 
+@pytest.mark.nightly
 @needs_postgres
 def test_outdated_stored_procedures_are_replaced(postgres_url: str) -> None:
     run(postgres_url, "migrate")
@@ -321,6 +323,7 @@ def test_outdated_stored_procedures_are_replaced(postgres_url: str) -> None:
     assert run(postgres_url, "runs").returncode == 0
 
 
+@pytest.mark.nightly
 @needs_postgres
 def test_a_dump_from_a_server_with_later_transaction_ids_repeats_no_changes(old: str) -> None:
     execute(old, "UPDATE changes SET xid = '1000000000'")

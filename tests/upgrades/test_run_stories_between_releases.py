@@ -8,7 +8,7 @@ import pytest
 from test_waits_between_releases import Program
 from virtual import until
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 PUBLISHER = """
 from pathlib import Path

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from previous_release import environment
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 PROGRAM = """
 import asyncio, sys

@@ -17,7 +17,7 @@ from lab.servers.network import reserve_port
 from previous_release import environment
 from virtual import until
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 NOTES = """
 from pathlib import Path

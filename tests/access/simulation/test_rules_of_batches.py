@@ -9,9 +9,9 @@ from coterie import App, Principal, acting_as
 from coterie.access import Role, allow, grant, restrict
 from coterie.errors import NotFound, PermissionDenied
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+
 @virtual
 async def test_access_rules_apply_to_each_input_of_a_batch_and_to_an_empty_batch() -> None:
     program = App("guarded")

@@ -12,6 +12,8 @@ from coterie.access import Role, grant, restrict
 from coterie.errors import PermissionDenied
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 @virtual
 async def test_rules_apply_and_encrypted_values_stay_hidden() -> None:

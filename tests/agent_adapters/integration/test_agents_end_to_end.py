@@ -26,7 +26,7 @@ from coterie.agents.openai import durable
 from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -35,6 +35,7 @@ def script(results: list[str]) -> Turn:
     return (results[0], []) if results else ("", [("refund", {"order": "a"})])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("framework", ["pydantic-ai", "openai-agents"])
 async def test_a_replay_does_not_call_an_mcp_tool_again(tmp_path: Path, framework: str) -> None:
     app = App("agent")
@@ -89,7 +90,6 @@ def server_until_killed(folder: Path, listening: socket.socket) -> Iterator[None
 
 
 @pytest.mark.servers("browser")
-@pytest.mark.in_ci
 def test_a_browser_ends_with_the_right_text_after_a_reload_and_a_kill(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening, chromium() as browser:
         page = browser.new_page()
@@ -113,6 +113,7 @@ def test_a_browser_ends_with_the_right_text_after_a_reload_and_a_kill(tmp_path: 
         assert database.execute("SELECT order_id FROM refunds").fetchall() == [(7,)]
 
 
+@pytest.mark.nightly
 def test_the_example_keeps_its_promises_in_the_simulator(tmp_path: Path) -> None:
     options = ["--universes=2", "--time=15s", "--faults=kill,crash,partition", "--shrink=0"]
     command = [sys.executable, "-m", "coterie", "sim", str(EXAMPLES / "support_agent.py"), *options]

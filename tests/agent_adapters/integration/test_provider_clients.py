@@ -31,7 +31,7 @@ from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import Parked, RemoteError
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow  # The frameworks take seconds to import.
+pytestmark = pytest.mark.nightly
 
 agents.set_tracing_disabled(True)
 

@@ -28,7 +28,7 @@ from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import Cancelled, InvalidConfiguration, Parked, RemoteError
 from coterie.testing import Cluster, run_workflow
 
-pytestmark = pytest.mark.slow  # The frameworks take seconds to import.
+pytestmark = pytest.mark.nightly
 
 Framework = Callable[..., Ask]
 on_each = pytest.mark.parametrize("framework", [on_pydantic_ai, on_openai_agents, on_langchain])
@@ -55,7 +55,7 @@ def refusal(framework: Framework, status: int) -> Exception:
     return openai.APIStatusError("refused", response=response, body=None)
 
 
-@pytest.mark.parametrize("streams", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("streams", [False, pytest.param(True, marks=pytest.mark.nightly)])
 @on_each
 async def test_a_crash_at_any_write_repeats_no_finished_call(framework: Framework, streams: bool) -> None:
     app, calls = App("agent"), list[str]()

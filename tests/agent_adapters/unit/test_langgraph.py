@@ -24,7 +24,7 @@ from coterie.agents.langchain import CoterieMiddleware, inline_threads
 from coterie.errors import FinalError, Parked
 from coterie.testing import Cluster, run_workflow
 
-pytestmark = pytest.mark.slow  # The framework takes seconds to import.
+pytestmark = pytest.mark.nightly
 
 
 async def resume_after_a_crash(make_graph: Callable[[], Any], given: object, resume: object) -> Any:

@@ -17,7 +17,7 @@ from coterie.agents.pydantic_ai import CoterieDurability
 from coterie.errors import CoterieError
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 app = App("conformance")
 agents: list[Agent[None, str]] = []

@@ -17,6 +17,8 @@ from coterie._ops.admin.queues import pause_queue
 from coterie.celery import CeleryWorker
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 ROOT = Path(__file__).parents[3]
 (QUERY,) = re.findall(
     "```sql(.*?)```", (ROOT / "docs/how-to/deployment/autoscaling.md").read_text(), re.DOTALL

@@ -29,7 +29,7 @@ from coterie._core.runs.client import Runs
 from coterie._ops.doctor.doctor import doctor
 from coterie.errors import RemoteError
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ import pytest
 from ops.console.console_lab import chromium, wait_until
 from playwright.sync_api import expect
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 SITE = Path(__file__).with_name("django_site")
 CELERY = ("-m", "celery", "-A", "mysite")
@@ -99,7 +99,7 @@ def test_a_client_imports_no_tasks_and_ignores_the_apps_of_other_brokers(tmp_pat
     Site(tmp_path).python("-c", START_BESIDE_OTHER_APPS.format(broker="memory://"))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_two_apps_on_our_broker_are_refused(tmp_path: Path) -> None:
     said = Site(tmp_path).python("-c", START_BESIDE_OTHER_APPS.format(broker="coterie://"), status=1)
     assert "several Celery apps: legacy, mysite" in said
@@ -114,7 +114,7 @@ def test_two_tasks_sent_from_async_code_both_arrive(tmp_path: Path) -> None:
         assert "pong" in site.python(*CELERY, "inspect", "--timeout=60", "ping")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_the_transactions_that_a_task_calls_commit_once_in_a_real_worker(tmp_path: Path) -> None:
     site = Site(tmp_path)
     site.manage("migrate")

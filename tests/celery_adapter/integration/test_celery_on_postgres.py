@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from celery_adapter.integration.test_celery_in_django import CELERY, WORKER, Site
 from ops.console.console_lab import wait_until
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 UNFINISHED = "(SELECT FROM coterie_outbox UNION ALL SELECT FROM coterie.runs WHERE ended_at IS NULL) AS work"
 SEND_NEW = """
@@ -224,25 +224,25 @@ def test_a_chosen_id_a_frozen_signature_and_a_retry_are_deduplicated(site: Postg
     assert site.work_until_idle() == ["chosen 1", "frozen 1", "retry 1"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_generated_id_is_deduplicated_if_its_sender_runs_again(site: PostgresSite) -> None:
     site.manage("shell", "-c", RESEND_GENERATED)
     assert site.work_until_idle() == ["tick 1"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_only_the_default_database_takes_back_only_a_transactional_task(site: PostgresSite) -> None:
     site.manage("shell", "-c", SEND_AND_ROLL_BACK)
     assert site.work_until_idle() == ["other database 1", "regardless 1"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_greenlets_send_and_revoke_tasks(site: PostgresSite) -> None:
     site.python("-c", SEND_UNDER_GEVENT)
     assert site.work_until_idle() == ["a 1", "b 1"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_beat_keeps_no_connection_that_could_be_lost(site: PostgresSite) -> None:
     ticks = "coterie.runs WHERE status = 'queued'"
     others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
@@ -255,19 +255,19 @@ def test_beat_keeps_no_connection_that_could_be_lost(site: PostgresSite) -> None
     assert len(site.work_until_idle()) > before + 1
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_greenlets_keep_no_connection_only_to_send(site: PostgresSite) -> None:
     site.python("-c", SEND_FROM_IDLE_GREENLETS)
     assert len(site.work_until_idle()) == 10
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_task_can_be_sent_while_django_starts(site: PostgresSite) -> None:
     site.python("-c", "import os, django; os.environ['SEND_ON_IMPORT'] = '1'; django.setup()")
     assert site.work_until_idle() == ["on import 1"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_sender_follows_its_retry_policy_and_raises_kombus_error(site: PostgresSite) -> None:
     with site.refusing_connections():
         lines = site.manage("shell", "-c", SEND_IN_AN_OUTAGE, status=1).splitlines()
@@ -275,7 +275,7 @@ def test_a_sender_follows_its_retry_policy_and_raises_kombus_error(site: Postgre
     assert lines[-1].startswith("kombu.exceptions.OperationalError")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_chain_survives_an_outage_between_its_links(site: PostgresSite) -> None:
     site.manage("shell", "-c", SEND_CHAIN)
     with site.started(*WORKER, "--logfile=chain.txt"):
@@ -286,7 +286,7 @@ def test_a_chain_survives_an_outage_between_its_links(site: PostgresSite) -> Non
     assert site.work_until_idle() == ["second link 1"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "script", [SEND_AFTER_AN_IDLE_TIMEOUT, SEND_ON_A_KILLED_CONNECTION], ids=["idle", "killed"]
 )
@@ -295,7 +295,7 @@ def test_a_sender_survives_the_loss_of_its_connection(site: PostgresSite, script
     assert site.work_until_idle() == ["early 1", "late 1"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize("options", [(), ("--all",)])
 def test_a_copy_of_the_site_works_after_loading_a_dump(
     site: PostgresSite, tmp_path: Path, options: tuple[str, ...]
@@ -310,7 +310,7 @@ def test_a_copy_of_the_site_works_after_loading_a_dump(
     assert staging.work_until_idle() == ["staged 1"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize(("keep_runs_s", "success_days"), [("", 1), ("604800", 7)])
 def test_only_a_success_with_a_random_id_expires_after_a_day(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keep_runs_s: str, success_days: int
@@ -325,7 +325,7 @@ def test_only_a_success_with_a_random_id_expires_after_a_day(
         assert site.count(RETAINED.format(task=task, days=days)) == 1, task
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_worker_with_two_slots_stays_within_twelve_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -342,7 +342,7 @@ def test_a_worker_with_two_slots_stays_within_twelve_connections(
     assert 4 < max(counts) <= 12
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_the_doctor_warns_before_the_connection_limit(tmp_path: Path) -> None:
     site = PostgresSite(tmp_path)
     site.manage("migrate")
@@ -352,7 +352,7 @@ def test_the_doctor_warns_before_the_connection_limit(tmp_path: Path) -> None:
         assert "of the 40 connections of the database" in site.manage("coterie", "doctor", "--json", status=1)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_the_grants_in_the_guide_are_enough_for_a_separate_role(tmp_path: Path) -> None:
     guide = Path(__file__).parents[3] / "docs/how-to/frameworks/django.md"
     (grants,) = re.findall(r"```sql\n(GRANT.*?)```", guide.read_text(), re.DOTALL)

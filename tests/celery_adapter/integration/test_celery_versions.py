@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from requirements import not_tested
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
 HERE = Path(__file__).parent
 

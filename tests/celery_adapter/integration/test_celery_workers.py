@@ -34,7 +34,7 @@ from celery_adapter.integration.workers import (
 from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
 from coterie.errors import RemoteError
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 SEND_UNDER_GEVENT = """
 from gevent import monkey
@@ -47,8 +47,8 @@ gevent.joinall([gevent.spawn(note.delay, "sent", number) for number in range(10)
 """
 
 
-def exhaustive(*values: object) -> Any:
-    return pytest.param(*values, marks=pytest.mark.exhaustive)
+def nightly(*values: object) -> Any:
+    return pytest.param(*values, marks=pytest.mark.nightly)
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def shop(tmp_path: Path) -> Iterator[Any]:
         yield shop
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent", exhaustive("threads"), exhaustive("solo")])
+@pytest.mark.parametrize("pool", ["prefork", "gevent", nightly("threads"), nightly("solo")])
 def test_a_pool_runs_tasks_and_finishes_them_after_sigterm(shop: Any, pool: str) -> None:
     names = ["first", "second"]
     if pool == "solo":
@@ -114,9 +114,9 @@ def check_recovery(shop: Any) -> None:
     ("victim", "pool"),
     [
         ("main", "prefork"),
-        exhaustive("both", "prefork"),
-        exhaustive("main", "threads"),
-        exhaustive("main", "gevent"),
+        nightly("both", "prefork"),
+        nightly("main", "threads"),
+        nightly("main", "gevent"),
     ],
 )
 def test_a_killed_worker_loses_only_its_running_plain_task(shop: Any, victim: str, pool: str) -> None:
@@ -141,7 +141,7 @@ def test_a_killed_worker_loses_only_its_running_plain_task(shop: Any, victim: st
         assert shop.lines("began").count("plain") == 2
 
 
-@pytest.mark.parametrize("pool", ["prefork", exhaustive("threads"), exhaustive("gevent")])
+@pytest.mark.parametrize("pool", ["prefork", nightly("threads"), nightly("gevent")])
 def test_a_worker_whose_node_is_killed_finishes_its_tasks_and_stops(shop: Any, pool: str) -> None:
     with started_worker(shop, "--concurrency=3", f"--pool={pool}", COTERIE_LEASE_S="3") as worker:
         occupy(shop, worker)
@@ -190,7 +190,7 @@ def test_a_second_signal_or_a_cold_shutdown_does_not_wait_for_a_task_of_coterie(
     assert has_logged("steps will start over: hold_natively/")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_cold_shutdown_loses_only_the_running_plain_task(shop: Any) -> None:
     with started_worker(shop, "--concurrency=3") as worker:
         occupy(shop, worker)
@@ -204,7 +204,7 @@ def test_a_cold_shutdown_loses_only_the_running_plain_task(shop: Any) -> None:
     assert final_statuses(shop, "hold") == ["failed"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_changing_a_rate_limit_does_not_stall_the_worker(shop: Any) -> None:
     with started_worker(shop) as worker:
         worker.command("rate_limit", task_name="note", rate_limit="1/h")
@@ -215,7 +215,7 @@ def test_changing_a_rate_limit_does_not_stall_the_worker(shop: Any) -> None:
             assert shop.add.delay(1, 1).get(**WAIT) == 2
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_an_autoscaled_pool_grows(shop: Any) -> None:
     with started_worker(shop, "--autoscale=3,1"):
         for name in "abc":
@@ -225,7 +225,7 @@ def test_an_autoscaled_pool_grows(shop: Any) -> None:
         assert final_statuses(shop, "hold") == ["done"] * 3
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_each_task_may_have_a_new_process(shop: Any) -> None:
     with started_worker(shop, "--max-tasks-per-child=1"):
         for _ in range(5):
@@ -248,7 +248,7 @@ def test_a_worker_takes_only_its_queues_by_priority_and_still_runs_workflows(sho
     assert [other.state for other in others] == ["PENDING", "PENDING"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_node_without_a_worker_takes_no_celery_task(shop: Any) -> None:
     result = shop.add.delay(1, 1)
     with running(sys.executable, "-m", "coterie", "run", str(HERE / "celery_shop.py"), "--http=off"):
@@ -258,7 +258,7 @@ def test_a_node_without_a_worker_takes_no_celery_task(shop: Any) -> None:
             assert result.get(**WAIT) == 2
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_greenlets_send_tasks(shop: Any) -> None:
     subprocess.run([sys.executable, "-c", SEND_UNDER_GEVENT], check=True, timeout=PATIENCE_S)
     with started_worker(shop):
@@ -266,7 +266,7 @@ def test_greenlets_send_tasks(shop: Any) -> None:
     assert sorted(shop.lines("sent")) == list("0123456789")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_worker_may_embed_beat(shop: Any) -> None:
     settings = {"beat_schedule": {"tick": {"task": "note", "schedule": 0.2, "args": ["tick"]}}}
     options = ["--beat", f"--schedule={shop.FOLDER / 'schedule'}"]
@@ -280,12 +280,12 @@ def test_a_worker_may_embed_beat(shop: Any) -> None:
     ("settings", "names"),
     [
         ({"task_protocol": 1, "worker_direct": True}, ["task_protocol", "worker_direct"]),
-        exhaustive({"result_backend": "rpc://"}, ["result_backend"]),
-        exhaustive(
+        nightly({"result_backend": "rpc://"}, ["result_backend"]),
+        nightly(
             {"task_annotations": {"add": {"Strategy": "batches:strategy"}}}, ["Strategy of the task add"]
         ),
-        exhaustive({"broker_url": "coterie://"}, ["must name an engine"]),
-        exhaustive({"broker_url": "coterie+nonsense://host"}, ["nonsense"]),
+        nightly({"broker_url": "coterie://"}, ["must name an engine"]),
+        nightly({"broker_url": "coterie+nonsense://host"}, ["nonsense"]),
     ],
 )
 def test_a_worker_refuses_to_start_and_says_why(shop: Any, settings: object, names: list[str]) -> None:

@@ -12,7 +12,7 @@ import pytest
 from lab import servers as lab
 from requirements import not_tested
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 SUITE = Path(sys.prefix, "celery-tests")
 SHARDS = 6

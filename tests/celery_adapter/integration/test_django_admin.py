@@ -13,7 +13,7 @@ from ops.console.console_lab import PATIENCE_S, chromium, screenshot, wait_until
 from playwright.sync_api import Browser, Page, Route, expect
 from test_celery_in_django import Site
 
-pytestmark = pytest.mark.servers("browser")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("browser")]
 
 WORKER = (
     "-m",
@@ -73,7 +73,7 @@ def open_runs(browser: Browser, url: str, user: str) -> Page:
     return page
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize("loans", [300, 3000])
 def test_an_operator_works_through_an_incident_in_the_admin_without_a_node(
     tmp_path: Path, loans: int
@@ -121,7 +121,7 @@ def test_an_operator_works_through_an_incident_in_the_admin_without_a_node(
         expect(page.locator("#recent-actions-module")).to_contain_text("runs delete count=1")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_an_outage_is_retried_without_the_declined_cards(tmp_path: Path) -> None:
     site = Site(tmp_path, LOANS="0")
     site.manage("migrate")
@@ -148,7 +148,6 @@ def test_an_outage_is_retried_without_the_declined_cards(tmp_path: Path) -> None
         expect(page.locator("#content")).to_contain_text("Celery beat")
 
 
-@pytest.mark.slow
 def test_a_run_shows_its_steps_and_only_some_users_see_their_values(tmp_path: Path) -> None:
     site = Site(tmp_path, LOANS="0", COTERIE_LOGS_URL="https://logs.example/?q={run}")
     site.manage("migrate")

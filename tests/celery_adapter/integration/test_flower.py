@@ -15,7 +15,7 @@ from lab.servers.process_tree import destroy
 from ops.console.console_lab import chromium, wait_until
 from playwright.sync_api import Page, expect
 
-pytestmark = [pytest.mark.slow, pytest.mark.exhaustive, pytest.mark.servers("postgres", "browser")]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres", "browser")]
 
 WORKER = "celery@kitchen"
 PROJECT = """

@@ -16,7 +16,7 @@ from coterie._ops.admin.runs import list_runs
 from coterie._ops.admin.workers import list_workers
 from coterie._ops.doctor.doctor import doctor
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 
 @pytest.fixture
@@ -61,7 +61,7 @@ def test_a_worker_follows_its_options_and_the_doctor_names_the_other_queues(
     assert "`queues` lists them: gpu, mail-bulk" in capfd.readouterr().err
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("options", "queues"),
     [((), {}), (("--exclude-queues=mail.bulk",), {}), (("--queues=celery",), {"COTERIE_QUEUES": "gpu"})],
@@ -75,7 +75,7 @@ def test_a_queue_is_served_unless_it_is_left_out_and_explicit_settings_win(
         until(lambda: shop.lines("began") == ["gpu"] * 3)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_worker_that_hangs_or_dies_is_reported_under_its_own_name(shop: Any) -> None:
     restart = ["celery -A celery_shop:celery worker -c 2 -P threads -X gpu"]
 

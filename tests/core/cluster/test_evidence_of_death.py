@@ -24,7 +24,7 @@ from coterie import App
 from coterie._core.cluster.membership.block import MembershipBlock
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 PROGRAM = """
 import asyncio, os

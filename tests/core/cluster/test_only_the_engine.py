@@ -149,6 +149,7 @@ async def test_a_task_waits_for_its_retry_in_the_engine_and_shows_its_error() ->
     assert len(attempts) == 2
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 async def test_on_postgres_a_node_with_a_wrong_clock_follows_the_server(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from servers import postgres_url
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 PROGRAM = """
 import ctypes

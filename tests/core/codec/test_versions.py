@@ -162,7 +162,7 @@ LINES = st.lists(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @given(LINES, st.integers(0, 9), st.sampled_from(["add", "remove", "change", "reverse"]))
 def test_each_list_item_keeps_its_own_unknown_fields(stored: list[NewLine], at: int, kind: str) -> None:
     def change(old: Article) -> Article:

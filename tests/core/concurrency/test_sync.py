@@ -81,7 +81,7 @@ def test_starting_a_task_from_sync_code_without_sync_is_refused() -> None:
         assert isinstance(start, AsyncMock)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_maps(cluster: Any) -> None:
     stock.sync.put_many({"tea": 2, "rum": 5})
     sell.sync("tea")
@@ -125,7 +125,7 @@ def test_the_sync_api_supports_locks_semaphores_and_elections(cluster: BlockingC
     lock.release(lock.acquire())
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_lock_excludes_other_threads(cluster: Any) -> None:
     lock = app.lock("tea").sync
 
@@ -171,7 +171,7 @@ async def test_the_sync_cluster_fixture_also_serves_async_tests(cluster: Any) ->
         assert await asyncio.wrap_future(stranger.submit(add.sync, 1, 2)) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_the_sync_api_connects_at_first_use_also_after_a_fork(tmp_path: Path) -> None:
     program = """
         import os
@@ -194,7 +194,7 @@ def test_the_sync_api_connects_at_first_use_also_after_a_fork(tmp_path: Path) ->
     assert (done.stdout, done.stderr) == ("63\n", "")
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("connection", ["contextlib.nullcontext()", "app.sync.connect()"])
 def test_a_program_ends_although_it_has_left_a_scan_unfinished(connection: str, tmp_path: Path) -> None:
     program = f"""
@@ -217,7 +217,7 @@ def test_a_program_ends_although_it_has_left_a_scan_unfinished(connection: str, 
     assert (done.stdout, done.returncode) == ("a\n", 0), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_fork_shares_no_connection_with_its_parent(tmp_path: Path) -> None:
     program = """
         import os
@@ -242,7 +242,7 @@ def test_a_fork_shares_no_connection_with_its_parent(tmp_path: Path) -> None:
     assert done.stdout == "1 0\n", done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_the_child_of_a_fork_runs_no_finalizers_of_its_parent(tmp_path: Path) -> None:
     """uvloop forks for each subprocess. A finalizer that waits for a thread would hang both processes."""
     program = """

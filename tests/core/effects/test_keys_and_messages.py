@@ -275,7 +275,7 @@ async def test_a_branch_gets_no_stale_read_in_a_replay_that_abandoned_the_record
     assert seen == [1] * 4
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("is_blocked", [False, True], ids=["slow", "blocked"])
 @virtual
 async def test_a_new_effect_in_a_retry_waits_for_a_busy_branch_and_logs_why(

@@ -20,7 +20,7 @@ from coterie import App, Transaction, first, gather, remember, sleep, step, step
 from coterie._ops.admin.run_changes import retry_runs
 from coterie.errors import Cancelled, Parked
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 Code: TypeAlias = Callable[[], Awaitable[None]]
 

@@ -224,7 +224,7 @@ async def test_remember_refuses_a_value_that_would_come_back_as_another() -> Non
             await twice(lambda: remember("quote", lambda: Quote(1, datetime.now(UTC))))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_the_body_of_a_workflow_cannot_use_remember() -> None:
     app = App("once")

@@ -308,7 +308,7 @@ async def test_a_replayed_error_of_remember_keeps_its_members_its_cause_and_its_
     assert seen == [("notes", "KeyError('why')")] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("sides", [("write", "read"), ("read", "write")])
 @virtual
 async def test_a_replayed_critical_section_does_not_count_as_another_lock_holder(

@@ -222,7 +222,7 @@ with app.sync.connect(config=NodeConfig(engine=sys.argv[1], lease_s=600)), app.s
 """
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_on_sqlite_the_lock_of_a_killed_script_is_free_long_before_its_lease_ends(
     tmp_path: Path,
 ) -> None:

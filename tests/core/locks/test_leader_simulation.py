@@ -9,7 +9,7 @@ from seeds import few_or_all
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 FILE = Path(__file__).parent / "leader_scenarios.py"
 

@@ -72,7 +72,7 @@ def test_the_order_of_reading_lock_requests_does_not_matter(modes: list[str], ch
     assert [decide(mixed, place.id) for place in line] == [decide(line, place.id) for place in line]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @given(QUEUES, st.integers(1, 3), st.data())
 def test_the_lock_queue_is_exclusive_fair_and_always_makes_progress(
     modes: list[str], permits: int, data: st.DataObject

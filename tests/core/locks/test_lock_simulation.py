@@ -9,7 +9,7 @@ from lock_scenarios import MUTANTS
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 FILE = Path(__file__).parent / "lock_scenarios.py"
 

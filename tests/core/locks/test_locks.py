@@ -97,7 +97,7 @@ async def test_a_newcomer_does_not_overtake_who_waits(place: Place) -> None:
     assert order == ["waited", "came later"]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @in_memory
 async def test_waiters_watch_and_do_not_poll(place: Place) -> None:
     a, b = await place.node("a", lease_s=60.0), await place.node("b", lease_s=60.0)
@@ -263,7 +263,7 @@ async def test_a_waiter_is_not_rejected_because_of_later_requests(place: Place) 
         task.cancel()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @in_memory
 async def test_a_dead_holder_is_followed_when_its_lease_ends(place: Place) -> None:
     a, b = await place.node("a"), await place.node("b")

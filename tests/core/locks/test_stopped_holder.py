@@ -9,10 +9,9 @@ import pytest
 from real_engines import ENGINES, engine_url
 from workers import check_increments, worker
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.ci, pytest.mark.servers]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ENGINES)
 @pytest.mark.parametrize("what", ["lock", "lead"])
 async def test_a_suspended_lock_holder_cannot_write_when_it_resumes(

@@ -18,7 +18,7 @@ from coterie._core.node.engines import open_engine
 from coterie._core.ports.store import Commit, Store
 from coterie._core.system import SystemClock, SystemEntropy
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.ci, pytest.mark.servers]
 
 SCENARIOS: list[Callable[..., object]] = [
     locks.test_tokens_rise_with_each_holder,
@@ -45,7 +45,6 @@ async def clear(store: Store) -> None:
         await store.commit(Commit((), (key,)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ENGINES)
 async def test_the_coordination_unit_scenarios_pass_on_real_engines(name: str, tmp_path: Path) -> None:
     async with engine_url(name, tmp_path) as url:

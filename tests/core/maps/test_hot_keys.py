@@ -209,7 +209,7 @@ async def test_the_ticket_of_a_dead_node_holds_others_up_only_for_a_while() -> N
     assert 0.2 < crowd.longest_s < 1.3
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_long_transaction_does_not_hold_up_another_hot_key() -> None:
     async with (
@@ -261,7 +261,7 @@ async def test_a_transaction_that_times_out_in_the_wait_queue_is_not_applied() -
         assert (await slow, await last, await numbers.get("a")) == (4, 5, 5)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_the_wait_queue_of_a_hot_key_is_bounded() -> None:
     async with FaultyCluster(app):
@@ -279,7 +279,7 @@ async def add_fenced(txn: Transaction, token: int) -> int:
     return number
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_refused_transaction_does_not_affect_others_in_its_shared_commit() -> None:
     def update_fenced() -> Awaitable[int]:

@@ -15,13 +15,14 @@ from strong_map_scenarios import (
     wrong_clocks,
 )
 
+pytestmark = pytest.mark.ci
+
 STORMS = (
     expiry_in_a_storm,
     batches_in_a_storm,
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -34,7 +35,6 @@ def test_strong_maps_keep_their_guarantees_under_faults(scenario: Any) -> None:
         simulate(scenario, seed)
 
 
-@pytest.mark.slow
 @few_or_all("seeds", 2, 6)
 @pytest.mark.parametrize("scenario", STORMS)
 def test_strong_maps_keep_their_guarantees_in_a_fault_storm(scenario: Any, seeds: int) -> None:
@@ -42,7 +42,6 @@ def test_strong_maps_keep_their_guarantees_in_a_fault_storm(scenario: Any, seeds
         simulate(scenario, seed)
 
 
-@pytest.mark.slow
 def test_strong_maps_survive_a_node_crash_at_every_commit() -> None:
     seed = 1
     while simulate(killed_at_a_commit, seed) >= seed:

@@ -144,7 +144,7 @@ def test_an_engine_that_would_have_no_effect_is_refused(tmp_path: Path, file: st
         resolve({}, {}, tmp_path, app=App("shop-1"))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_nested_connections_reach_each_cell_as_the_same_user(urls: list[str]) -> None:
     (first, where_first), (second, where_second) = cell("shop-0"), cell("shop-1")
     async with first.connect(urls[0]), second.connect(urls[1]):
@@ -178,7 +178,7 @@ def processes() -> Iterator[ExitStack]:
         yield stack
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize("framework", ["sqlalchemy", "django"])
 def test_one_transaction_starts_runs_in_every_cell_and_reads_their_results(
@@ -215,7 +215,7 @@ def test_one_transaction_starts_runs_in_every_cell_and_reads_their_results(
     assert "COTERIE_APP_SHOP_1_ENGINE" in refused.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_django_test_runs_a_cell(tmp_path: Path) -> None:
     pytest.importorskip("coterie.django")
     (tmp_path / "mysite").mkdir()

@@ -145,6 +145,7 @@ async def test_a_connection_inside_acting_as_is_refused() -> None:
         await app.connect().__aenter__()
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize("engine_url", ["postgres"], indirect=True)
 def test_an_async_database_is_used_only_on_the_callers_loop(engine_url: str) -> None:
@@ -200,7 +201,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_forked_child_opens_its_own_connection() -> None:
     subprocess.run([sys.executable, "-c", FORKING], check=True, timeout=60)
 

@@ -14,7 +14,7 @@ from coterie.errors import InvalidArgument, TooLarge
 from coterie.testing import Cluster
 from coterie.types import Progress
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 
 async def test_only_the_bad_inputs_of_a_map_fail() -> None:

@@ -35,7 +35,7 @@ async def all_end(processes: list[int]) -> None:
     await until(lambda: not any(map(is_alive, processes)))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_bad_call_in_a_worker_process_fails_no_other_call(tmp_path: Path) -> None:
     async with Cluster(app, nodes=1, processes=2, lease_s=20):
         neighbour = await forever.start(str(tmp_path / "pids"))
@@ -64,7 +64,7 @@ async def test_a_bad_call_in_a_worker_process_fails_no_other_call(tmp_path: Path
         await all_end(processes)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_timeout_kills_the_worker_and_its_children(tmp_path: Path) -> None:
     async with Cluster(app, nodes=1, lease_s=20):
         assert await pid.local() == await pid() != os.getpid()
@@ -73,7 +73,7 @@ async def test_a_timeout_kills_the_worker_and_its_children(tmp_path: Path) -> No
         await all_end(await processes_in(tmp_path / "pids"))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_worker_processes_exit_when_idle_and_restart_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool, "_IDLE_S", 0.2)
     async with Cluster(app, nodes=1, lease_s=20):
@@ -85,7 +85,7 @@ async def test_worker_processes_exit_when_idle_and_restart_on_demand(monkeypatch
     assert not is_alive(last)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("has_proc", [True, False])
 async def test_memory_leaked_by_earlier_runs_does_not_count_against_memory_mb(
     monkeypatch: pytest.MonkeyPatch, *, has_proc: bool
@@ -105,7 +105,7 @@ async def test_without_workers_a_process_task_runs_on_a_thread() -> None:
         assert await pid() == os.getpid()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_no_worker_outlives_its_node(tmp_path: Path) -> None:
     engine, program = f"sqlite:///{tmp_path}/app.db", str(Path(__file__).with_name("crunching.py"))
     command = "-m", "coterie", "run", program, "--engine", engine, "--http", "off"
@@ -138,7 +138,7 @@ if {guard}:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("guard", "said"), [('__name__ == "__main__"', "True"), ("True", "under `if __name__")]
 )

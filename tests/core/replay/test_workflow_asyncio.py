@@ -69,7 +69,7 @@ async def pipeline() -> list[str]:
     return sorted(results)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_queues_and_groups_give_the_same_result_whichever_write_the_node_dies_at() -> None:
     assert await run_workflow(app, pipeline) == [*"abcde"]

@@ -15,6 +15,8 @@ from virtual import Fault, FaultyCluster, simulate, stores_records
 from coterie import Handle
 from coterie.errors import Cancelled, Conflict, Parked
 
+pytestmark = pytest.mark.ci
+
 
 async def outcome(run: Handle[list[str]]) -> list[str]:
     """Return what a run leaves held. A step that was in progress at several deaths parks it for a while."""
@@ -70,7 +72,6 @@ async def check(seed: int) -> None:
     assert times == sorted(times)
 
 
-@pytest.mark.slow
 @few_or_all("seeds", range(30), range(30, 600))
 def test_each_replay_gives_the_body_the_same_results_as_before(seeds: range) -> None:
     for seed in seeds:

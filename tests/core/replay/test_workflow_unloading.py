@@ -126,7 +126,7 @@ async def rent(helper: str) -> None:
         raise
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("killed", [False, True], ids=["suspended", "killed"])
 @pytest.mark.parametrize("helper", HELPERS)
 @virtual

@@ -10,7 +10,7 @@ from core.runs.real_nodes import eventually, query, running
 
 from coterie import App, receive, step
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 app = App("shop")
 paid = app.signal("paid", int)

@@ -21,7 +21,7 @@ from coterie import App, CoterieError, Queue, Retry, receive, step
 from coterie._core.runs.filters import Filter
 from coterie._core.runs.state import Status
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 app = App("histories")
 effects = app.map("effects", int)

@@ -197,7 +197,7 @@ async def in_pages(given: dict[str, Any], limit: int) -> list[str]:
     return [run.id for run in found]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @few_or_all("combinations", 40, 500)
 async def test_pages_counts_and_error_groups_agree_with_a_model(engine_url: str, combinations: int) -> None:
     random = Random(SEED)
@@ -283,7 +283,7 @@ async def test_a_filter_that_makes_no_sense_is_refused() -> None:
             await app.runs().find(after=cursor)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_top_level_runs_are_found_across_long_times_with_only_children(engine_url: str) -> None:
     def run(age_s: int, *, is_child: bool) -> Run:
         return Run("send", 1, f"{age_s}-{is_child}", "done", "", 1e9 - age_s, "ada", 0, OSError(), is_child)

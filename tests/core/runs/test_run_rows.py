@@ -11,14 +11,14 @@ import asyncpg
 import pytest
 from core.runs.real_nodes import eventually, query, results, running, until_status
 from payload_codecs import Encrypting
-from seeds import exhaustive
+from seeds import nightly
 from virtual import entries
 
 from coterie import App, Handle, NodeConfig, Retry
 from coterie._core.runs.payloads import INLINE_BYTES
 from coterie._ops.data import copy_data
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 
 async def greet(name: str, times: int = 1) -> str:
@@ -95,7 +95,7 @@ CORRUPT = "UPDATE run_rows SET record = 'garbage' WHERE id = 'bad'"
 
 
 @pytest.mark.parametrize("after_s", [0, 0.01], ids=["queued", "scheduled"])
-@pytest.mark.parametrize("concurrency", [exhaustive(None), 1])
+@pytest.mark.parametrize("concurrency", [nightly(None), 1])
 async def test_a_corrupt_row_holds_up_only_itself(
     postgres_url: str, concurrency: int | None, after_s: float
 ) -> None:

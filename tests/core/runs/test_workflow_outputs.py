@@ -91,7 +91,7 @@ async def test_the_output_of_a_failed_attempt_is_retracted_and_that_of_other_ste
         assert kept(items + again) == kept(await all_of(run.read(tokens))) == ["c", "d", "a", "b"]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_crash_at_any_write_leaves_the_right_streamed_output() -> None:
     app, tokens, say = program()

@@ -99,7 +99,7 @@ def _forget() -> None:
     broken.clear()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_continue_as_new_runs_each_turn_once_whichever_write_its_node_dies_at() -> None:
     async def check() -> None:
@@ -158,7 +158,7 @@ async def test_after_its_pivot_a_run_only_goes_forward() -> None:
     assert await sums.get("tea") == 3
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_pivot_is_safe_whichever_write_its_node_dies_at() -> None:
     assert await run_workflow(app, order, "tea", "card", "") == "paid"
@@ -182,7 +182,7 @@ async def test_an_invalid_pivot_parks_the_run() -> None:
                 await wrong(aside)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_workflow_time_is_the_same_in_every_replay() -> None:
     assert await run_workflow(app, dated) == [True, True]

@@ -49,7 +49,7 @@ def test_a_cron_expression_is_described_in_words(expression: str, words: str) ->
     assert in_words(Cron(expression, "Europe/Berlin")) == f"{words}, Europe/Berlin"
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_schedules_with_different_ticks_have_different_descriptions() -> None:
     fields = (
         ("*", "0", "*/15", "0,15", "1-5"),

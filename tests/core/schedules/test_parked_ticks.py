@@ -52,7 +52,7 @@ class Closing(FaultyCluster):
         return [entry.key for entry in await entries(self.store, self.app) if "/log/" in entry.key]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("how", "status", "effects"),
     [("retry", "done", (1, 1)), ("restart", "done", (2, 1)), ("end", "failed", (1, 0))],

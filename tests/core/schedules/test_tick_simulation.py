@@ -13,6 +13,8 @@ from virtual import FaultyCluster, increment, simulate
 
 from coterie import App, SchedulePolicy, Tick
 
+pytestmark = pytest.mark.ci
+
 PERIOD_S = 10
 
 
@@ -48,7 +50,6 @@ async def crash_around_ticks(seed: int) -> int:
     return len(attempts) - len(counts)
 
 
-@pytest.mark.slow
 @few_or_all("seeds", range(2), range(2, 30))
 def test_every_tick_has_its_effect_once_whenever_nodes_die(seeds: range) -> None:
     cut_off = sum(simulate(partial(crash_around_ticks, seed), seed) for seed in seeds)

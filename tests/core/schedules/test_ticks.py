@@ -89,14 +89,14 @@ async def tick_despite(number: int, fault: Fault) -> int:
         return commits
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 1e6), ("lost", 0), ("late", 0.5), ("frozen", 4)])
 def test_a_tick_has_its_effects_once_whatever_happens_to_a_commit(fault: Fault) -> None:
     for number in range(simulate(lambda: tick_despite(0, fault))):
         simulate(lambda number=number: tick_despite(number + 1, fault))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_the_takeover_is_needed() -> None:
     with fails_without("takeover"):
         test_a_tick_has_its_effects_once_whatever_happens_to_a_commit(("killed", 0))
@@ -228,7 +228,7 @@ def test_nonsense_is_refused() -> None:
         app.every(5)(tidy)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_skipped_ticks_do_not_push_a_failure_out_of_the_history() -> None:
     app = App("ticking")

@@ -9,7 +9,7 @@ import pytest
 from coterie import App, Tick
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 
 async def test_a_tick_takes_effect_once_although_its_node_is_killed(postgres_url: str) -> None:

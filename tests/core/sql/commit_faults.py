@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import sqlalchemy as sa
-from seeds import exhaustive
+from seeds import nightly
 
 _WRITE = re.compile(rb'(?:INSERT(?: IGNORE)? INTO|UPDATE|DELETE(?: \w+)? FROM) "?\w+')
 _END = re.compile(rb"(COMMIT|ROLLBACK)(?:\0|\Z)")
@@ -38,10 +38,10 @@ class Fault(NamedTuple):
 
 
 FAULTS = [
-    exhaustive(Fault(signal.SIGKILL, False)),
+    nightly(Fault(signal.SIGKILL, False)),
     Fault(signal.SIGKILL, True),
     Fault(signal.SIGSTOP, False),
-    exhaustive(Fault(signal.SIGSTOP, True)),
+    nightly(Fault(signal.SIGSTOP, True)),
 ]
 
 

@@ -15,7 +15,7 @@ DRIVERS = [
     "sqlite+pysqlite",
     "sqlite+aiosqlite",
     *(pytest.param(f"postgresql+{each}", marks=POSTGRES) for each in ("psycopg", "psycopg2", "asyncpg")),
-    *(pytest.param(f"mysql+{each}", marks=pytest.mark.exhaustive) for each in ("pymysql", "aiomysql")),
+    *(pytest.param(f"mysql+{each}", marks=pytest.mark.nightly) for each in ("pymysql", "aiomysql")),
 ]
 
 

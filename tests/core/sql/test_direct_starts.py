@@ -22,7 +22,7 @@ from coterie._core.sql.tables import _NOTIFY_IN_COMMIT
 from coterie._ops.data import copy_data
 from coterie.errors import Conflict, InvalidArgument
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 Urls = tuple[sa.URL, sa.URL]
 Awkward = tuple[str, float, bytes, dict[tuple[int, int], str]]

@@ -117,7 +117,7 @@ app.sqlalchemy(sqlalchemy.create_engine("sqlite:///shop.db"))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @on_sqlite
 async def test_the_data_commands_move_and_reset_the_record(shop: Shop) -> None:
     Path("recorded.py").write_text(PROGRAM)
@@ -152,6 +152,7 @@ async def test_a_database_on_a_server_needs_a_named_engine() -> None:
     assert not Path(".coterie").exists()
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize(
     "urls", ["postgresql+psycopg", "postgresql+psycopg2", "postgresql+asyncpg"], indirect=True
@@ -163,6 +164,7 @@ async def test_the_relay_listens_on_a_direct_connection(shop: Shop) -> None:
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres", "pgbouncer")
 async def test_the_relay_leaves_no_listener_on_the_connections_of_a_pooler() -> None:
     async with Pooler(shared("postgres").addresses[0], size=1) as pooler:

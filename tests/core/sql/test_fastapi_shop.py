@@ -15,9 +15,11 @@ import httpx
 import pytest
 import sqlalchemy as sa
 from commit_faults import FAULTS, Fault, Nodes
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing import Cluster
+
+pytestmark = pytest.mark.ci
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples" / "fastapi_shop.py")
 ENDINGS = ("shipped", "cancelled", "sold out")
@@ -86,7 +88,6 @@ async def customers_of(shop: dict[str, Any]) -> AsyncIterator[Customers]:
         shop["engine"].dispose()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
 async def test_each_order_of_the_fastapi_shop_reaches_its_final_state(shop: dict[str, Any]) -> None:
     async with Cluster(shop["app"], nodes=1), customers_of(shop) as customers:
@@ -97,9 +98,8 @@ async def test_each_order_of_the_fastapi_shop_reaches_its_final_state(shop: dict
         customers.check_books()
 
 
-@pytest.mark.slow
 @pytest.mark.servers("postgres")
-@pytest.mark.parametrize("urls", ["postgresql+psycopg2", exhaustive("mysql+pymysql")], indirect=True)
+@pytest.mark.parametrize("urls", ["postgresql+psycopg2", nightly("mysql+pymysql")], indirect=True)
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
 async def test_the_books_balance_after_a_fault_at_each_commit(
     shop: dict[str, Any], urls: Urls, fault: Fault, tmp_path: Path, postgres_url: str

@@ -47,7 +47,7 @@ class Orders(Shop):
         self.note, self.order = note, order
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_outbox_rows_take_effect_only_if_their_transaction_commits(urls: Urls) -> None:
     shop = Orders(urls)
     async with shop.running(2) as cluster, shop.session() as call:
@@ -177,7 +177,7 @@ async def test_a_run_in_the_outbox_can_be_cancelled_while_no_node_runs(urls: Url
     assert (len(shop.seen), shop.sql("SELECT id FROM coterie_outbox")) == (1, [])
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_rows_that_are_due_for_a_retry_do_not_hold_up_new_ones(
     urls: Urls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -228,7 +228,7 @@ async def test_bad_input_is_refused_before_any_sql(urls: Urls) -> None:
     assert shop.seen == []
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_the_handle_of_a_unique_start_refers_to_its_own_run(urls: Urls) -> None:
     shop = Orders(urls)
     async with shop.running(1), shop.session() as call:
@@ -238,6 +238,7 @@ async def test_the_handle_of_a_unique_start_refers_to_its_own_run(urls: Urls) ->
             assert await run.result() == text
 
 
+@pytest.mark.ci
 @pytest.mark.servers
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
 @pytest.mark.parametrize("engine", ["postgres", "redis"])
@@ -256,6 +257,7 @@ async def test_the_relay_moves_two_hundred_rows_in_one_commit(urls: Urls, engine
     assert list(Counter(entry.version for entry in page.entries).values()) == [200, 200]
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
 async def test_the_relay_signals_many_runs_that_keep_changing(urls: Urls, postgres_url: str) -> None:

@@ -264,6 +264,7 @@ async def test_a_commit_after_a_rollback_is_refused_and_names_the_cause(
     assert site.names == []
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize("urls", ["postgresql+psycopg", "postgresql+asyncpg"], indirect=True)
 async def test_a_helpers_own_retry_after_a_deadlock_runs_the_whole_function_again(urls: Urls) -> None:
@@ -315,6 +316,7 @@ async def test_get_bind_returns_the_engine_and_the_session_stays_in_the_transact
     assert site.names == []
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize("urls", ["postgresql+psycopg2", "postgresql+asyncpg"], indirect=True)
 @pytest.mark.parametrize("caught_by", ["function", "listener"])
@@ -577,7 +579,7 @@ def test_a_test_that_rolls_back_leaves_nothing(urls: Urls) -> None:
     assert site.names == []
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_version_of_sqlalchemy_that_shares_options_between_connections_is_refused() -> None:
     program = (
         "import coterie, sqlalchemy\n"

@@ -21,7 +21,7 @@ from sqlmodel.ext.asyncio.session import AsyncSession
 from coterie import App, RunInfo
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 DOCS = Path(__file__).parents[3] / "docs"
 tenant: ContextVar[str | None] = ContextVar("tenant", default=None)

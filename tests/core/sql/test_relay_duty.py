@@ -14,7 +14,7 @@ from virtual import until, virtual
 from coterie import App
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 
 class SilentCluster(Cluster):

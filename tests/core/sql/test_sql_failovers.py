@@ -23,7 +23,7 @@ from sqlalchemy.orm import Session
 from coterie import Retry
 from coterie.errors import InvalidConfiguration, Unavailable
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 Urls = tuple[sa.URL, sa.URL]
 ONCE = Retry(attempts=1)
@@ -31,11 +31,11 @@ PSYCOPG = pytest.param("postgresql+psycopg", marks=pytest.mark.servers("postgres
 POSTGRES = [
     PSYCOPG,
     *(
-        pytest.param(f"postgresql+{each}", marks=[pytest.mark.servers("postgres"), pytest.mark.exhaustive])
+        pytest.param(f"postgresql+{each}", marks=[pytest.mark.servers("postgres"), pytest.mark.nightly])
         for each in ("psycopg2", "asyncpg")
     ),
 ]
-MYSQL = [pytest.param(f"mysql+{each}", marks=pytest.mark.exhaustive) for each in ("pymysql", "aiomysql")]
+MYSQL = [pytest.param(f"mysql+{each}", marks=pytest.mark.nightly) for each in ("pymysql", "aiomysql")]
 on_servers = pytest.mark.parametrize("urls", [*POSTGRES, *MYSQL], indirect=True)
 
 
@@ -124,7 +124,7 @@ async def test_a_connect_timeout_does_not_fail_the_transaction_of_a_celery_task(
     assert shop.sales == ["tea"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize("urls", POSTGRES, indirect=True)
 async def test_a_silent_first_host_is_passed_over(urls: Urls) -> None:
     with lab.MovingAddress(None) as silent:
@@ -139,7 +139,7 @@ async def test_a_silent_first_host_is_passed_over(urls: Urls) -> None:
             assert await task("tea") == "tea"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize("driver", POSTGRES)
 async def test_a_standby_is_not_used_and_a_silent_host_is_not_waited_for_each_time(driver: str) -> None:
     async with lab.start("postgres", members=3) as server:
@@ -204,7 +204,7 @@ async def test_the_relay_leaves_an_old_primary_that_stays_up_read_only(
     assert f":{blue.port} is a standby or read-only" in caplog.text
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @on_servers
 async def test_a_statement_may_take_longer_than_the_limit_on_silence(urls: Urls) -> None:
     shop, calls = Shop(urls), list[str]()
@@ -222,7 +222,7 @@ async def test_a_statement_may_take_longer_than_the_limit_on_silence(urls: Urls)
     assert calls == shop.sales == ["tea"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @on_servers
 async def test_a_pre_ping_does_not_hang_on_a_connection_that_only_the_application_has_used(
     urls: Urls,
@@ -293,7 +293,7 @@ async def test_a_starting_node_tells_a_wrong_database_from_an_outage(
             pass
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @on_servers
 async def test_a_handshake_that_gets_no_answer_is_an_outage(
     urls: Urls, monkeypatch: pytest.MonkeyPatch
@@ -309,7 +309,7 @@ async def test_a_handshake_that_gets_no_answer_is_an_outage(
     assert isinstance(raised.value.__cause__, expected)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize("urls", [PSYCOPG], indirect=True)
 async def test_a_server_that_vanishes_while_a_connection_is_set_up_is_an_outage(urls: Urls) -> None:
     with lab.MovingAddress(address_of(urls[1])) as address:

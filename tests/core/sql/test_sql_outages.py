@@ -22,13 +22,15 @@ from sqlalchemy.util import await_
 from coterie import CoterieError, Retry
 from coterie._core.sql import relay
 
+pytestmark = pytest.mark.ci
+
 Urls = tuple[sa.URL, sa.URL]
 ONCE = Retry(attempts=1)
 POSTGRES = [
     pytest.param(f"postgresql+{each}", marks=pytest.mark.servers("postgres"))
     for each in ("psycopg", "psycopg2", "asyncpg")
 ]
-MYSQL = [pytest.param(f"mysql+{each}", marks=pytest.mark.exhaustive) for each in ("pymysql", "aiomysql")]
+MYSQL = [pytest.param(f"mysql+{each}", marks=pytest.mark.nightly) for each in ("pymysql", "aiomysql")]
 on_servers = pytest.mark.parametrize("urls", [*POSTGRES, *MYSQL], indirect=True)
 OTHERS = "FROM pg_stat_activity WHERE usename = current_user AND pid <> pg_backend_pid()"
 
@@ -135,7 +137,6 @@ async def test_a_connection_that_a_failover_has_made_read_only_is_discarded(urls
     assert shop.sales == ["tea"]
 
 
-@pytest.mark.slow
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
 async def test_steps_and_the_relay_outlast_a_crash_of_the_database(driver: str) -> None:

@@ -15,7 +15,7 @@ from virtual import until
 
 from coterie._core.sql import turns
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 
 @on_servers

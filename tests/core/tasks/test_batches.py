@@ -90,7 +90,7 @@ async def close_books_with(fault: tuple[str, float], at: int | None) -> int:
         return len(cluster.writes) - began
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", [("killed", 0), ("lost", 0), ("late", 3), ("frozen", 3)], ids=str)
 def test_in_a_step_each_input_counts_once_whatever_happens_to_a_write(fault: tuple[str, float]) -> None:
     writes = simulate(lambda: close_books_with(fault, None))
@@ -209,7 +209,7 @@ async def test_a_generator_may_change_what_it_has_yielded() -> None:
         assert [each async for each in (await first.map(rows(), chunk=4)).results()] == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_node_that_is_twenty_times_slower_at_most_doubles_the_time() -> None:
     program, time = App("uneven"), asyncio.get_running_loop().time

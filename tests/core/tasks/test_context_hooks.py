@@ -120,7 +120,7 @@ async def test_each_attempt_is_wrapped_once_where_its_function_runs() -> None:
     assert entered == ["on_the_loop", "on_the_loop", "on_a_thread", "on_a_thread"]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_the_hook_runs_in_a_worker_process() -> None:
     async with Cluster(app, nodes=1, processes=1):
         for name in ("acme", None):

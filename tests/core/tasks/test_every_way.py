@@ -23,6 +23,8 @@ from coterie import Authorizer, Principal, RunInfo, acting_as
 from coterie.errors import NotFound, PermissionDenied, RemoteError, TooLarge
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 ADA, BOB = Principal("user", "ada"), Principal("user", "bob")
 STARTS = ["direct", "sync", "outbox", "map", "schedule"]
 PLACES = ["loop", "thread", "process"]
@@ -156,7 +158,6 @@ async def behaves_as_always(shop: Shop, start: str, caplog: pytest.LogCaptureFix
         assert (b"first secret" in files, readable in files) == (False, True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("start", STARTS)
 async def test_a_task_behaves_the_same_however_it_is_started(
     shop: Shop, start: str, caplog: pytest.LogCaptureFixture
@@ -164,7 +165,6 @@ async def test_a_task_behaves_the_same_however_it_is_started(
     await behaves_as_always(shop, start, caplog)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shop", ["process"], indirect=True)
 async def test_a_worker_logs_as_its_node_does(shop: Shop, capfd: pytest.CaptureFixture[str]) -> None:
     async with shop.running():

@@ -89,7 +89,7 @@ async def test_a_node_runs_a_hundred_async_tasks_unless_a_queue_says_otherwise(
     assert (max(seen), len(seen)) == (most, 170)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_async_tasks_that_wait_for_others_do_not_fill_the_node() -> None:
     app = App("jobs")
@@ -267,7 +267,7 @@ async def test_a_unique_id_is_free_as_soon_as_its_run_is_cancelled(after_s: floa
         assert await remind.options(id="ada", unique=True).run(2) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_runs_whose_arguments_no_node_understands_do_not_hold_up_their_queue() -> None:
     calls = list[int]()

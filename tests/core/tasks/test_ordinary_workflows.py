@@ -127,7 +127,7 @@ async def test_an_error_keeps_its_type_and_fields_also_in_a_replay(kind: str, th
     assert seen == ["attempt"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_an_error_keeps_its_type_from_a_worker_process() -> None:
     async with Cluster(app, nodes=1, lease_s=30, processes=1):
         assert (await catch("os", "process")).startswith("FileNotFoundError(2")

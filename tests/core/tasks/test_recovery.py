@@ -162,6 +162,7 @@ async def test_a_saga_that_fails_at_every_point_in_turn_on_sqlite(tmp_path: Path
     await fail_everywhere_in_turn(f"sqlite:///{tmp_path}/engine.db")
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 async def test_a_saga_that_fails_at_every_point_in_turn_on_postgres(postgres_url: str) -> None:
     await fail_everywhere_in_turn(postgres_url)

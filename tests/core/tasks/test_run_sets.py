@@ -73,7 +73,7 @@ def cursor_in(error: BaseException) -> str:
 # Actions.
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_retry_touches_each_run_once_although_it_fails_again(engine_url: str) -> None:
     async with running(app, engine_url):
         await fail_many()
@@ -84,7 +84,7 @@ async def test_a_retry_touches_each_run_once_although_it_fails_again(engine_url:
     assert calls == dict.fromkeys(range(MANY), 2)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_cancelled_action_says_how_to_continue() -> None:
     async with FaultyCluster(app) as cluster:
@@ -102,7 +102,7 @@ async def test_a_cancelled_action_says_how_to_continue() -> None:
     assert calls == dict.fromkeys(range(MANY), 2)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_an_outage_names_the_runs_in_doubt_and_how_to_continue() -> None:
     async with FaultyCluster(app) as cluster:
@@ -201,7 +201,7 @@ async def test_the_chunks_of_a_batch_are_not_deleted() -> None:
     assert await batch.reduce(str.__add__, "") == "aaaa"
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_deleted_run_leaves_no_keys_and_its_id_runs_again(engine_url: str) -> None:
     large = "x" * 1_200_000
 

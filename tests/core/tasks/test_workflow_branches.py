@@ -76,7 +76,7 @@ async def many(branches: int, limit: int) -> int:
     return len(await gather(steps(), limit=limit))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @on_cluster(app, needs_virtual_time=True)
 async def test_gather_starts_a_branch_only_when_it_has_a_free_slot() -> None:
     assert await many(1100, 50) == 1100

@@ -339,7 +339,7 @@ async def wrong_type() -> int:
     return "text"  # type: ignore[return-value]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_step_that_is_not_awaited_is_reported() -> None:
     async def body() -> None:

@@ -17,7 +17,7 @@ SHUTDOWNS = 22
 """More than the deaths that a step may cause, and more than the takeovers that a run may have."""
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("drains", [True, False])
 @virtual
 async def test_a_long_task_outlasts_many_deployments(*, drains: bool) -> None:
@@ -42,7 +42,7 @@ async def test_a_long_task_outlasts_many_deployments(*, drains: bool) -> None:
         assert await export.handle(run.id).result() == SHUTDOWNS + 1
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_task_whose_thread_is_still_running_outlasts_many_deployments() -> None:
     app, attempts, may_end = App("jobs"), list[None](), threading.Event()

@@ -87,7 +87,7 @@ async def travel(number: int, fault: Fault) -> int:
         return len(cluster.writes)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 1e6), ("lost", 0), ("late", 0.5), ("frozen", 4)])
 def test_all_effects_happen_once_whatever_happens_to_a_commit(fault: Fault) -> None:
     commits = simulate(lambda: travel(0, fault))

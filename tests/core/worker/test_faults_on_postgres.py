@@ -8,13 +8,13 @@ import pytest
 import servers
 from core.runs.real_nodes import eventually, query, results, running, until_status
 from core.worker.engine_proxy import EngineProxy, Exchange
-from seeds import exhaustive
+from seeds import nightly
 from virtual import increment
 
 from coterie import App, Transaction, step
 from coterie._core.ports.context import current
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 
 class Shop:
@@ -87,7 +87,7 @@ async def crash_at(number: int, *, is_applied: bool) -> list[Exchange]:
     return proxy.commits
 
 
-@pytest.mark.parametrize("is_applied", [pytest.param(True, id="after"), exhaustive(False, id="before")])
+@pytest.mark.parametrize("is_applied", [pytest.param(True, id="after"), nightly(False, id="before")])
 async def test_each_effect_happens_once_whichever_commit_a_node_crashes_at(is_applied: bool) -> None:
     commits = await crash_at(1000, is_applied=is_applied)
     assert sum(each.claimed_run for each in commits) >= 2
@@ -104,7 +104,7 @@ async def test_each_effect_happens_once_whichever_commit_a_node_crashes_at(is_ap
 
 
 @pytest.mark.parametrize("is_recovered", [True, False], ids=["recovered", "unknown"])
-@pytest.mark.parametrize("ended_runs", [exhaustive(0, id="alone"), pytest.param(1, id="with an end")])
+@pytest.mark.parametrize("ended_runs", [nightly(0, id="alone"), pytest.param(1, id="with an end")])
 async def test_a_task_that_must_not_repeat_runs_once_if_the_response_to_its_claim_is_lost(
     postgres_url: str, ended_runs: int, is_recovered: bool
 ) -> None:
@@ -126,9 +126,7 @@ async def test_a_task_that_must_not_repeat_runs_once_if_the_response_to_its_clai
         assert max(run.ownership.claims for run in records) == 2, "the node has released the run"
 
 
-@pytest.mark.parametrize(
-    "at_claim", [exhaustive(True, id="at its claim"), pytest.param(False, id="at a step")]
-)
+@pytest.mark.parametrize("at_claim", [nightly(True, id="at its claim"), pytest.param(False, id="at a step")])
 async def test_a_frozen_owner_that_wakes_after_a_takeover_writes_nothing(
     postgres_url: str, at_claim: bool
 ) -> None:

@@ -12,13 +12,13 @@ from contextlib import AsyncExitStack
 
 import pytest
 from core.runs.real_nodes import query
-from seeds import SEED, exhaustive
+from seeds import SEED, nightly
 from virtual import until
 
 from coterie import App, Node, NodeConfig, Retry
 from coterie._ops.admin.queues import set_queue
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 KEYS = [f"customer-{number}" for number in range(24)]
 CONCURRENCY = 50
@@ -65,7 +65,7 @@ class Shop:
             self.in_progress.pop(number)[2].set()
 
 
-@pytest.mark.parametrize("seed", [SEED, *(exhaustive(SEED + more) for more in range(1, 6))])
+@pytest.mark.parametrize("seed", [SEED, *(nightly(SEED + more) for more in range(1, 6))])
 async def test_limits_and_order_hold_and_every_run_ends(postgres_url: str, seed: int) -> None:
     rng = random.Random(seed)
     shop = Shop()

@@ -284,7 +284,7 @@ async def test_tasks_that_wait_for_tasks_do_not_use_up_the_threads() -> None:
         assert await asyncio.gather(*map(parent, range(32))) == list(range(0, 64, 2))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_queue_has_a_limit_for_each_node_also_when_one_dies() -> None:
     app, may_end, running, most = App("jobs"), asyncio.Event(), Counter[str](), Counter[str]()
 
@@ -437,7 +437,7 @@ async def test_sync_refuses_to_block_a_loop() -> None:
             stock.sync.get("tea")
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("error", [StopIteration(), SystemExit(3)])
 async def test_no_error_of_a_thread_harms_its_node(error: BaseException) -> None:
     app = App("jobs")

@@ -276,7 +276,7 @@ async def test_ticks_during_a_pause_of_everything_follow_their_policy(missed: An
         assert Counter(shop.began) == Counter(declared=made_up + 1, stored=made_up + 1)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_controls_are_copied_and_apply_to_the_first_node(engine_url: str, tmp_path: Path) -> None:
     shop = Shop("default")
     original = f"sqlite:///{tmp_path}/original.db"

@@ -11,8 +11,9 @@ from virtual import virtual
 from coterie import App
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.slow
+
 @virtual
 async def test_each_queue_gets_threads_while_the_others_have_a_backlog() -> None:
     app, began = App("jobs"), list[str]()

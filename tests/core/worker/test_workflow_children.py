@@ -127,7 +127,7 @@ async def keeping_runs_for_an_hour() -> AsyncIterator[Node]:
         await node.close()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(("size", "action"), [(1, "retry"), (100_000, "retry"), (100_000, "cancel")])
 def test_a_parked_parent_finds_the_result_of_a_child_that_was_deleted(size: int, action: str) -> None:
     async def scenario() -> None:
@@ -177,7 +177,7 @@ async def use_an_id_twice() -> None:
         assert len({*before, *await keys.options(id="monthly").run()}) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_later_run_with_the_same_id_has_other_keys() -> None:
     simulate(use_an_id_twice)
 

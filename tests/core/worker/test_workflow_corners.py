@@ -96,7 +96,7 @@ async def after_a_gather() -> None:
         raise Declined
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_step_after_a_gather_is_undone_if_a_dead_node_may_have_done_it() -> None:
     async def check() -> None:

@@ -103,7 +103,7 @@ async def test_a_short_run_is_one_entry_and_one_index_entry() -> None:
         assert len([each for each in await entries(cluster.store, app) if "/run" in each.key]) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("queue", [None, line])
 @virtual
 async def test_a_run_started_by_a_caller_needs_no_recovery_scan(queue: Queue | None) -> None:

@@ -85,7 +85,7 @@ async def test_each_effect_happens_once_whichever_write_the_node_dies_at() -> No
     assert await run_workflow(app, trip, False, check=check_success) == "car"
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_everything_is_undone_once_and_backwards_whichever_write_the_node_dies_at() -> None:
     async def check() -> None:
@@ -111,7 +111,7 @@ async def party(boat: bool) -> list[int]:
     return [first, both, *several]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_parallel_steps_happen_once_and_are_undone_backwards() -> None:
     assert await run_workflow(app, party, False) == [1, 2, 2, 2]
@@ -137,7 +137,7 @@ async def impatient() -> bool | None:
     return answer
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_wait_ends_in_time_whichever_write_the_node_dies_at() -> None:
     assert await run_workflow(app, impatient) is None
@@ -148,7 +148,7 @@ async def patient() -> list[bool]:
     return [await receive(answered), await receive(answered)]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @virtual
 async def test_a_run_gets_its_signals_in_order_whichever_write_the_node_dies_at() -> None:
     signals = [(answered, True), (answered, False)]

@@ -179,7 +179,7 @@ async def test_runs_that_no_node_knows_any_more_do_not_hold_up_the_others(
                 await forgotten.handle(str(number)).result()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_all_nodes_take_part_in_a_queue(cluster: Cluster) -> None:
     runs = await print_page.start_many([(page,) for page in range(200)], id=str, queue=printers)

@@ -11,12 +11,13 @@ from seeds import SEED, few_or_all
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
+pytestmark = pytest.mark.ci
+
 FILE = Path(__file__).parent / "workflow_scenarios.py"
 QUEUES = Path(__file__).parent / "queue_scenarios.py"
 OWNERSHIP = Path(__file__).parent / "ownership_scenarios.py"
 
 
-@pytest.mark.slow
 @few_or_all("universes", 6, 20)
 def test_every_trip_completes_or_is_undone(universes: int) -> None:
     trips = 0
@@ -28,7 +29,6 @@ def test_every_trip_completes_or_is_undone(universes: int) -> None:
     assert trips == universes * 24
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["paused_owner", "racing_signals"])
 def test_neither_a_paused_node_nor_a_race_breaks_a_run(scenario: str) -> None:
     for result in explore_pinned(
@@ -37,28 +37,25 @@ def test_neither_a_paused_node_nor_a_race_breaks_a_run(scenario: str) -> None:
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.slow
 def test_a_queue_never_exceeds_its_limit_and_starves_no_run() -> None:
     requests = [UniverseRequest(seed=seed) for seed in range(12)]
     for result in explore_pinned(Target(f"{QUEUES}:under_faults"), requests, jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_run_ownership_is_transferred_safely(name: str) -> None:
     [result] = explore_pinned(Target(f"{OWNERSHIP}:scenario", (name,)), [UniverseRequest(seed=2)])
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_sixteen_nodes_share_a_burst_in_twelve_universes() -> None:
     target = Target(f"{OWNERSHIP}:scenario", ("sixteen_nodes_share_a_burst_without_racing_for_each_run",))
     for result in explore_pinned(target, [UniverseRequest(seed=SEED + each) for each in range(12)], jobs=2):
         assert result.verdict is Verdict.OK, f"seed {result.seed}: {result.message}\n{result.detail}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("safeguard", "name"),
     [

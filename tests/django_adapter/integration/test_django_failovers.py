@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from core.sql.mariadb_server import mariadb
 from lab import servers as lab
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres")]
 
 SETTINGS = """
 import os, sys

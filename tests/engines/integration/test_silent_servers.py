@@ -17,7 +17,7 @@ from coterie._core.node import Node, NodeConfig
 from coterie.errors import Unavailable
 from coterie.events import Topic
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.servers()]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers()]
 
 
 @asynccontextmanager

@@ -10,9 +10,9 @@ from coterie._core.node.engines import open_engine
 from coterie._core.system import SystemClock, SystemEntropy
 from coterie.errors import InvalidConfiguration
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+
 @pytest.mark.parametrize("scheme", ["redis", "etcd", "kafka"])
 @pytest.mark.parametrize("mark", "/?#[]")
 async def test_a_password_that_was_not_escaped_is_refused_and_not_shown(scheme: str, mark: str) -> None:

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.nightly
+
 PROGRAM = """
 import importlib, sys
 
@@ -24,7 +26,6 @@ for module in ("celery", "django", "integrations.grpc", "integrations.spark", "i
 """
 
 
-@pytest.mark.slow
 def test_the_error_names_the_missing_extra() -> None:
     ran = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     hints = [line.partition(": ")[2] for line in ran.stdout.splitlines()]

@@ -15,7 +15,7 @@ from coterie.errors import Unavailable
 
 from .engines import STORES
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.ci, pytest.mark.servers]
 
 TASKS = {
     "sqlite-follower": {"the search for the writer of the SQLite file"},

@@ -25,14 +25,14 @@ from coterie._core.ports import Clock, Entropy
 
 from .engines import CLOCKS, ENTROPIES, LOGS, NOT_PROMISED, STORES, WIRES
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.ci, pytest.mark.servers]
 
 MARKS = {
     "postgres-store": pytest.mark.end_to_end,
-    "postgres-log": pytest.mark.in_ci,
-    "redis-store": pytest.mark.in_ci,
-    "postgres-pooled-store": [pytest.mark.in_ci, pytest.mark.servers("pgbouncer")],
-    "postgres-pooled-log": [pytest.mark.in_ci, pytest.mark.servers("pgbouncer")],
+    "postgres-log": pytest.mark.ci,
+    "redis-store": pytest.mark.ci,
+    "postgres-pooled-store": [pytest.mark.ci, pytest.mark.servers("pgbouncer")],
+    "postgres-pooled-log": [pytest.mark.ci, pytest.mark.servers("pgbouncer")],
 }
 
 

@@ -15,7 +15,7 @@ from coterie._core.system import SystemClock, SystemEntropy
 
 from .engines import server_url
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.nightly, pytest.mark.servers]
 
 
 def shut_down_connections(ports: set[int]) -> None:

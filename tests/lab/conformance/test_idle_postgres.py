@@ -25,7 +25,7 @@ from coterie.testing import Cluster
 
 from .engines import pooled_url
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres")]
 
 
 class Place:

@@ -14,6 +14,8 @@ from coterie._core.ports.store import Commit, Put
 
 from .standin import DiskLog, DiskLogs, DiskStore, DiskStores
 
+pytestmark = pytest.mark.ci
+
 STORE_CHECKS = {check.name: check for check in StoreSuite().checks()}
 LOG_CHECKS = {check.name: check for check in LogSuite().checks()}
 

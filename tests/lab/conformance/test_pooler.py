@@ -12,7 +12,7 @@ from coterie._core.system import SystemClock, SystemEntropy
 
 from .engines import pooled_url
 
-pytestmark = pytest.mark.servers("postgres", "pgbouncer")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres", "pgbouncer")]
 
 
 async def test_more_clients_than_server_connections_work_without_an_option() -> None:

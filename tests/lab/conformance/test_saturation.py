@@ -12,7 +12,7 @@ from coterie._core.system import SystemClock, SystemEntropy
 
 from .engines import server_url
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.nightly, pytest.mark.servers]
 
 
 @pytest.mark.parametrize("server", ["redis", "postgres", "etcd"])

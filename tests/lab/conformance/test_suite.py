@@ -24,6 +24,8 @@ from lab.conformance import (
 )
 from lab.conformance.suite import check
 
+pytestmark = pytest.mark.ci
+
 SUITES = [StoreSuite(), LogSuite(), WireSuite(), ClockSuite(), EntropySuite()]
 
 
@@ -143,6 +145,6 @@ def test_each_check_has_a_unique_name_and_a_one_sentence_description(suite: Suit
         assert len(each.promise) < 130, each.name
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_promise_of_a_check_is_one_line() -> None:
     assert keeps.promise == "It keeps its word."

@@ -85,8 +85,7 @@ async def test_access_to_a_mounted_console_depends_on_the_setting_and_the_client
         assert (await Api(http).post("nodes")).status_code == status
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 async def test_roles_decide_which_admin_endpoints_are_allowed() -> None:
     async with serving(TOKEN, api_keys=True) as (node, api):
 

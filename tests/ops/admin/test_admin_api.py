@@ -26,7 +26,7 @@ def _no_sharing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin, "_NODE_TIMEOUT_S", 30.0)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_each_query_answers_or_names_the_missing_argument() -> None:
     async with serving() as (_, api):
         for name, endpoint in ENDPOINTS.items():
@@ -142,7 +142,7 @@ async def test_an_extra_run_does_not_overlap_another() -> None:
         assert [run.attempt for run in await slow.history()] == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_many_tabs_share_one_query_and_their_number_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin, "_FRESH_S", 3600.0)
     monkeypatch.setattr(admin, "_MAX_QUERIES", 3)
@@ -163,8 +163,7 @@ async def test_many_tabs_share_one_query_and_their_number_is_bounded(monkeypatch
         assert (await api("scan_map", name="stock", prefix="a"))["entries"], "an action ends the sharing"
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 async def test_a_node_that_hangs_is_listed_as_silent() -> None:
     async with Cluster(App("hangs"), lease_s=60) as cluster:
         first, second, _ = (node.runtime for node in cluster.nodes)

@@ -17,7 +17,7 @@ from coterie._ops.admin.run_details import show_run
 from coterie._ops.admin.runs import list_runs
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("command", "status"), [("run", 404), ("up --nodes 1", 404), ("up --nodes 1 --console", 200)]
 )

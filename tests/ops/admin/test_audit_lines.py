@@ -44,7 +44,7 @@ def test_an_action_is_logged_with_its_outcome_and_without_its_value(tmp_path: Pa
     assert not run(tmp_path, "maps get APP stock tea").stderr
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_keys_and_links_stay_out_of_the_lines(tmp_path: Path) -> None:
     assert run(tmp_path, "security api-keys create APP billing --role clerc").returncode == 2
     created = run(tmp_path, "security api-keys create APP billing --role clerk")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from commands import coterie
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 PROGRAM = """
 from coterie import App

@@ -73,7 +73,7 @@ def audit_targets(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [vars(each)["target"] for each in caplog.records if each.name == "coterie.audit"]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_an_incident(caplog: pytest.LogCaptureFixture) -> None:
     bill_customers(7)
     assert "6 of 7 runs of bill failed" in run("doctor", status=1).stdout
@@ -107,7 +107,7 @@ def test_an_incident(caplog: pytest.LogCaptureFixture) -> None:
     assert "4 runs in all" in run("runs count --task bill").stdout
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize(("number", "outage"), [(signal.SIGINT, False), (signal.SIGTERM, True), (None, True)])
 def test_an_interrupted_action_says_how_to_continue(
     number: int | None, outage: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 from commands import coterie
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = """
 import asyncio
 
@@ -82,7 +84,6 @@ def depot(tmp_path: Path) -> Iterator[Depot]:
     depot.process.communicate()
 
 
-@pytest.mark.slow
 def test_the_locks_command_lists_locks_names_a_deadlock_and_force_releases(depot: Depot) -> None:
     while not (facts := depot.facts())["deadlocks"]:
         pass
@@ -111,7 +112,6 @@ def test_the_locks_command_lists_locks_names_a_deadlock_and_force_releases(depot
     assert code == 1
 
 
-@pytest.mark.slow
 def test_locks_list_reports_that_no_lock_is_held(tmp_path: Path) -> None:
     (tmp_path / "depot.py").write_text(PROGRAM)
     ran = coterie("locks", "list", "depot.py", cwd=tmp_path)

@@ -58,7 +58,7 @@ def on_a_terminal(command: Sequence[str], **environment: str) -> str:
     return shown.decode()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_terminal_gets_colours_and_a_table_that_fits() -> None:
     shown = on_a_terminal((sys.executable, "-c", SCRIPT))
     assert "\x1b[32myes" in shown
@@ -68,7 +68,7 @@ def test_a_terminal_gets_colours_and_a_table_that_fits() -> None:
     assert "─" in shown
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("value", ["1", "yes"])
 def test_no_color_is_respected_on_a_terminal(value: str) -> None:
     shown = on_a_terminal((sys.executable, "-c", SCRIPT), NO_COLOR=value)
@@ -77,7 +77,7 @@ def test_no_color_is_respected_on_a_terminal(value: str) -> None:
     assert "\x1b" not in shown
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_row_of_many_columns_becomes_a_block_where_a_terminal_is_narrow() -> None:
     shown = on_a_terminal((sys.executable, "-c", WIDE))
     lines = re.sub("\x1b\\[[0-9;]*m", "", shown).splitlines()
@@ -95,7 +95,7 @@ def test_a_row_of_many_columns_becomes_a_block_where_a_terminal_is_narrow() -> N
     assert "─" in wide
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_without_a_terminal_there_are_no_escapes_at_all() -> None:
     done = subprocess.run((sys.executable, "-c", SCRIPT), capture_output=True, text=True, check=True)
     assert "\x1b" not in done.stdout + done.stderr
@@ -143,7 +143,7 @@ def test_passwords_in_urls_are_masked(url: str, shown: str) -> None:
     assert mask_url(url) == shown
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_secrets_are_never_shown(tmp_path: Path) -> None:
     (tmp_path / "sample.py").write_text(PROGRAM)
     (tmp_path / "coterie.toml").write_text('security.cluster_key = "cluster-key-in-file"\n')
@@ -159,7 +159,7 @@ def test_secrets_are_never_shown(tmp_path: Path) -> None:
             assert secret not in done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_untrusted_strings_cannot_control_the_terminal() -> None:
     script = (
         "from coterie._ops.cli.output import fail, print_table\n"
@@ -173,7 +173,7 @@ def test_untrusted_strings_cannot_control_the_terminal() -> None:
     assert not re.search(r"[\x00-\x09\x0b-\x0c\x0e-\x1f\x7f-\x9f]", shown)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
 def test_a_full_disk_is_not_reported_as_an_internal_error(tmp_path: Path) -> None:
     (tmp_path / "sample.py").write_text(PROGRAM)
@@ -187,7 +187,7 @@ def test_a_full_disk_is_not_reported_as_an_internal_error(tmp_path: Path) -> Non
     assert "bug" not in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_program_sets_up_its_own_logging(tmp_path: Path) -> None:
     program = "import atexit, logging\nlogging.basicConfig(level=logging.INFO)\n"
     program += "atexit.register(lambda: print(logging.getLogger().level))\n"

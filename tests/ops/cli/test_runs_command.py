@@ -96,7 +96,7 @@ def settle(*cents: int) -> None:
     asyncio.run(work())
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13, 500)
@@ -140,7 +140,7 @@ def test_runs_are_listed_shown_retried_forked_and_cancelled(run: Run) -> None:
     assert run("cancel", target, "buy/5") == "buy/5 was left as it is\n"
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_failures_are_counted_and_arguments_are_shown_on_request(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 500, 501)
@@ -173,7 +173,7 @@ def test_a_task_that_waits_for_a_thread_counts_as_waiting(run: Run) -> None:
     assert [each["waiting"] for each in coterie("queues", "only_a_task.py", "--json").json["queues"]] == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_run_is_terminated_without_a_node(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13)
@@ -186,7 +186,7 @@ def test_a_run_is_terminated_without_a_node(run: Run) -> None:
     assert run("terminate", target, "buy/5") == "buy/5 was left as it is\n"
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_the_signal_command_wakes_a_waiting_run(run: Run) -> None:
     target = "flows_for_commands.py"
     app = load_app(target)
@@ -236,7 +236,7 @@ def park(count: int, pivot: str = "", **facts: Any) -> None:
     asyncio.run(work())
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_bulk_change_by_filter_needs_confirmation(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     target = "flows_for_commands.py"
     park(1101, attributes={"customer": "ada"})
@@ -282,7 +282,7 @@ def settle_one(target: str) -> None:
     asyncio.run(work())
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_runs_are_forked_from_a_step_once(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13, 500)
@@ -296,7 +296,7 @@ def test_runs_are_forked_from_a_step_once(run: Run) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_exported_runs_are_replayed(run: Run) -> None:
     target = "flows_for_commands.py"
     settle(5, 13, 500)

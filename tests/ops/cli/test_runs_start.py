@@ -119,7 +119,7 @@ def test_a_wrong_command_starts_nothing(words: list[str], problem: str) -> None:
     assert not stored()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.usefixtures("node")
 def test_waiting_prints_the_masked_result_or_the_way_to_the_error() -> None:
     done = start("log_in", '{"user": "ada", "password": "hunter2"}', "--wait")
@@ -131,14 +131,14 @@ def test_waiting_prints_the_masked_result_or_the_way_to_the_error() -> None:
         assert f"runs show starts.py {name}/a" in ran.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.usefixtures("node")
 def test_a_line_from_a_worker_process_names_the_run() -> None:
     assert start("crunch", "--id", "a", "--wait", "--json").json["result"] is None
     assert "in a process run=crunch/a" in Path("node.log").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_waiting_says_that_no_node_runs_and_ctrl_c_leaves_the_run() -> None:
     words = (*COMMAND, "runs", "start", "starts.py", "fail", "--id", "a", "--wait")
     with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as process:

@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 from commands import coterie
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = """
 import asyncio
 
@@ -83,7 +85,6 @@ def place(tmp_path: Path) -> Iterator[Place]:
         pass
 
 
-@pytest.mark.slow
 def test_the_schedules_command_shows_schedules_while_they_run_and_afterwards(place: Place) -> None:
     found = place.until(
         lambda schedules: (

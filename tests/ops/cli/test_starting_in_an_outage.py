@@ -19,7 +19,7 @@ import servers
 from commands import coterie
 from lab.servers import MovingAddress
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 PROGRAM = """
 import pathlib
@@ -54,11 +54,9 @@ on_launchers = pytest.mark.parametrize(
     "launcher",
     [
         pytest.param(RUN, id="run"),
-        pytest.param(
-            "uvicorn shop:web --uds=socket --lifespan=on", id="uvicorn", marks=pytest.mark.exhaustive
-        ),
-        pytest.param("coterie up shop.py --nodes=1 --http=off", id="up", marks=pytest.mark.exhaustive),
-        pytest.param("celery -A jobs worker -c 1", id="celery", marks=pytest.mark.exhaustive),
+        pytest.param("uvicorn shop:web --uds=socket --lifespan=on", id="uvicorn", marks=pytest.mark.nightly),
+        pytest.param("coterie up shop.py --nodes=1 --http=off", id="up", marks=pytest.mark.nightly),
+        pytest.param("celery -A jobs worker -c 1", id="celery", marks=pytest.mark.nightly),
     ],
 )
 

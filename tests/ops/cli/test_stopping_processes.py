@@ -15,7 +15,7 @@ import pytest
 from commands import coterie
 from requirements import program, require_network_namespaces
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 PROGRAM = """
 import asyncio, os, pathlib, time
@@ -110,7 +110,7 @@ def test_a_second_signal_stops_a_node_whose_event_loop_is_blocked(folder: Path) 
     assert "the event loop is blocked" in (folder / "log").read_text()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_second_signal_stops_a_server_whose_event_loop_is_blocked_while_its_node_stops(
     folder: Path,
 ) -> None:
@@ -124,7 +124,7 @@ def test_a_second_signal_stops_a_server_whose_event_loop_is_blocked_while_its_no
         assert server.wait() == 128 + signal.SIGTERM
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_cancelled_task_that_is_stuck_in_a_thread_lets_the_node_stop(folder: Path) -> None:
     start(folder, "export")
     with waiting(folder, sys.executable, "-m", *RUN) as node:
@@ -134,7 +134,7 @@ def test_a_cancelled_task_that_is_stuck_in_a_thread_lets_the_node_stop(folder: P
         node.wait()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_test_client_does_not_wait_for_a_task_without_a_limit(folder: Path) -> None:
     start(folder, "export")
     with waiting(folder, sys.executable, "-c", TEST_CLIENT) as process:

@@ -33,7 +33,7 @@ from playwright.sync_api import Browser, Page, Route, expect
 
 import coterie
 
-pytestmark = pytest.mark.servers("browser")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("browser")]
 
 
 @pytest.fixture(scope="module")
@@ -139,7 +139,7 @@ def test_a_dead_letter_is_replayed_and_its_markup_stays_text(page: Page, shop: S
     expect(letter).to_be_hidden()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
     before = shop.starts("shop-3")
     page.goto("#schedules")
@@ -154,7 +154,7 @@ def test_a_killed_node_comes_back(page: Page, shop: Shop) -> None:
     expect(panel(page, "Who calls whom")).to_contain_text(f"process {restarted['pid']}")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_silent_node_shows_in_the_topology_until_it_answers(page: Page, shop: Shop) -> None:
     page.goto("#services")
     with shop.paused("shop-2"):
@@ -366,7 +366,7 @@ def test_a_team_with_only_jobs_sees_its_queues_and_retries_what_has_failed(
         assert page.request.get(f"{office.url()}/console/topics.page.js").status == 404
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_an_operator_works_through_an_incident(page: Page, tmp_path: Path) -> None:
     orders = 3000
     with running_shop(tmp_path, 1, program="incident.py") as shop:
@@ -393,7 +393,7 @@ def test_an_operator_works_through_an_incident(page: Page, tmp_path: Path) -> No
         control_a_queue(page, shop)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_an_outage_is_retried_without_the_declined_cards(page: Page, tmp_path: Path) -> None:
     with running_shop(tmp_path, 1, "--queues=default", program="payments.py") as shop:
         shop.shell("python shop.py")

@@ -14,7 +14,7 @@ from coterie._core.runs.state import Status
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_the_wheel_has_every_file(tmp_path: Path) -> None:
     source = ROOT / "src"
     files = {str(file.relative_to(source)): file.read_bytes() for file in source.glob("coterie/**/console/*")}

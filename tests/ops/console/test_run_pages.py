@@ -28,7 +28,7 @@ from console_lab import (
 )
 from playwright.sync_api import Browser, Locator, Page, Route, expect
 
-pytestmark = pytest.mark.servers("browser")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("browser")]
 
 PARKED = "#runs?run=ingest/contract-88.pdf"
 

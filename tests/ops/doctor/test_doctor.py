@@ -111,8 +111,7 @@ async def test_a_healthy_cluster_has_no_finding_unless_sync_is_off(
         assert await clinic.checks() == checks
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 async def test_the_doctor_reports_a_silent_a_dead_and_a_crash_looping_node() -> None:
     async with Clinic(App("a"), 2) as clinic:
         for deaths in range(3):
@@ -159,8 +158,7 @@ async def test_a_node_that_answers_calls_but_no_gossip_is_suspected() -> None:
         await clinic.finds("node_suspected", "a-2 responds")
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 async def test_the_doctor_reports_that_no_node_answers() -> None:
     async with Clinic(app_with_peers()) as clinic:
         ports = msgspec.structs.replace(clinic.nodes[0].runtime.ports, wire=clinic.network._wire("laptop"))
@@ -225,8 +223,7 @@ async def test_locks() -> None:
         await cancel_and_wait(tasks)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 async def test_the_doctor_reports_stalled_work(caplog: pytest.LogCaptureFixture) -> None:
     app, go = App("a"), asyncio.Event()
     orders = Topic(app, "orders", int, partitions=1)

@@ -16,7 +16,7 @@ from coterie._ops.doctor.diagnosis import diagnose
 from coterie._ops.doctor.doctor import gather
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 async def findings_after(cluster: Cluster, seconds: float) -> list[Finding]:

@@ -15,6 +15,8 @@ from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import NotFound, PermissionDenied
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("jobs")
 counts = app.map("counts", int)
 TOKEN = "t" * 16

@@ -8,6 +8,8 @@ from coterie._core.no_effect import warn_of_deprecated
 from coterie._ops.http import GatewayConfig
 from coterie.errors import InvalidConfiguration
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize(
     ("options", "named"),

@@ -7,6 +7,8 @@ from coterie._core.telemetry import Counter, Histogram, gauge
 from coterie._ops.reports.prometheus import render
 from coterie.errors import InvalidConfiguration
 
+pytestmark = pytest.mark.ci
+
 
 def test_counters_and_histograms_are_rendered_in_the_prometheus_format() -> None:
     calls = Counter("calls_total", "Calls.", ("method",))

@@ -8,6 +8,8 @@ import pytest
 from coterie._ops.http.request import Disconnected, read_body
 from coterie.errors import TooLarge
 
+pytestmark = pytest.mark.ci
+
 
 class Body:
     """Sends the same part for ever, or as often as it is told, or leaves."""

@@ -15,6 +15,8 @@ from coterie._ops.cli.up import node_config
 from coterie.errors import InvalidConfiguration
 from coterie.peers import PeersBlock
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize(
     ("bound", "advertise", "expected"),

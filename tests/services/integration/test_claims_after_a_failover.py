@@ -15,7 +15,7 @@ from coterie.errors import DeadlineExceeded
 from coterie.services import Policy, client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres")]
 
 
 async def test_the_key_can_be_used_again_although_its_node_stays_busy() -> None:

@@ -21,6 +21,8 @@ from coterie.errors import RateLimited, Unavailable
 from coterie.services import RateLimit, client, export_workflow, remote_workflow, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 bank = App("bank")
 clearing = App("clearing")
 approved = bank.signal("approved", bool)

@@ -20,7 +20,7 @@ from coterie.services.http.schemas import Schemas
 from coterie.testing import Cluster
 from coterie.testing.review.type_changes import unreadable
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]
+pytestmark = pytest.mark.ci
 
 
 @dataclass(frozen=True)

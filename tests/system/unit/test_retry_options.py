@@ -100,7 +100,7 @@ def fail_in_a_process(case: str, log: Path) -> None:
     }[case]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_the_errors_of_a_worker_process_are_selected_and_its_crash_is_retried(tmp_path: Path) -> None:
     expected = {"unknown class": 3, "excluded": 1, "group": 3, "other": 1, "crash": 3}
     async with Cluster(processes, nodes=1, lease_s=30, processes=1):
@@ -110,7 +110,7 @@ async def test_the_errors_of_a_worker_process_are_selected_and_its_crash_is_retr
     assert {case: len((tmp_path / case).read_text()) for case in expected} == expected
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_task_retries_for_more_than_a_week_across_a_restart() -> None:
     app = App("patient")
     times = list[float]()
@@ -135,7 +135,7 @@ def test_a_task_retries_for_more_than_a_week_across_a_restart() -> None:
     assert all(DAY_S / 2 <= later - earlier <= DAY_S + 60 for earlier, later in pairwise(times))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_a_task_gets_a_thousand_attempts() -> None:
     app = App("persistent")

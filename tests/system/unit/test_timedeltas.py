@@ -55,7 +55,7 @@ from coterie.services.resilience import Breaker, BreakerConfig, Guard, Load, Loa
 from coterie.testing import Cluster, Simulation
 from coterie.testing.simulation import Conditions, UniverseSettings, World, run
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]
+pytestmark = pytest.mark.ci
 
 SECONDS = 8.0
 DURATION = timedelta(seconds=SECONDS)

@@ -6,24 +6,25 @@ import sys
 from pathlib import Path
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing.simulation import Target
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.universes.audit import audit
 
+pytestmark = pytest.mark.nightly
+
 HERE = Path(__file__).parent
 EXAMPLES = HERE.parents[2] / "examples"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "seeds"),
     [
         ("scenarios.py:noisy", 60),
         ("scenarios.py:forgetful", 30),
         ("shop_scenario.py:shop", 2),
-        exhaustive("shop_scenario.py:shop", 20),
+        nightly("shop_scenario.py:shop", 20),
     ],
 )
 def test_every_seed_is_deterministic(scenario: str, seeds: int) -> None:
@@ -31,10 +32,9 @@ def test_every_seed_is_deterministic(scenario: str, seeds: int) -> None:
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "seeds"),
-    [("shop:app", 2), exhaustive("shop:app", 8), exhaustive("counters:keyed", 3), ("coordinated:locked", 3)],
+    [("shop:app", 2), nightly("shop:app", 8), nightly("counters:keyed", 3), ("coordinated:locked", 3)],
 )
 def test_every_trial_of_an_app_is_deterministic(app: str, seeds: int) -> None:
     path = (str(EXAMPLES), str(HERE / "program" / "programs"), *sys.path)
@@ -43,7 +43,6 @@ def test_every_trial_of_an_app_is_deterministic(app: str, seeds: int) -> None:
     assert [str(each) for each in audit(target, range(seeds), jobs=2)] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["reads_a_real_clock", "sends_an_address"])
 def test_the_audit_finds_nondeterminism(scenario: str) -> None:
     (found,) = audit(Target(str(HERE / f"scenarios.py:{scenario}")), [7])

@@ -19,6 +19,8 @@ from coterie.testing.simulation import Refused, World, run
 from coterie.testing.simulation.host.disk import Disk
 from coterie.testing.simulation.tape import Edits, Tape
 
+pytestmark = pytest.mark.ci
+
 
 def on_host(body: Any, *, seed: int = 1, then: Any = None) -> Any:
     """Run `body(world)` on the host `a`; then let it crash, come back, and run `then(world)`."""
@@ -120,7 +122,7 @@ def test_hosts_have_disks_of_their_own_and_they_outlive_a_kill(tmp_path: Path) -
     assert seen == [None, None, "of a"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_crash_loses_unsynced_data_and_keeps_synced_data(tmp_path: Path) -> None:
     path = tmp_path / "log"
 
@@ -140,7 +142,7 @@ def test_a_crash_loses_unsynced_data_and_keeps_synced_data(tmp_path: Path) -> No
     assert len(left) > 10
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_os_sync_keeps_all_files_of_the_host(tmp_path: Path) -> None:
     names = ["one", "two"]
 
@@ -155,7 +157,7 @@ def test_os_sync_keeps_all_files_of_the_host(tmp_path: Path) -> None:
     assert all(on_host(write, seed=seed, then=read) == names for seed in range(10))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_crash_may_undo_renames_but_only_the_newest(tmp_path: Path) -> None:
     def write(world: World) -> None:
         for number in range(5):
@@ -213,8 +215,6 @@ operations = st.lists(
 )
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @given(operations, st.integers(0, 1000))
 def test_synced_data_survives_a_crash(steps: list[tuple[str, str, int]], seed: int) -> None:
     """After any history, a file whose last change was a sync is, at its name, as it was synced."""

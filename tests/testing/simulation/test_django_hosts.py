@@ -13,7 +13,7 @@ import pytest
 
 from coterie.testing.simulation import UniverseSettings
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 CALM = "--universes 1 --time 3s --nodes 1 --faults none"
 PROJECT = {
@@ -82,6 +82,7 @@ def simulate(folder: Path, files: dict[str, str], options: str = CALM) -> subpro
     )
 
 
+@pytest.mark.nightly
 def test_an_ordinary_project_needs_no_workaround(tmp_path: Path) -> None:
     """Each workload checks one thing. They share a simulation, because starting it takes most of the time."""
     settings = """
@@ -155,7 +156,7 @@ def threads_use_the_connection_of_their_host():
     assert not (tmp_path / "blog.sqlite3").exists()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 @pytest.mark.parametrize(
     "additions",
@@ -170,7 +171,7 @@ def test_each_host_reaches_postgresql(tmp_path: Path, additions: dict[str, str])
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_atomic", [False, True])
 def test_a_killed_request_loses_its_task_unless_it_is_atomic(tmp_path: Path, is_atomic: bool) -> None:
     settings = f'DATABASES["default"].update(ATOMIC_REQUESTS={is_atomic}, OPTIONS={{"timeout": 60}})'
@@ -197,7 +198,7 @@ def all_are_published():
     assert ("eventually all_are_published" in ended.stdout) == (not is_atomic)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_celery_sends_the_same_messages_for_a_seed(tmp_path: Path) -> None:
     tasks = """
 from celery import shared_task
@@ -214,7 +215,7 @@ def publish(self):
     assert reply_to[1] in replayed.stdout
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_killed_senders_block_nobody_and_untried_celery_tasks_are_listed(tmp_path: Path) -> None:
     tasks = """
 from celery import shared_task
@@ -229,7 +230,7 @@ def retract(): ...
     assert "never ran: task blog.tasks.retract\n" in ended.stdout
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_migrations_may_take_longer_than_a_universe(tmp_path: Path) -> None:
     models = f"""
 import resource
@@ -246,7 +247,7 @@ models.signals.post_migrate.connect(compute)
 @pytest.mark.parametrize(
     "url",
     [
-        pytest.param("sqlite+aiosqlite:///stock.db", id="aiosqlite", marks=pytest.mark.in_ci),
+        pytest.param("sqlite+aiosqlite:///stock.db", id="aiosqlite", marks=pytest.mark.ci),
         pytest.param("postgresql+asyncpg://stock@db/stock", id="postgres-asyncpg"),
         pytest.param("postgresql+psycopg://stock@db/stock", id="postgres-psycopg"),
     ],
@@ -305,12 +306,14 @@ async def each_post_is_taken_once():
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
+@pytest.mark.nightly
 def test_an_upgrade_is_refused(tmp_path: Path) -> None:
     ended = simulate(tmp_path, project_with(WRITER), "--from git:HEAD")
     assert ended.returncode != 0
     assert "an upgrade of a Django project cannot be simulated" in ended.stderr
 
 
+@pytest.mark.nightly
 def test_the_command_that_repeats_a_failure_names_the_settings(tmp_path: Path) -> None:
     failing = "from coterie import django, testing\ntesting.Simulation(django.app).workload(lambda: 1 / 0)"
     database = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "blog.sqlite3"}}
@@ -321,6 +324,7 @@ def test_the_command_that_repeats_a_failure_names_the_settings(tmp_path: Path) -
     assert "  DJANGO_SETTINGS_MODULE=settings coterie sim coterie.django.simulation " in ended.stdout
 
 
+@pytest.mark.nightly
 def test_an_app_that_connects_while_django_starts_reaches_no_server(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         models = f"import socket\nsocket.create_connection({listening.getsockname()})"

@@ -19,6 +19,8 @@ from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import open_ports, run_node
 from coterie.testing.simulation.standin import StandIn
 
+pytestmark = pytest.mark.ci
+
 NODES = ("a", "b", "c")
 SLOW = (0.3, 0.3)
 Examine = Callable[[], Awaitable[list[Finding]]]
@@ -95,8 +97,6 @@ FAULTS: dict[str, tuple[Callable[[World], object], float, str, str]] = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_doctor_names_the_cause_of_a_fault(fault: str) -> None:
     inject, after_s, check, text = FAULTS[fault]
@@ -111,7 +111,7 @@ def test_the_doctor_names_the_cause_of_a_fault(fault: str) -> None:
     in_a_busy_shop(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_engine_outage_explains_the_failures_during_it() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         world.kill("engine")
@@ -136,7 +136,7 @@ def flapping(findings: list[Finding]) -> list[str]:
     return [each.subjects[0] for each in findings if each.check == "node_flapping"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("some", "others", "named"), [("de", "abc", ["d", "e"]), ("b", "a", [])])
 def test_only_a_majority_can_tell_which_nodes_flap(some: str, others: str, named: list[str]) -> None:
     async def scenario(world: World, examine: Examine) -> None:
@@ -146,7 +146,7 @@ def test_only_a_majority_can_tell_which_nodes_flap(some: str, others: str, named
     in_a_busy_shop(scenario, others + some)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("some", "others"), [("b", "a"), ("cd", "ab")])
 def test_without_a_majority_the_link_between_two_nodes_is_blamed(some: str, others: str) -> None:
     async def scenario(world: World, examine: Examine) -> None:
@@ -157,7 +157,7 @@ def test_without_a_majority_the_link_between_two_nodes_is_blamed(some: str, othe
     in_a_busy_shop(scenario, others + some)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_node_that_has_stopped_flapping_is_not_blamed_for_the_fault_of_another() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         await cut_thrice(world, "b", "ac")
@@ -172,7 +172,7 @@ def test_a_node_that_has_stopped_flapping_is_not_blamed_for_the_fault_of_another
     in_a_busy_shop(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_engine_explains_only_the_leases_that_were_lost_while_it_was_away() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         await cut_thrice(world, ["engine"], NODES)
@@ -185,7 +185,7 @@ def test_the_engine_explains_only_the_leases_that_were_lost_while_it_was_away() 
     in_a_busy_shop(scenario, lease_s=3)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_harmless_faults_cause_no_finding() -> None:
     async def scenario(world: World, examine: Examine) -> None:
         for name in NODES:

@@ -26,6 +26,8 @@ from coterie.services import Policy, client, fallback, service
 from coterie.services.resilience import Guard
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class SoldOut(Exception):
     pass

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.nightly
+
 PROGRAM = """
 import redis
 
@@ -39,7 +41,6 @@ RACY = 'cache.set("seen", (cache.get("seen") or b"") + step_key().encode())'
 ATOMIC = 'cache.append("seen", step_key())'
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("write", [RACY, ATOMIC], ids=["racy", "atomic"])
 def test_the_simulator_finds_a_race_and_raises_no_false_alarm(tmp_path: Path, write: str) -> None:
     (tmp_path / "counted.py").write_text(PROGRAM.format(write=write))

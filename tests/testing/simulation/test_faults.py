@@ -14,6 +14,8 @@ from coterie.testing.simulation.loop.loop import EPOCH_S
 from coterie.testing.simulation.tape import Edits, Tape
 from coterie.testing.simulation.world import CLASSES
 
+pytestmark = pytest.mark.ci
+
 
 async def idle() -> None:
     await asyncio.Event().wait()
@@ -73,7 +75,7 @@ def test_a_storm_has_only_the_classes_that_it_is_given() -> None:
         run(main, seed=seed)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_after_a_storm_everything_is_as_before() -> None:
     async def main(world: World) -> None:
         await start(world, "a", "b", "c")

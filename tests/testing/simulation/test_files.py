@@ -23,6 +23,8 @@ import pytest
 
 from coterie.testing.simulation import World, run
 
+pytestmark = pytest.mark.ci
+
 
 def tree(folder: Path) -> dict[str, str]:
     return {

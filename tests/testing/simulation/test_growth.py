@@ -26,6 +26,8 @@ from coterie.peers import PeersBlock
 from coterie.peers.tcp import TcpWire, WireConfig
 from coterie.services import service
 
+pytestmark = pytest.mark.ci
+
 MANY = 12
 """So many nodes that most of them have no chores."""
 
@@ -142,7 +144,7 @@ async def test_a_workflow_that_one_node_of_many_knows_is_on_time() -> None:
     assert max(map(max, late.values())) < 0.2
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("is_alone", "within_s"), [(False, 6), (True, 61)])
 @pytest.mark.parametrize("after_s", [0, 1])
 @virtual
@@ -250,7 +252,7 @@ async def test_a_commit_is_filtered_once_for_all_watches_of_the_same_prefix() ->
         assert (await anext(one)).changes is (await anext(other)).changes
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_a_node_takes_connections_from_more_than_a_thousand_others() -> None:
     """All nodes ask the same few for the time. If those refused, they would be taken for crashed."""

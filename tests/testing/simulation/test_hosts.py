@@ -24,6 +24,8 @@ from coterie.services import client, service
 from coterie.testing.simulation import World
 from coterie.testing.simulation.world import run
 
+pytestmark = pytest.mark.ci
+
 app = App("hosts")
 
 
@@ -116,8 +118,6 @@ def apart(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime, "this_machine", lambda: str(random.random()))
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.usefixtures("apart")
 @pytest.mark.parametrize("seed", range(4))
 def test_two_nodes_of_one_name_are_never_both_ready(seed: int) -> None:

@@ -9,10 +9,11 @@ import pytest
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, run_pinned
 
+pytestmark = pytest.mark.nightly
+
 FILE = Path(__file__).parent / "library_scenarios.py"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "library"),
     [

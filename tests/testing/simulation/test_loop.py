@@ -15,6 +15,8 @@ from coterie.testing.simulation.loop.scope import ProcessScope, drop, hold
 from coterie.testing.simulation.tape import Tape
 from coterie.testing.simulation.trace import Trace
 
+pytestmark = pytest.mark.ci
+
 
 def run(main: Coroutine[Any, Any, Any], loop: VirtualLoop | None = None) -> Any:
     loop = loop or VirtualLoop()

@@ -11,6 +11,8 @@ import pytest
 
 from coterie.testing.simulation import Members, World, run
 
+pytestmark = pytest.mark.ci
+
 DRAIN_S = 0.5
 
 
@@ -87,7 +89,7 @@ def test_a_node_that_does_not_come_to_an_end_is_killed_before_it_joins_again() -
     run(main)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_in_a_storm_nodes_join_and_leave_and_in_the_end_all_is_as_before() -> None:
     said: set[str] = set()
 
@@ -123,7 +125,7 @@ def test_other_faults_also_hit_nodes_that_have_joined() -> None:
     run(main)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_last_node_is_not_told_to_leave() -> None:
     async def main(world: World) -> None:
         members = await begin(world, Cluster(), 2)

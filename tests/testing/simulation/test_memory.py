@@ -13,6 +13,8 @@ from coterie.events import Topic
 from coterie.services import client
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class Local:
     """A local variable of the program."""

@@ -11,6 +11,8 @@ import pytest
 
 from coterie.testing.simulation import World, run
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = {
     "many_files/__init__.py": "",
     "many_files/main.py": """
@@ -67,7 +69,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[Path]:
         del sys.modules[name]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_host_has_its_own_copy_of_all_modules_of_the_program(
     program: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -88,8 +90,6 @@ def test_each_host_has_its_own_copy_of_all_modules_of_the_program(
     assert sys.modules["beside_it"] is beside_it
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 def test_a_host_can_run_another_version_of_the_program(program: Path, tmp_path: Path) -> None:
     old = tmp_path / "old"
     old.mkdir()
@@ -111,8 +111,6 @@ def test_a_host_can_run_another_version_of_the_program(program: Path, tmp_path: 
     assert found == ["old", "new", "new", "new", "old"]
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.usefixtures("program")
 def test_each_host_can_register_the_same_metric() -> None:
     async def scenario(world: World) -> None:

@@ -15,6 +15,8 @@ from coterie.testing.simulation.network.links import NetworkLink
 from coterie.testing.simulation.network.tcp import GIVE_UP_S, WINDOW
 from coterie.testing.simulation.tape import Tape
 
+pytestmark = pytest.mark.ci
+
 
 async def echo_server() -> None:
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -22,6 +22,8 @@ from coterie.events import Topic
 from coterie.services import client
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.nightly
+
 Function: TypeAlias = Callable[[], Awaitable[object]]
 
 NO_LIMIT = 20
@@ -107,7 +109,6 @@ def quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("declare", [as_tick, as_step, as_handler, as_reminder])
 def test_each_kind_of_failure_gets_its_expected_number_of_attempts(
     declare: Callable[[App, Function], Function],

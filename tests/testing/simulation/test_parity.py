@@ -19,6 +19,8 @@ from coterie.testing.simulation.host.install import installed
 from coterie.testing.simulation.network.loop import SimulationLoop
 from coterie.testing.simulation.tape import Tape
 
+pytestmark = pytest.mark.ci
+
 Run = Callable[[Callable[[], Awaitable[Any]]], Any]
 HERE = Path(__file__).parent
 

@@ -15,6 +15,8 @@ from coterie.errors import PermissionDenied
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Simulation
 
+pytestmark = pytest.mark.nightly
+
 app = App("desk")
 simulation = Simulation(app)
 STAFF = grant(app, Role("staff"), to=["user:ada", "user:bob"])
@@ -54,7 +56,6 @@ async def visit() -> None:
             assert answer == user != "eve"
 
 
-@pytest.mark.slow
 def test_no_principal_gets_the_response_of_another(tmp_path: Path) -> None:
     command = [
         sys.executable,

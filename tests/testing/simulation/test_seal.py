@@ -27,7 +27,7 @@ from coterie.testing.simulation.host.patches import outside
 from coterie.testing.simulation.host.seal import connect_own
 from coterie.testing.simulation.universes.forks import run_forked, run_sealed
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the seal")
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the seal")]
 
 LIBC = ctypes.CDLL(None)
 PROGRAM = """
@@ -92,7 +92,7 @@ def test_an_unknown_driver_is_stopped_and_reported_although_it_hides_the_error(
     assert_refused(result, f"a connection to 127.0.0.1:{server[1]}")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_driver_that_uses_unix_sockets_datagrams_or_dns_is_stopped_too() -> None:
     unix = struct.pack("H", socket.AF_UNIX) + b"/run/mysqld/mysqld.sock"
     assert_refused(forked(lambda: LIBC.connect(LIBC.socket(1, 1, 0), unix, len(unix))), "mysqld.sock")
@@ -100,7 +100,7 @@ def test_a_driver_that_uses_unix_sockets_datagrams_or_dns_is_stopped_too() -> No
     assert_refused(forked(lambda: LIBC.gethostbyname(b"db.shop.example")), "name server")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_client_with_threads_of_its_own_is_refused(server: tuple[str, int]) -> None:
     settings = {"bootstrap.servers": f"127.0.0.1:{server[1]}"}
     assert_refused(forked(lambda: importlib.import_module("confluent_kafka").Producer(settings)), "kafka")
@@ -126,7 +126,7 @@ def test_the_simulator_reaches_its_own_server(tmp_path: Path) -> None:
             assert served.recv(100) == b"hello"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_probes_at_import_are_harmless_and_subprocesses_are_sealed(server: tuple[str, int]) -> None:
     def probe() -> int:
         with socket.socket() as bound, socket.socket(type=socket.SOCK_DGRAM) as route:
@@ -155,13 +155,14 @@ def sim(folder: Path, server: tuple[str, int], when: str, *before: str) -> subpr
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_program_that_connects_at_import_is_refused(tmp_path: Path, server: tuple[str, int]) -> None:
     ended = sim(tmp_path, server, "import")
     assert ended.returncode == 1
     assert "orders.py:11 in <module>" in ended.stdout + ended.stderr
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="it poses as i686, for which there is no filter")
 @pytest.mark.servers("postgres")
 def test_the_report_says_that_there_was_no_seal(tmp_path: Path, server: tuple[str, int]) -> None:
@@ -170,7 +171,7 @@ def test_the_report_says_that_there_was_no_seal(tmp_path: Path, server: tuple[st
     assert json.loads(sim(tmp_path, server, "never", "linux32").stdout)["sealed"] is False
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_classes_behind_open_and_connect_reach_no_real_file(tmp_path: Path) -> None:
     def write() -> None:
         io.FileIO(tmp_path / "notes", "w").write(b"lost")

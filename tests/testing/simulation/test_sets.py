@@ -10,6 +10,8 @@ import pytest
 
 from coterie.testing.simulation import World, run
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = """
 import dataclasses, enum
 
@@ -63,7 +65,7 @@ def on_hosts(expression: str, folder: Path) -> list[str]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "expression",
     [

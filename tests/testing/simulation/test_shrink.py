@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 from coterie.testing.simulation import Edits, Result, Shrunk, UniverseRequest, Verdict, shrink
 from coterie.testing.simulation.storms import Fired
 from coterie.testing.simulation.tape import Edit, Tape
 from coterie.testing.simulation.universes.shrink import runs_of
+
+pytestmark = pytest.mark.ci
 
 FAULTS = ("fault/0", "fault/1", "fault/2", "fault/3")
 NOISE = ("link/a>b", "link/b>a", "disk/a")

@@ -34,6 +34,8 @@ from coterie.events import Join, Sliding, Topic, View
 from coterie.replicated import EventualMap, Register
 from coterie.services import client, idempotent, service
 
+pytestmark = pytest.mark.ci
+
 MANY = 130
 NUMBERS = list(range(MANY))
 
@@ -270,8 +272,6 @@ async def test_a_join_of_a_backlog_of_large_events_fits_into_small_commits() -> 
     assert set(pairs) == {0}
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_batches_large_payloads_and_a_full_mailbox_fit_into_small_commits() -> None:
     app = App("small")
@@ -296,8 +296,6 @@ async def test_batches_large_payloads_and_a_full_mailbox_fit_into_small_commits(
             await run.signal(letter, noise(30_000))
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_the_snapshot_of_a_merged_map_fits_into_small_commits() -> None:
     app = App("small", payload_codec=Encrypting())

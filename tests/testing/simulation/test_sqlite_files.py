@@ -17,6 +17,8 @@ import pytest
 from coterie.testing.simulation import Refused, World, run
 from coterie.testing.simulation.program import Campaign, Trial
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = """
 import os, sqlite3
 import sqlalchemy as sa
@@ -147,7 +149,7 @@ def test_sqlite_uses_the_time_and_randomness_of_the_universe() -> None:
     assert [row] == run(main) != run(main, seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_task_that_writes_twice_after_a_crash_is_found(tmp_path: Path) -> None:
     (tmp_path / "counting.py").write_text(PROGRAM)
     trial = Trial(app="counting:app", checks="lab.judges", duration_s=20, faults=("aimed",))

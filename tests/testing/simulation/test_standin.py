@@ -19,6 +19,8 @@ from coterie.peers.tcp import TcpWire
 from coterie.testing.simulation import World, run
 from coterie.testing.simulation.standin import StandIn, StandInClient, Weakness
 
+pytestmark = pytest.mark.ci
+
 names = count()
 
 
@@ -115,7 +117,7 @@ def conform(check: Any, fixture: Any) -> bool:
     return kept[0]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("check", StoreSuite().checks(), ids=lambda check: check.name)
 def test_the_store_conforms(check: Any) -> None:
     async def fixture(world: World) -> Stores:

@@ -17,6 +17,8 @@ from coterie.events.formats.base import Json
 from coterie.services import client
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 KINDS = ("dataclass", "struct", "array", "model")
 
 

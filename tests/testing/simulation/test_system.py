@@ -33,6 +33,8 @@ from coterie.testing.simulation import (
     run_pinned,
 )
 
+pytestmark = pytest.mark.ci
+
 FILE = str(Path(__file__).resolve())
 
 
@@ -240,7 +242,7 @@ class Plain:
     """Its objects are hashed by their address."""
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_garbage_from_before_a_universe_is_not_finalized_on_a_host() -> None:
     pids: list[int] = []
     held: list[Any] = [Plain()]
@@ -268,7 +270,7 @@ async def sets(world: World) -> list[int]:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_sets_of_any_objects_have_one_order_everywhere(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -297,7 +299,7 @@ async def spins(world: World) -> None:
     await world.wait("busy")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_universe_that_hangs_says_where_each_task_is() -> None:
     result = run_pinned(Target(f"{FILE}:spins"), UniverseRequest(seed=1), UniverseSettings(timeout_s=0.5))
     assert (result.verdict, result.promise) == (Verdict.CRASHED, "hung")

@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from coterie.errors import InvalidArgument
 from coterie.testing.simulation.tape import Edit, Edits, Tape
 
+pytestmark = pytest.mark.ci
+
 
 def draws(tape: Tape, label: str, count: int = 5) -> list[float | None]:
     stream = tape._stream(label)
@@ -66,8 +68,6 @@ def test_any_tape_is_legal_in_every_domain(values: list[float | None]) -> None:
         assert stream.choose("abc") in "abc"
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @given(st.dictionaries(st.text(max_size=8), st.builds(Edit, st.none() | st.integers(0, 9))))
 def test_edits_survive_json(plain: dict[str, Edit]) -> None:
     edits = Edits(plain)

@@ -12,6 +12,8 @@ import pytest
 
 from coterie.testing.simulation import World, run
 
+pytestmark = pytest.mark.ci
+
 Start = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
 

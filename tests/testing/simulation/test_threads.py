@@ -30,6 +30,8 @@ from coterie.testing.simulation import (
 )
 from coterie.testing.simulation.host.patches import outside
 
+pytestmark = pytest.mark.ci
+
 SHARED_POOL = ThreadPoolExecutor(1)
 
 
@@ -175,7 +177,7 @@ async def spinning(world: World) -> None:
     await world.wait("a")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_thread_that_never_yields_is_reported_with_its_line() -> None:
     result = run_pinned(
         Target(f"{Path(__file__).resolve()}:spinning"),
@@ -187,7 +189,7 @@ def test_a_thread_that_never_yields_is_reported_with_its_line() -> None:
     assert "in spin" in result.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_fork_does_not_take_its_threads_for_the_frozen_ones_of_an_earlier_universe() -> None:
     async def sleepers() -> None:
         for _ in range(4):

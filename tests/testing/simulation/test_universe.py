@@ -27,6 +27,8 @@ from coterie.testing.simulation.world import CLASSES, swarm
 
 from . import scenarios
 
+pytestmark = pytest.mark.ci
+
 FILE = str(Path(__file__).parent / "scenarios.py")
 
 
@@ -72,7 +74,7 @@ def test_a_universe_that_never_ends_in_virtual_time_is_ended() -> None:
     assert (result.verdict, result.promise) == (Verdict.CRASHED, "BudgetExhausted")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_forked_universes_are_isolated_and_do_not_take_the_parent_with_them() -> None:
     requests = [UniverseRequest(seed=1)]
     assert run_forked(scenarios.dies, requests[0]).promise == "died"
@@ -84,7 +86,7 @@ def test_forked_universes_are_isolated_and_do_not_take_the_parent_with_them() ->
     assert (odd.verdict, odd.value) == (Verdict.OK, None)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_universe_that_hangs_is_not_run_again() -> None:
     runs: list[UniverseRequest] = []
 
@@ -96,7 +98,7 @@ def test_a_universe_that_hangs_is_not_run_again() -> None:
     assert (finding.result.promise, len(runs)) == ("hung", 1)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_leaving_the_iterator_stops_running_universes() -> None:
     results: Iterator[Result] = explore(
         scenarios.hangs,
@@ -108,7 +110,7 @@ def test_leaving_the_iterator_stops_running_universes() -> None:
     results.close()  # type: ignore[attr-defined]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_universes_are_the_same_in_every_interpreter() -> None:
     first, second = pinned("noisy", 12), pinned("noisy", 12)
     assert {seed: each.digest for seed, each in first.items()} == {
@@ -119,7 +121,7 @@ def test_universes_are_the_same_in_every_interpreter() -> None:
     assert len({fired.kind for each in first.values() for fired in each.fired}) > 5
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_hash_seed_is_pinned_in_a_fork_server() -> None:
     first, second = (
         run_pinned(target("depends_on_the_hash_seed"), UniverseRequest(seed=1)) for _ in range(2)
@@ -128,12 +130,12 @@ def test_the_hash_seed_is_pinned_in_a_fork_server() -> None:
     assert first.digest == second.digest
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_target_may_be_made_by_a_function() -> None:
     assert run_pinned(target("made", "an answer"), UniverseRequest(seed=1)).value == "an answer"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", ["nothing", f"{FILE}:nothing", "no_such_module:x", "no_such_file.py:x"])
 def test_a_missing_target_is_named_in_the_error(name: str) -> None:
     with pytest.raises(InvalidArgument, match=r"nothing|no_such"):
@@ -148,7 +150,7 @@ def failing() -> Result:
     raise AssertionError("no universe has failed")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_failure_is_shrunk_to_the_one_fault_that_matters(failing: Result) -> None:
     assert (failing.promise, failing.message) == ("durable", "acknowledged increments are lost")
     shrunk = shrink(lambda request: run_forked(scenarios.forgetful, request), failing)
@@ -164,8 +166,6 @@ def test_a_failure_is_shrunk_to_the_one_fault_that_matters(failing: Result) -> N
     assert again.fired == shrunk.result.fired
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 def test_shrinking_keeps_to_its_budget_and_to_the_promise(failing: Result) -> None:
     runs: list[UniverseRequest] = []
 
@@ -183,7 +183,7 @@ def test_a_good_universe_is_not_shrunk() -> None:
     assert shrink(lambda request: result, result).runs == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_recording_does_not_change_what_happens(failing: Result) -> None:
     request = UniverseRequest(seed=failing.seed, record=10_000)
     recorded = run_forked(scenarios.forgetful, request)

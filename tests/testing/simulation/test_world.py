@@ -25,6 +25,8 @@ from coterie._core.system import SystemClock
 from coterie.errors import InvalidArgument
 from coterie.testing.simulation import ProcessFailed, Refused, World, run
 
+pytestmark = pytest.mark.ci
+
 BEGINNING = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 
 
@@ -59,7 +61,7 @@ def test_hosts_are_reached_by_their_names() -> None:
     run(main)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_universe_is_the_same_in_every_run_and_differs_by_seed() -> None:
     def universe(seed: int) -> tuple[str, Any]:
         seen: list[Any] = []
@@ -79,7 +81,7 @@ def test_a_universe_is_the_same_in_every_run_and_differs_by_seed() -> None:
     assert universe(1) != universe(2)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_killed_process_runs_no_finally_and_its_peers_see_the_end() -> None:
     seen: list[str] = []
     ticks: list[int] = []

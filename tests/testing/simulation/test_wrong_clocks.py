@@ -19,6 +19,8 @@ from coterie.errors import DeadlineExceeded
 from coterie.events import Topic
 from coterie.services import client
 
+pytestmark = pytest.mark.ci
+
 DELAY_S = 30
 KINDS = ("sleep", "wait", "start", "debounce", "reminder", "event", "transaction")
 
@@ -92,7 +94,7 @@ class Timers(FaultyCluster):
         assert {name: s for name, s in delays.items() if not DELAY_S <= s <= DELAY_S + late_s} == {}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("wrong_s", [DAY_S, -DAY_S])
 @virtual
 async def test_one_wrong_clock_among_three_moves_no_timer(wrong_s: float) -> None:
@@ -101,7 +103,7 @@ async def test_one_wrong_clock_among_three_moves_no_timer(wrong_s: float) -> Non
         await cluster.check()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("wrong_s", [20, -20])
 @virtual
 async def test_two_clocks_that_never_agreed_delay_timers_until_one_is_gone(wrong_s: float) -> None:
@@ -113,8 +115,6 @@ async def test_two_clocks_that_never_agreed_delay_timers_until_one_is_gone(wrong
         await cluster.check()
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("wrong_s", [DAY_S, -DAY_S])
 @virtual
 async def test_one_of_two_clocks_that_jumps_moves_no_timer(wrong_s: float) -> None:

@@ -24,6 +24,8 @@ from coterie.actors.admin import actors, reminders
 from coterie.errors import Outcome
 from coterie.services import client
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = str(Path(__file__).with_name("diary.py"))
 KEYS = [f"k{n}" for n in range(12)]
 
@@ -98,7 +100,7 @@ def start(folder: Path, *options: str) -> closing[Coterie]:
     return closing(Coterie(words, folder, {"COTERIE_LEASE_S": "2"}))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.servers
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, tmp_path: Path) -> None:
@@ -136,8 +138,6 @@ async def test_no_message_is_lost_or_repeated_and_no_read_is_stale(engine: str, 
         await writers.check()
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 def test_actors_work_through_commands_and_http_and_after_a_data_copy(tmp_path: Path) -> None:
     def run(*words: str) -> str:
         ended = command(*words, folder=tmp_path)

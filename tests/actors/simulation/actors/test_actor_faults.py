@@ -18,6 +18,8 @@ from coterie.errors import Outcome, Unavailable
 from coterie.events import Topic
 from coterie.services import client
 
+pytestmark = pytest.mark.ci
+
 
 @virtual
 async def fault_at(number: int, fault: Fault) -> int:
@@ -35,7 +37,7 @@ async def fault_at(number: int, fault: Fault) -> int:
         return len(c.writes)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
 def test_actors_survive_a_fault_at_every_commit(fault: Fault) -> None:
     for number in range(fault_at(0, fault)):
@@ -148,7 +150,7 @@ def test_that(scenario: Any) -> None:
     scenario()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_node_without_its_lease_answers_no_read_even_if_it_has_just_seen_itself_as_a_member(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -159,7 +161,7 @@ def test_a_node_without_its_lease_answers_no_read_even_if_it_has_just_seen_itsel
         a_node_without_its_lease_answers_no_read()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_nodes_come_and_go_without_a_failed_call() -> None:
     async with Pads(3) as c:

@@ -30,6 +30,8 @@ from coterie.errors import (
 from coterie.services import client, idempotency_key
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 @virtual
 async def test_actor_messages_run_serially_and_reads_cost_no_store_request() -> None:
@@ -98,8 +100,6 @@ async def test_a_message_that_fails_changes_nothing() -> None:
         assert await pad.read() == ["kept"]
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_calls_with_one_idempotency_key_get_the_first_answer() -> None:
     async with Pads() as c:
@@ -297,8 +297,6 @@ async def test_a_timer_ends_when_it_is_cancelled_or_its_actor_is_idle() -> None:
         assert 9 <= len(await c.pad("b").read()) <= 14
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_operators_see_a_hot_actor_and_can_edit_its_state() -> None:
     async with Pads(2) as c:

@@ -16,6 +16,8 @@ from coterie.errors import Outcome, Unavailable
 from coterie.events import Topic
 from coterie.services import client, idempotency_key, idempotent, service
 
+pytestmark = pytest.mark.ci
+
 ROUTES = ["actor", "map", "topic", "service", "workflow"]
 
 
@@ -168,8 +170,6 @@ async def test_a_call_that_took_effect_does_not_fail_with_its_actors_activation(
         assert await c.settled() == (4, 5)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_a_reminder_waits_out_an_outage_and_keeps_its_actor() -> None:
     async with Bank(recovery_attempts=3) as c:
@@ -202,7 +202,7 @@ async def impatient_caller(number: int, fault: Fault) -> int:
         return len(c.writes)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("fault", [("killed", 0), ("killed", 2), ("lost", 0), ("late", 0.5), ("frozen", 3)])
 def test_a_message_whose_deadline_passes_survives_a_fault_at_every_commit(fault: Fault) -> None:
     for number in range(impatient_caller(0, fault)):

@@ -9,6 +9,8 @@ import pytest
 from coterie.testing.simulation import Verdict
 from coterie.testing.simulation.program import Campaign, Trial
 
+pytestmark = pytest.mark.nightly
+
 HERE = Path(__file__).parent
 
 PROGRAM = """
@@ -26,7 +28,6 @@ def run(module: str, folder: Path, universes: int, **options: Any) -> Campaign:
     return campaign
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "folder"), [("tally", HERE), ("purses", HERE), ("auction", HERE.parents[3] / "examples")]
 )
@@ -37,7 +38,6 @@ def test_promises_hold_under_all_faults(module: str, folder: Path) -> None:
     assert campaign.progress.messages > 50
 
 
-@pytest.mark.slow
 def test_a_rolling_upgrade_keeps_all_promises(tmp_path: Path) -> None:
     old = (HERE / "purses.py").read_text()
     new = old.replace("    sent: int = 0\n", "    sent: int = 0\n    currency: str = 'EUR'\n")
@@ -47,7 +47,6 @@ def test_a_rolling_upgrade_keeps_all_promises(tmp_path: Path) -> None:
     assert campaign.progress.verdicts == {Verdict.OK: 2}
 
 
-@pytest.mark.slow
 def test_the_oracle_finds_a_broken_node(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text((HERE / "tally.py").read_text() + PROGRAM)
     campaign = run("broken", tmp_path, 1, duration_s=5, faults=())

@@ -13,6 +13,8 @@ from coterie.actors.admin import reminders
 from coterie.errors import NotFound, Outcome
 from coterie.services import client
 
+pytestmark = pytest.mark.ci
+
 
 @dataclass
 class OldLine:

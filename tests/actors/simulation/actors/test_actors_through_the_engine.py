@@ -16,6 +16,8 @@ from coterie.actors import Actor, actor, reentrant
 from coterie.errors import CallCycle, DeadlineExceeded, PermissionDenied, TooLarge
 from coterie.services import client
 
+pytestmark = pytest.mark.ci
+
 
 async def isolate(cluster: ActorCluster) -> str:
     """Cut all links between the nodes, and return the key of an actor on the second node."""

@@ -17,6 +17,8 @@ from coterie.events import Topic
 from coterie.events.ops.admin import replay_dead_letters
 from coterie.services import client, idempotency_key
 
+pytestmark = pytest.mark.ci
+
 MONTH_S = 30 * 86400
 UNFINISHED = "unfinished-message"
 
@@ -147,7 +149,7 @@ async def test_cancelling_the_unfinished_message_of_a_reminder_ends_only_that_oc
         assert await c.app.declared(StrongMap)["Card"].get("ann") == (1 if every_s else None)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_a_parked_message_and_its_parked_caller_charge_once() -> None:
     async with Till() as c:
@@ -177,7 +179,7 @@ async def test_the_reply_of_an_encrypted_actor_cannot_be_read_in_the_journal_of_
         assert c.replies == ["receipt 1"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("idle", [False, True])
 @virtual
 async def test_a_reminder_that_kills_its_node_is_parked_and_its_neighbours_are_not(idle: bool) -> None:

@@ -43,7 +43,7 @@ async def test_an_interrupted_statement_has_an_unknown_outcome() -> None:
     assert told.value.outcome is Outcome.UNKNOWN
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_an_internal_error_is_not_masked_as_a_connection_failure() -> None:
     with pytest.raises(AttributeError):
         await over(BrokenOff(closed=False)).fetch("SELECT 1", idempotent=False)

@@ -13,7 +13,7 @@ from postgres_tools import QUICK, back_door, create, engine_at, eventually
 from coterie._core.ports.log import Record
 from coterie._core.ports.store import Check, Commit, KeyRange, Put
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 OTHERS = 5000
 LAST = "\U0010ffff" * 256

@@ -13,7 +13,7 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit, Put
 from coterie.errors import Outcome, Unavailable
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 _COUNT = 400
 

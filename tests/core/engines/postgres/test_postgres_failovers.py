@@ -16,7 +16,7 @@ from postgres_tools import QUICK, back_door, eventually
 from coterie import App, Node, NodeConfig
 from coterie.errors import CorruptData, PermissionDenied, Unavailable
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 app = App("shop")
 prices = app.map("prices", int)
@@ -165,7 +165,7 @@ async def test_a_server_fails_its_liveness_probe_once_its_node_has_stopped(
     assert "the node is stopping: these sequences" in caplog.text
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 async def test_a_client_issues_no_version_until_the_sequences_are_repaired() -> None:
     async with lab.start("postgres") as server, back_door(server) as admin:
         with lab.MovingAddress(server.addresses[0]) as address:

@@ -15,14 +15,14 @@ import asyncpg
 import msgspec
 import pytest
 from postgres_tools import engine_at, eventually
-from seeds import SEED, exhaustive
+from seeds import SEED, nightly
 
 from coterie._core.engines.postgres.scripts import in_schema
 from coterie._core.ports.run_table import Claim, ClaimResult, QueueClaim, RunColumns
 from coterie._core.ports.store import Check, Commit, Put
 from coterie.errors import Unavailable
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 GROUPS = ("mails/send", "mails/bill")
 TIMES = itertools.count(step=10)
@@ -123,7 +123,7 @@ class Model:
         return claimed
 
 
-@pytest.mark.parametrize("seed", [SEED, *(exhaustive(SEED + more) for more in range(1, 20))])
+@pytest.mark.parametrize("seed", [SEED, *(nightly(SEED + more) for more in range(1, 20))])
 async def test_claims_follow_the_rules_whatever_is_set_aside(table: Table, seed: int) -> None:
     rng = random.Random(seed)
     model = Model()

@@ -14,7 +14,7 @@ from postgres_tools import QUICK, back_door, create, engine_at, eventually
 
 from coterie.errors import Unavailable
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 _WAITING = "SELECT DISTINCT pid FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE NOT granted"
 

@@ -10,7 +10,7 @@ import pytest
 
 from coterie import App
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.exhaustive]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres")]
 
 OTHERS = "pg_stat_activity WHERE datid > 0 AND pid <> pg_backend_pid()"
 

@@ -18,7 +18,7 @@ from coterie._core.engines.postgres.participant import PostgresParticipant
 from coterie._core.ports.log import Record
 from coterie._core.system import SystemEntropy
 
-pytestmark = pytest.mark.servers("postgres", "pgbouncer")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres", "pgbouncer")]
 
 SESSIONS = 5
 

@@ -13,7 +13,7 @@ from coterie import App
 from coterie._core.ports.store import Commit, Put
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 app = App("shop")
 LEASE_S = 6.0
@@ -23,7 +23,7 @@ async def leases_of_members(server: Any) -> dict[str, int]:
     return dict(await server.fetch("SELECT key, lease FROM coterie.kv WHERE key LIKE 'shop/member/%'"))
 
 
-@pytest.mark.parametrize("fault", ["restart", pytest.param("promotion", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("fault", ["restart", pytest.param("promotion", marks=pytest.mark.ci)])
 async def test_after_a_server_outage_live_nodes_stay_members_and_dead_nodes_expire(fault: str) -> None:
     async with (
         lab.start("postgres", members=1 if fault == "restart" else 3, settings=QUICK) as servers,

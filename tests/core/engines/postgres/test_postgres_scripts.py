@@ -30,6 +30,7 @@ async def double(number: int) -> int:
     return 2 * number
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 async def test_a_schema_that_psql_has_loaded_is_current_and_runs_tasks() -> None:
     files = [FOLDER / "tables.sql", *sorted(FOLDER.glob("routines/*.sql"))]
@@ -47,6 +48,7 @@ async def test_a_schema_that_psql_has_loaded_is_current_and_runs_tasks() -> None
             assert await double(21) == 42
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 async def test_a_migration_lets_the_role_of_the_nodes_call_new_routines(postgres_url: str) -> None:
     role = fresh_name("nodes")

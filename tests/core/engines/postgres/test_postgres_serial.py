@@ -14,7 +14,7 @@ import pytest
 from lab import servers as lab
 from postgres_tools import QUICK
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 WORKER = Path(__file__).with_name("commit_worker.py")
 PROCESSES = 8
@@ -65,7 +65,6 @@ def wrong_in(commits: list[Any]) -> str:
     return ""
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_commits_of_many_processes_are_serializable() -> None:
     async with lab.start("postgres", settings=QUICK) as cluster:

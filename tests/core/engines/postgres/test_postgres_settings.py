@@ -15,7 +15,7 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import ABSENT, Check, Commit, Put
 from coterie.errors import Conflict, CorruptData, InvalidConfiguration, Outcome, PermissionDenied, Unavailable
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 
 async def refused(url: str, error: type[Exception], match: str) -> None:
@@ -149,7 +149,6 @@ async def test_a_server_without_tls_is_no_outage(postgres_url: str) -> None:
     await refused(f"{postgres_url}&sslmode=require", InvalidConfiguration, "does not offer TLS")
 
 
-@pytest.mark.slow  # Only Debian's build speaks TLS.
 async def test_the_url_can_require_tls() -> None:
     async with lab.start("postgres", user="ann", password="secret", tls=True) as cluster:
         made = cluster.certificates

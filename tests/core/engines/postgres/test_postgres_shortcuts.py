@@ -20,7 +20,7 @@ from coterie._core.engines.postgres.log import (
 )
 from coterie._core.engines.postgres.scripts import in_schema
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 TABLES = {
     "answers": "batch, codes, numbers",

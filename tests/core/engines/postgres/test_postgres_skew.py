@@ -16,7 +16,7 @@ from coterie._core.ports.store import ABSENT, Check, Commit, Put, Store
 from coterie.errors import Conflict
 from coterie.testing.history import Recorder, Verdict, check
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 Read = Callable[[], Awaitable[list[int]]]
 Append = Callable[[], Awaitable[None]]

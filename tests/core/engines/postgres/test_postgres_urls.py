@@ -12,6 +12,7 @@ from coterie._core.engines.postgres.config import PostgresConfig
 from coterie.errors import InvalidConfiguration
 
 
+@pytest.mark.ci
 @pytest.mark.servers("postgres")
 async def test_the_urls_of_other_clients_lead_to_the_same_engine() -> None:
     app = App("shop")

@@ -11,7 +11,7 @@ from postgres_tools import create, engine_at
 
 from coterie._core.ports.store import Commit, Put
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 ENTRIES = 1500
 EACH = 100
@@ -40,7 +40,6 @@ async def test_a_lease_can_expire_with_more_entries_than_one_read_returns(postgr
             assert there == {"before", "after"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("expires", [False, True])
 async def test_a_lease_can_expire_with_more_entries_than_the_server_has_locks(expires: bool) -> None:
     async with lab.start("postgres") as cluster, engine_at(cluster.url) as engine:

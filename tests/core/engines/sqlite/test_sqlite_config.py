@@ -144,7 +144,7 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_writes_fail_while_the_disk_is_full_and_succeed_afterwards(tmp_path: Path) -> None:
     assert resource.getrlimit(resource.RLIMIT_FSIZE)[1] == resource.RLIM_INFINITY
     done = subprocess.run(

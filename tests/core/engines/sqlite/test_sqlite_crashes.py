@@ -8,8 +8,9 @@ import pytest
 from crash_driver import Crew, Journals, judge
 from seeds import SEED, few_or_all
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.slow
+
 @few_or_all("rounds", 40, 200)
 async def test_nothing_acknowledged_is_lost_or_done_twice(tmp_path: Path, rounds: int) -> None:
     with Crew(tmp_path, SEED) as crew:

@@ -81,7 +81,7 @@ async def test_deleting_the_lock_file_or_socket_loses_no_write(tmp_path: Path, r
         await engine.close()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_writer_that_is_root_does_not_lock_out_the_owner(tmp_path: Path) -> None:
     if os.geteuid() != 0:
         not_tested("only root can give files to another user")

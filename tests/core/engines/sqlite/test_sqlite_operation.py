@@ -206,7 +206,7 @@ async def test_only_a_database_that_is_gone_is_worth_a_warning(
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_disk_space_is_reclaimed_after_deletions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

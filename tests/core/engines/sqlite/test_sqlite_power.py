@@ -16,7 +16,7 @@ from coterie._core.ports.store import Commit, Put
 from coterie._core.system import SystemClock, SystemEntropy
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.ci,
     pytest.mark.skipif(sys.platform != "linux", reason="SQLite's library is found by way of /proc"),
 ]
 COMMITS = 60

@@ -43,7 +43,7 @@ def roles(*engines: SqliteEngine) -> list[object]:
     return [engine.statistics()["role"] for engine in engines]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_watch_sees_writes_of_other_processes(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         watches = [process.watch("k/") for process in (leader, second, third)]
@@ -60,7 +60,7 @@ async def test_a_watch_sees_writes_of_other_processes(tmp_path: Path) -> None:
                 assert (batch["revision"], batch["snapshot"]) == (version, False)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_watch_restarts_with_the_next_writer(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         watch = third.watch("k")
@@ -75,7 +75,7 @@ async def test_a_watch_restarts_with_the_next_writer(tmp_path: Path) -> None:
             assert batch["snapshot"]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_appended_records_wake_readers_in_other_processes(tmp_path: Path) -> None:
     async with processes(tmp_path / "a.db", 3) as (leader, second, third):
         await second.ask("create", "t")
@@ -124,7 +124,7 @@ async def test_the_writer_confirms_when_a_subscription_to_records_takes_effect(
     assert waiting.done()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_watch_that_timed_out_on_a_suspended_writer_still_begins_with_a_snapshot(
     tmp_path: Path, open_at: Open
 ) -> None:
@@ -149,7 +149,7 @@ async def test_a_watch_that_timed_out_on_a_suspended_writer_still_begins_with_a_
         await leader.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_database_path_too_long_for_a_unix_socket_works(tmp_path: Path) -> None:
     path = tmp_path / ("long-" * 20) / ("longer-" * 20) / "a.db"
     async with processes(path, 3) as (leader, second, third):
@@ -159,7 +159,7 @@ async def test_a_database_path_too_long_for_a_unix_socket_works(tmp_path: Path) 
         assert (await third.ask("get", "key"))[0] == "2"
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_all_names_of_a_file_have_one_writer(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "real")

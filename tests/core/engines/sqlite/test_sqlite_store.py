@@ -62,7 +62,7 @@ async def test_a_lease_gets_its_full_ttl_after_a_reboot(
             await engine.store.renew(lease)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_lease_expires_although_the_first_attempt_to_expire_it_failed(tmp_path: Path) -> None:
     path = tmp_path / "a.db"
     async with opened(path) as engine, engine.store.watch("key") as watch:

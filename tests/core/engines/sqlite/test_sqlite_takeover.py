@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from sqlite_process import Failure, Process, processes
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 
 async def eventually(condition: Callable[[], Awaitable[bool]]) -> None:

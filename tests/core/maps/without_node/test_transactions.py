@@ -121,7 +121,7 @@ async def test_nothing_is_visible_before_the_commit(accounts: StrongMap[int]) ->
     assert await accounts.get("a") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_task_left_behind_cannot_add_to_a_transaction_that_is_over(accounts: StrongMap[int]) -> None:
     released = asyncio.Event()
     left: list[asyncio.Task[None]] = []

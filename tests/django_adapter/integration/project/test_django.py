@@ -25,7 +25,7 @@ from core.sql.commit_faults import FAULTS, Fault, Nodes
 from requirements import python
 from virtual import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 ROOT = Path(__file__).parents[4]
 SHOP, PROBE = ROOT / "examples" / "django_shop", Path(__file__).with_name("django_project")
@@ -341,7 +341,7 @@ async def test_the_books_balance_after_a_fault_at_each_commit(
     assert len(struck) >= 5, struck  # The relay's for a start and for a signal; reserve, ship and release.
 
 
-@pytest.mark.parametrize("django", [5, pytest.param(6, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("django", [5, pytest.param(6, marks=pytest.mark.ci)])
 def test_the_django_guide_runs(django: int, tmp_path: Path) -> None:
     """Each block is added to the file that its first line names. Django 6 runs those that need it too."""
     interpreter = python(WITH_DJANGO_6) if django == 6 else sys.executable

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 import servers
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 HARMFUL = {
     "sent before the commit: POST shop.views.faulty_early_task",
@@ -104,14 +104,14 @@ def test_on_postgres_each_fault_is_found_and_no_cure_is_reported(site: Site) -> 
     check_whole_report(site.run(f"{PYTEST} -k 'not Hanging'", status=1))
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_djangos_runner_finds_the_same_in_a_sqlite_file(site: Site) -> None:
     site.database["TEST"] = {"NAME": "test.db"}
     check_whole_report(site.run(f"{RUNNER} shop.checks -k Views -k Traces -k Functions", status=1))
     assert [each.name for each in (site.folder / "media").iterdir()] == ["scan.txt"]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize("command", [f"{PYTEST} -n 2", f"{RUNNER} shop.checks --parallel 2"])
 def test_several_processes_give_one_report_even_if_a_trial_hangs(site: Site, command: str) -> None:
     output = site.run(command, status=1)
@@ -119,7 +119,7 @@ def test_several_processes_give_one_report_even_if_a_trial_hangs(site: Site, com
     assert "POST shop.views.hangs: it did not finish within" in output
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_the_report_shows_both_calls_and_a_command_that_repeats_it(site: Site) -> None:
     output = site.run(f"{PYTEST} -k faulty_payment", status=1)
     assert re.search(r"^ +order = Order.objects.get\(\) +\|$", output, re.MULTILINE)
@@ -135,7 +135,7 @@ def test_accepted_and_ignored_findings_and_warnings_do_not_fail_the_run(site: Si
     assert "0 harmful, 3 warnings and 1 accepted" in output
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_the_printed_baseline_lets_only_new_races_fail(site: Site) -> None:
     output = site.run(f"{PYTEST} -k 'faulty_payment or many_operations'", status=1)
     (baseline,) = re.findall(r"accept = \[.*?\n  \]", output, re.DOTALL)
@@ -145,13 +145,13 @@ def test_the_printed_baseline_lets_only_new_races_fail(site: Site) -> None:
     assert "1 harmful" in site.run(f"{PYTEST} -k many_operations", status=1)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_misspelt_setting_is_refused(site: Site) -> None:
     site.configure("ignore_tables = []")
     assert "`ignore-tables`" in site.run(PYTEST, status=pytest.ExitCode.USAGE_ERROR)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_a_kill_between_commits_is_an_option(site: Site) -> None:
     assert titles(site.run(f"{PYTEST}-kill -k payment", status=1)) == {
         "done twice: POST shop.views.faulty_payment",
@@ -159,7 +159,7 @@ def test_a_kill_between_commits_is_an_option(site: Site) -> None:
     }
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_without_the_flag_coterie_is_not_even_imported(site: Site) -> None:
     (site.folder / "test_it.py").write_text("import sys\ndef test(): assert 'coterie' not in sys.modules")
     site.run("pytest test_it.py", status=0)

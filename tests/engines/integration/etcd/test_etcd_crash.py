@@ -13,7 +13,7 @@ from coterie._core.ports import Durability
 from coterie._core.ports.store import Commit, Entry, Fence, Put, Store
 from coterie.errors import Conflict, Fenced, Outcome, Unavailable
 
-pytestmark = pytest.mark.servers("etcd")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("etcd")]
 
 
 class Writers:

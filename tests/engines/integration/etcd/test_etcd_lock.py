@@ -19,7 +19,7 @@ from lab import servers as lab
 from coterie.errors import Conflict
 from coterie.testing.history import Recorder, check
 
-pytestmark = pytest.mark.servers("etcd")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("etcd")]
 
 HOLDER = Path(__file__).with_name("etcd_holder.py")
 

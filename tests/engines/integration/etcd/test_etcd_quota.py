@@ -16,7 +16,7 @@ from coterie.engines.etcd.messages import CompactionRequest
 from coterie.engines.etcd.proto import message, number
 from coterie.errors import Outcome, Unavailable
 
-pytestmark = pytest.mark.servers("etcd")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("etcd")]
 
 QUOTA = {"quota-backend-bytes": str(24 * 1024 * 1024)}
 VALUE = b"x" * 1_000_000

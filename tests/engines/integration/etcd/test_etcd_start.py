@@ -14,7 +14,7 @@ from coterie._core.ports.store import Commit, Fence, Put
 from coterie.engines.etcd.messages import CompactionRequest
 from coterie.errors import Fenced, InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
 
-pytestmark = pytest.mark.servers("etcd")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("etcd")]
 
 
 async def refused(url: str, error: type[Exception], match: str | None = None) -> None:

@@ -6,7 +6,7 @@ import pytest
 from core.locks.workers import check_increments, worker
 from lab import servers as lab
 
-pytestmark = pytest.mark.servers("etcd")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("etcd")]
 
 
 @pytest.mark.parametrize("what", ["lock", "lead"])

@@ -21,10 +21,7 @@ from coterie.errors import NotFound
 from coterie.events import CloudEvents, Subscription, Topic
 from coterie.testing import Cluster
 
-pytestmark = [
-    pytest.mark.servers("kafka"),
-    pytest.mark.asyncio(loop_scope="module"),
-]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("kafka"), pytest.mark.asyncio(loop_scope="module")]
 
 
 @dataclass(frozen=True)

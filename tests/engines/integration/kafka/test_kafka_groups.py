@@ -26,7 +26,7 @@ from coterie.events import Event, Topic, View
 from coterie.events.ops.admin import dead_letters, replay_dead_letters
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.servers("kafka"), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("kafka"), pytest.mark.asyncio(loop_scope="module")]
 
 ONCE = Retry(attempts=1)
 

@@ -25,7 +25,7 @@ from coterie.engines.kafka.engine import KafkaEngine, open_engine
 from coterie.engines.kafka.external import open_topic
 from coterie.errors import InvalidConfiguration, NotFound, Outcome, PermissionDenied, TooLarge, Unavailable
 
-pytestmark = pytest.mark.servers("kafka")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("kafka")]
 
 WRITERS, ROUNDS, TOGETHER = 4, 15, 400
 
@@ -196,7 +196,6 @@ async def add_reader(url: str, topic: str) -> None:
     await asyncio.wrap_future(client.alter_user_scram_credentials([login])["bob"])
 
 
-@pytest.mark.exhaustive
 async def test_kafka_works_with_tls_logins_and_acls() -> None:
     async with lab.start("kafka", settings=SECURED, user="ann", password="se cret/1", tls=True) as cluster:
         made = cluster.certificates
@@ -224,7 +223,6 @@ async def test_kafka_works_with_tls_logins_and_acls() -> None:
             await opened(cluster.url)
 
 
-@pytest.mark.exhaustive
 async def test_a_broker_that_dies_and_comes_back_has_what_it_acknowledged() -> None:
     async with lab.start("kafka") as cluster:
         engine = await opened(cluster.engine_url)
@@ -242,7 +240,6 @@ async def test_a_broker_that_dies_and_comes_back_has_what_it_acknowledged() -> N
         await engine.close()
 
 
-@pytest.mark.exhaustive
 async def test_clients_carry_on_without_a_broker_that_stays_dead() -> None:
     async with lab.start("kafka", members=3) as cluster:
         engines = [await opened(cluster.url) for _ in range(4)]

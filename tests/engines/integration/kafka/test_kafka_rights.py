@@ -18,7 +18,7 @@ from coterie.errors import InvalidConfiguration, PermissionDenied
 from coterie.events import Topic
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.servers("kafka"), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("kafka"), pytest.mark.asyncio(loop_scope="module")]
 
 OAUTH = {
     "sasl.enabled.mechanisms": f"PLAIN,{MECHANISM},OAUTHBEARER",

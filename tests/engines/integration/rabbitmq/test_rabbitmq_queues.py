@@ -22,10 +22,7 @@ from coterie.events import CloudEvents, Event, Topic
 from coterie.events.external import queues
 from coterie.testing import Cluster
 
-pytestmark = [
-    pytest.mark.servers("rabbitmq"),
-    pytest.mark.asyncio(loop_scope="module"),
-]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("rabbitmq"), pytest.mark.asyncio(loop_scope="module")]
 
 _names = count()
 
@@ -316,7 +313,6 @@ async def test_a_queue_that_is_declared_again_is_read_again(owner: Owner) -> Non
         assert await up_to(1) == [0, 1]
 
 
-@pytest.mark.exhaustive
 async def test_a_queue_is_replaced_while_its_consumer_is_busy(owner: Owner) -> None:
     queue = open_topic(owner.url, settings={}, clients=SharedClients())
     try:

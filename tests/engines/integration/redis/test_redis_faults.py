@@ -15,7 +15,7 @@ from coterie._core.ports.log import Record
 from coterie._core.ports.store import Commit, Put, Store
 from coterie.errors import InvalidConfiguration, NotFound, Outcome, Unavailable
 
-pytestmark = pytest.mark.servers("redis")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("redis")]
 
 
 @pytest.mark.parametrize("engine", ["valkey", "redis"])
@@ -176,7 +176,6 @@ async def test_promoting_a_replica_loses_acknowledged_writes_and_the_guarantees_
             assert await client.store.get("late") is None
 
 
-@pytest.mark.exhaustive
 async def test_a_lock_whose_release_a_promotion_has_lost_is_freed() -> None:
     app = App("shop")
     prices = app.map("prices", int)

@@ -28,7 +28,7 @@ from coterie.errors import (
     Unsupported,
 )
 
-pytestmark = pytest.mark.servers("redis")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("redis")]
 
 
 async def refusal_of(url: str, error: type[Exception]) -> str:

@@ -35,6 +35,8 @@ from coterie.errors import (
     Unavailable,
 )
 
+pytestmark = pytest.mark.ci
+
 WRONG = "wrong-secret"
 SET_ACL, READ, ADMIN = 7, 1, 16
 numbers = count()
@@ -153,6 +155,7 @@ async def test_an_unreachable_address_is_named_in_the_error(name: str) -> None:
     assert error.outcome is Outcome.NOT_APPLIED
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @pytest.mark.parametrize("name", SERVERS)
 async def test_only_the_right_login_opens_the_store(name: str) -> None:
@@ -167,6 +170,7 @@ async def test_only_the_right_login_opens_the_store(name: str) -> None:
         assert (await store.get("a")).value == b"1"
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("zookeeper")
 async def test_clients_with_and_without_a_login_share_no_prefix() -> None:
     async with lab.start("zookeeper") as cluster:
@@ -176,6 +180,7 @@ async def test_clients_with_and_without_a_login_share_no_prefix() -> None:
             await refused(f"{without}?prefix=closed", PermissionDenied, "closed")
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @on_both
 async def test_only_the_right_certificates_open_the_store(place: Place, tmp_path: Path) -> None:
@@ -189,6 +194,7 @@ async def test_only_the_right_certificates_open_the_store(place: Place, tmp_path
     await refused(url.replace("s://", "://") + "?timeout_s=3", CoterieError, "TLS")
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @on_consul
 @pytest.mark.parametrize("left", ["deny", "read"])
@@ -206,6 +212,7 @@ async def test_a_token_needs_its_prefix_and_nothing_else(place: Place, left: str
         await assert_all_is_denied(store, reads=left == "deny")
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @on_zookeeper
 @pytest.mark.parametrize("left", [ADMIN, ADMIN | READ], ids=["nothing", "read"])
@@ -218,6 +225,7 @@ async def test_znodes_without_read_permission_are_not_reported_as_absent(place: 
         await assert_all_is_denied(store, reads=left == ADMIN)
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @on_both
 @pytest.mark.parametrize("name", ["settings", "r", "routes/a"])
@@ -231,6 +239,7 @@ async def test_a_prefix_used_by_another_program_is_refused(place: Place, name: s
         await refused(place.url, CorruptData, "another prefix")
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @on_both
 async def test_foreign_data_among_the_keys_and_another_format_are_refused(place: Place) -> None:
@@ -249,6 +258,7 @@ async def test_foreign_data_among_the_keys_and_another_format_are_refused(place:
     await refused(place.url, CorruptData, "format b'99'")
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @on_consul
 async def test_a_watch_does_not_busy_poll_after_another_program_has_written(
@@ -271,6 +281,7 @@ async def test_a_watch_does_not_busy_poll_after_another_program_has_written(
         assert [each.key for each in (await following).changes] == ["empty/a"]
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @on_both
 async def test_a_commit_that_is_too_large_changes_nothing(place: Place) -> None:

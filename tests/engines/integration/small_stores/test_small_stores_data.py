@@ -14,7 +14,7 @@ from small_kit import SERVERS
 from coterie import App
 from coterie._core.node import NodeConfig
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.nightly, pytest.mark.servers]
 
 app = App("club")
 blobs = app.map("blobs", bytes)

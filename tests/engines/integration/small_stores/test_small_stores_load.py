@@ -15,7 +15,7 @@ from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.node import Node, NodeConfig
 from coterie._core.ports.store import Commit, Put
 
-pytestmark = [pytest.mark.servers, pytest.mark.exhaustive]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers]
 
 NODES, WRITERS = 30, 64
 LEASE_S = 20

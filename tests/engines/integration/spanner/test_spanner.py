@@ -26,7 +26,7 @@ from coterie.engines.spanner.engine import describe
 from coterie.engines.spanner.schema import ADMIN
 from coterie.errors import InvalidConfiguration, Outcome, PermissionDenied, TooLarge, Unavailable
 
-pytestmark = pytest.mark.servers("spanner")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("spanner")]
 
 CREATE = Commit((Put("key", b"1"),), checks=(Check("key", ABSENT),))
 

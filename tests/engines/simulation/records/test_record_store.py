@@ -18,12 +18,14 @@ from coterie._core.ports.store import Commit, Fence, KeyRange, Put, Store
 from coterie.engines.records import StoredRecord
 from coterie.errors import CorruptData, CoterieError, LeaseLost, Outcome, Unavailable
 
+pytestmark = pytest.mark.ci
+
 
 def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("ranges", [False, True], ids=["stamps", "ranges"])
 @pytest.mark.parametrize("check", StoreSuite().checks(), ids=lambda check: check.name)
 @virtual

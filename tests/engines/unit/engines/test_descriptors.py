@@ -67,8 +67,7 @@ async def test_another_package_adds_an_engine_by_its_descriptor(site: Path) -> N
         find_engine("quux:")
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("engine", list(all_engines()), ids=lambda engine: engine.name)
 def test_every_reference_of_an_engine_descriptor_can_be_loaded(engine: Any) -> None:
     references = engine.open, engine.describe, engine.open_topic, engine.open_rows, engine.guarantees
@@ -76,7 +75,7 @@ def test_every_reference_of_an_engine_descriptor_can_be_loaded(engine: Any) -> N
         assert not reference or load_reference(engine, reference) is not None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_client_libraries_are_needed_only_where_they_are_used() -> None:
     program = """
 import sys
@@ -101,7 +100,7 @@ for engine in all_engines():
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_etcd_without_protobuf_names_its_extra() -> None:
     program = """
 import sys

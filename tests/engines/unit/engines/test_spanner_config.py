@@ -10,7 +10,7 @@ from coterie.engines.spanner.client import SpannerClient
 from coterie.engines.spanner.config import SpannerConfig
 from coterie.errors import InvalidConfiguration
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # `make test` does not install what this file imports.
+pytestmark = pytest.mark.ci
 
 DATABASE = "projects/example.com:shop/instances/eu-1/databases/orders_2"
 

@@ -22,6 +22,8 @@ from coterie.access import Role, grant
 from coterie.errors import InvalidArgument, Outcome, PermissionDenied, Unavailable
 from coterie.events import Topic
 
+pytestmark = pytest.mark.ci
+
 
 class Events(Shop):
     def __init__(self, urls: Urls) -> None:
@@ -34,8 +36,6 @@ class Events(Shop):
             self.seen.append(event)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_only_an_event_that_commits_is_published(urls: Urls) -> None:
     shop = Events(urls)
     async with shop.running(2) as cluster, shop.session() as call:
@@ -57,8 +57,6 @@ async def test_a_bad_event_is_refused_before_any_sql(urls: Urls) -> None:
     assert shop.seen == []
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_a_handler_commits_once_although_answers_are_lost(
     urls: Urls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,13 +98,11 @@ async def moves_once(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
     assert sorted(shop.seen, key=lambda event: event[0]) == sorted(events)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_outbox_rows_are_relayed_once_and_in_order(urls: Urls, monkeypatch: pytest.MonkeyPatch) -> None:
     await moves_once(urls, monkeypatch)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("urls", ["sqlite+pysqlite"], indirect=True)
 async def test_without_the_relay_receipt_outbox_rows_are_relayed_twice(
     urls: Urls, monkeypatch: pytest.MonkeyPatch

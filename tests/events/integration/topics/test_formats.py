@@ -42,7 +42,7 @@ from coterie.events import Avro, CloudEvents, Format, Protobuf, Raw, Topic
 from coterie.events.formats.base import when_ready
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # `make test` does not install what this file imports.
+pytestmark = pytest.mark.ci
 
 
 def basic(login: str) -> str:
@@ -317,7 +317,7 @@ async def test_events_wait_while_the_registry_is_down(registry: Registry, status
         assert await handled.get() == ORDER
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.parametrize("acknowledges", [False, True], ids=["dropped", "swallowed"])
 async def test_a_silent_registry_fails_a_publish(registry: Registry, acknowledges: bool) -> None:
     target = Address("127.0.0.1", registry.server_port)

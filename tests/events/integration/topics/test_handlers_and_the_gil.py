@@ -8,7 +8,7 @@ import pytest
 from core.cluster.test_the_gil import PROGRAM, three_nodes
 from virtual import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.servers("postgres")]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres")]
 
 HANDLER = """
 from coterie.events import Topic

@@ -18,6 +18,8 @@ from coterie.events import Event, Json, Topic
 from coterie.events.ops.admin import dead_letters
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class Shop:
     def __init__(self, folder: Path) -> None:

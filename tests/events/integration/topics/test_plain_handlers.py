@@ -15,6 +15,8 @@ from coterie.errors import InvalidConfiguration
 from coterie.events import Topic
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 async def test_a_retry_waits_for_the_thread_of_the_attempt_before() -> None:
     def as_handler(app: App, function: Callable[..., object]) -> Callable[[], Awaitable[object]]:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from coterie import App
 from coterie.events import Topic
 from coterie.events.ops.facts import facts_of, with_rates
 from coterie.events.ops.rewinding import plan_rewind, rewind
 from coterie.testing import Cluster
+
+pytestmark = pytest.mark.ci
 
 
 async def test_counts_and_readers_agree() -> None:

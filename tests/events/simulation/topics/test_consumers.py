@@ -21,6 +21,8 @@ from coterie._core.ports.store import Page, Store
 from coterie.errors import Fenced, InvalidArgument, InvalidConfiguration, Overloaded, Unavailable
 from coterie.events import Event, Topic
 
+pytestmark = pytest.mark.ci
+
 TWICE = Retry(attempts=2)
 
 
@@ -32,8 +34,6 @@ def memory_used(cluster: FaultyCluster) -> float:
     return max(each.value for each in ratios.samples if each.labels[0] == "consumer")
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("how", ["fails", "hangs"])
 @virtual
 async def test_a_stuck_key_with_thousands_of_events_stops_no_other(how: str) -> None:
@@ -205,7 +205,7 @@ async def test_a_shutdown_redelivers_nothing_that_was_done(drain_s: float | None
     assert sum(node == "post-1" for _, node in seen) == (40 if drain_s else 6)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_a_rebalance_of_sixteen_stops_only_the_partitions_that_move() -> None:
     app, numbers, _ = declare(None, partitions=32)
@@ -229,8 +229,6 @@ async def test_a_rebalance_of_sixteen_stops_only_the_partitions_that_move() -> N
         assert all(after[0] - before[0] < 0.101 for before, after in pairwise(each) if before[1] == after[1])
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize(("keys", "partitions", "commits"), [(1, 1, 10), (1000, 1, 70), (1, 4, 60)])
 @virtual
 async def test_publishers_share_appends_and_handlers_share_commits(
@@ -307,8 +305,6 @@ async def test_consumer_memory_is_bounded_in_bytes() -> None:
         assert 1 <= memory_used(cluster) < 2
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_a_full_outbox_refuses_events_until_the_log_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
     app, numbers, accepted = declare(lambda _: "one")
@@ -400,8 +396,6 @@ async def publish_between_two_pages() -> None:
     assert values(events) == list(range(2002))
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_events_keep_their_order_if_they_are_committed_between_two_pages_of_a_scan() -> None:
     await publish_between_two_pages()

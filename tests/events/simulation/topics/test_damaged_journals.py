@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from virtual import FaultyCluster, entries, increment, virtual
 
 from coterie import App
 from coterie._core.ports.store import Commit, Put
 from coterie.events import Topic
+
+pytestmark = pytest.mark.ci
 
 
 @virtual

@@ -12,7 +12,7 @@ import pytest
 from events.simulation.topics.numbers_topic import by_chance
 from msgspec import msgpack
 from safeguards import fails_without
-from seeds import exhaustive, few_or_all
+from seeds import few_or_all, nightly
 from virtual import (
     Fault,
     FaultyCluster,
@@ -24,6 +24,8 @@ from coterie import App, Retry, Transaction
 from coterie._core.effects import supervisor
 from coterie._core.ports.log import Record
 from coterie.events import Topic
+
+pytestmark = pytest.mark.nightly
 
 KINDS = ("transaction", "blind", "plain", "batch", "plain batch", "unordered")
 POISON = 4
@@ -137,7 +139,6 @@ def storm(kind: str, seed: int) -> None:
     simulate(partial(play, kind, 48, by_chance), seed)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @few_or_all("seeds", range(2), range(2, 15))
 def test_effects_happen_once_under_lost_responses_late_writes_pauses_and_kills(
@@ -147,8 +148,7 @@ def test_effects_happen_once_under_lost_responses_late_writes_pauses_and_kills(
         storm(kind, seed)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["transaction", exhaustive("plain")])
+@pytest.mark.parametrize("kind", ["transaction", nightly("plain")])
 def test_effects_happen_once_with_a_kill_after_each_write(kind: str) -> None:
     writes = simulate(partial(play, kind, 12, {}.get))
     assert writes > 20
@@ -163,7 +163,6 @@ SHOWN_BY = {
 """The kind of handler that needs each safeguard."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("safeguard", SHOWN_BY)
 def test_a_missing_safeguard_is_caught(safeguard: str) -> None:
     with fails_without(safeguard):

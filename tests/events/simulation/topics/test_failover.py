@@ -16,6 +16,8 @@ from coterie.events.ops.admin import topics
 from coterie.peers import PeersBlock
 from coterie.peers.detection import DetectionBlock
 
+pytestmark = pytest.mark.ci
+
 Fault = Callable[[FaultyCluster], Awaitable[object]]
 LEASE_S = 12.0
 AWAY_S = 6.0

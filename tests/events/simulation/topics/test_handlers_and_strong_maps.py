@@ -12,8 +12,10 @@ from coterie import App, Transaction
 from coterie.events import Topic, View
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.slow
+
+@pytest.mark.nightly
 @virtual
 async def test_handlers_that_share_a_commit_keep_deadlines() -> None:
     club = App("club")

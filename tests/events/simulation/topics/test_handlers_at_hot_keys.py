@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+import pytest
 from core.maps.test_hot_keys import Crowd
 from virtual import FaultyCluster, until, virtual
 
 from coterie import App, Transaction
 from coterie.events import Topic
+
+pytestmark = pytest.mark.ci
 
 
 @virtual

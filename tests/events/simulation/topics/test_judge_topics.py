@@ -9,10 +9,12 @@ from typing import Any
 
 import pytest
 from oracle_mutants import MUTANTS
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
+
+pytestmark = pytest.mark.nightly
 
 HERE = Path(__file__).parent
 PATH = (
@@ -23,9 +25,8 @@ PATH = (
 FAULTS = ("crash", "pause", "scale", "partition", "engine")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("app", "universes"), [("courier:app", 2), exhaustive("courier:app", 8), ("fraud:app", 3)]
+    ("app", "universes"), [("courier:app", 2), nightly("courier:app", 8), ("fraud:app", 3)]
 )
 def test_topics_keep_their_promises(app: str, universes: int) -> None:
     campaign = Campaign(
@@ -41,7 +42,6 @@ def test_topics_keep_their_promises(app: str, universes: int) -> None:
     assert not campaign.progress.undrained
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_safeguard_is_found(name: str) -> None:
     target = Target(f"{HERE / 'oracle_mutants.py'}:mutated", (name,), PATH)

@@ -22,6 +22,8 @@ from coterie.events import Event, Topic, View
 from coterie.events.storage.dead_letters import DeadLetters
 from coterie.events.storage.keys import TopicKeys
 
+pytestmark = pytest.mark.ci
+
 KEYS = 12
 WAYS = ("plain", "many", "id", "transaction")
 
@@ -77,7 +79,7 @@ async def mix_the_ways(*, nodes_run: bool) -> None:
     assert_in_order(values(events), 120)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("nodes_run", [False, True])
 def test_a_publish_that_has_returned_comes_before_a_later_one(nodes_run: bool) -> None:
     for seed in range(3):
@@ -136,7 +138,7 @@ async def grow(sizes: Sequence[int]) -> None:
     assert max(each.partition for each in handled) >= sizes[0]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("sizes", [(1, 2), (2, 3, 7), (1, 8, 2)], ids=str)
 def test_the_partitions_can_grow_while_events_are_published(sizes: tuple[int, ...]) -> None:
     for seed in range(2):

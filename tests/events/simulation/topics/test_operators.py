@@ -26,6 +26,8 @@ from coterie.events import Event, Topic, Tumbling, View
 from coterie.events.ops.admin import dead_letters, replay_dead_letters
 from coterie.events.ops.rewinding import plan_rewind, rewind
 
+pytestmark = pytest.mark.ci
+
 EVENTS = 30
 KINDS = ("transaction", "plain", "batch")
 
@@ -116,7 +118,7 @@ async def replay_under_faults(kind: str) -> None:
         assert sorted(await ledger.settled(cluster)) == list(range(EVENTS))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("scenario", [rewind_under_faults, replay_under_faults])
 @few_or_all("seeds", range(1), range(1, 12))

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from events.simulation.topics.numbers_topic import collect, declare, values
 from events.unit.topics.test_moved_topics import move, node
-from seeds import exhaustive
+from seeds import nightly
 from virtual import Fault, FaultyCluster, entries, simulate, until, virtual
 
 from coterie import Retry, Transaction
@@ -23,6 +23,8 @@ from coterie.actors import Actor, actor
 from coterie.errors import Unavailable
 from coterie.events.ops.admin import dead_letters, drop_dead_letters, replay_dead_letters, topics
 from coterie.services import client, service
+
+pytestmark = pytest.mark.ci
 
 
 class Tally(FaultyCluster):
@@ -81,8 +83,6 @@ class Tally(FaultyCluster):
         return [key for key in keys if "/done/" in key or "/step/" in key or "/reply/~" in key]
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("kind", [{}, {"keyed": False}, {"batches": True}], ids=str)
 @virtual
 async def test_a_replay_repeats_no_write_after_failures_and_takeovers(kind: dict[str, Any]) -> None:
@@ -139,8 +139,8 @@ async def batch_with_a_fault(number: int, fault: Fault) -> int:
         return len(c.writes)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fault", [("killed", 0), exhaustive(("lost", 0)), exhaustive(("late", 0.5))])
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", [("killed", 0), nightly(("lost", 0)), nightly(("late", 0.5))])
 def test_a_batch_has_its_effects_once_whichever_write_meets_a_fault(fault: Fault) -> None:
     for number in range(simulate(partial(batch_with_a_fault, 0, fault))):
         simulate(partial(batch_with_a_fault, number + 1, fault))

@@ -15,6 +15,8 @@ from coterie.testing.simulation import Target, UniverseRequest, Verdict, World, 
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
 
+pytestmark = pytest.mark.nightly
+
 NODES, KEYS, EVENTS = ("a", "b"), "adg", 25
 
 
@@ -66,7 +68,6 @@ async def resuming(world: World) -> None:
     world.check_processes()
 
 
-@pytest.mark.slow
 def test_readers_resume_under_faults() -> None:
     for result in explore_pinned(
         Target(f"{__file__}:resuming"), [UniverseRequest(seed=n) for n in range(12)], jobs=1

@@ -18,6 +18,8 @@ from coterie.events import Event, Topic, Tumbling, View
 from coterie.events.storage.dead_letters import DeadLetters
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 async def replay_letters(cluster: Cluster, topic: Topic[Any]) -> list[str]:
     """Replay all dead letters; return the errors of those that are open ten seconds later."""
@@ -80,8 +82,6 @@ async def test_a_dead_letter_keeps_its_time_offset_and_headers_and_the_result_of
         assert await notes.get("receipt") == "receipt"
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_a_callback_of_a_view_that_exits_does_not_end_its_node() -> None:
     app, exits = App("windows"), [SystemExit()]

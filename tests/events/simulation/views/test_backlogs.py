@@ -18,6 +18,8 @@ from coterie.errors import InvalidConfiguration, Unavailable
 from coterie.events import Hopping, Join, Latest, SessionWindow, Sliding, Topic, Tumbling, View
 from coterie.events.storage.dead_letters import DeadLetters
 
+pytestmark = pytest.mark.ci
+
 LATE_S, WINDOW_S, EVERY_S, MOST = 3, 6, 2, 16
 START = 1_000_000_002
 
@@ -149,7 +151,7 @@ async def compare(how: str) -> None:
         assert sliding <= (await found("last")).keys()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("how", ["live", "backlog", "restarts"])
 @pytest.mark.parametrize("seed", range(2))
 def test_the_results_do_not_depend_on_how_events_arrive(how: str, seed: int) -> None:
@@ -184,7 +186,7 @@ def counting(
     return app, readings
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("off_s", [-86400, -60, 86400, None], ids=["a day slow", "slow", "fast", "no zone"])
 @virtual
 async def test_a_wrong_clock_stops_no_window_even_if_it_is_first(off_s: float | None) -> None:
@@ -253,8 +255,6 @@ async def test_a_rebuild_with_missing_events_must_be_requested_explicitly() -> N
         assert await asked.declared(StrongMap)["counts"].get("a") == 1
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_a_table_can_lose_a_key_and_keeps_nothing_of_it() -> None:
     app, met = App("prices"), list[tuple[str, str | None]]()
@@ -286,7 +286,7 @@ async def test_more_overlap_than_a_commit_takes_is_refused() -> None:
             pass
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_many_windows_close_once_each_when_their_calls_begin_to_fill_the_commits() -> None:
     app = App("closing")
@@ -323,8 +323,6 @@ def reading(sensor: str, off_s: float = 0) -> Reading:
     return Reading(sensor, datetime.now(UTC) + timedelta(seconds=off_s))
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("before", [None, Tumbling(86400), Sliding(2, most=10)], ids=repr)
 @virtual
 async def test_a_rebuild_gets_through_more_events_than_a_buffer_holds(before: Any) -> None:
@@ -369,8 +367,6 @@ async def test_a_session_takes_a_burst_and_survives_a_fold_that_exits() -> None:
         assert (closed, len(await errors(cluster, topic))) == ([1199], 1)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_a_window_that_hangs_delays_the_others_only_by_seconds() -> None:
     closed = set[str]()
@@ -398,7 +394,7 @@ async def test_an_event_from_the_future_does_not_make_a_delayed_feed_late() -> N
         assert await errors(cluster, readings) == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_a_backlog_keeps_the_times_of_the_outbox_and_its_large_events() -> None:
     app, pairs = App("documents"), list[int]()
@@ -415,7 +411,7 @@ async def test_a_backlog_keeps_the_times_of_the_outbox_and_its_large_events() ->
         assert (len(pairs) >= 60, {*pairs}, await errors(cluster, left)) == (True, {0}, [])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_the_watermark_of_an_old_node_waits_for_added_partitions() -> None:
     def version(partitions: int) -> tuple[App, Topic[Reading]]:
@@ -480,7 +476,7 @@ async def test_a_failing_inline_callback_holds_up_only_its_key(window: Any) -> N
         assert not [each async for each in app.declared(View)["counts"]._tables.calls.scan()]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("sensors", [1, 150])
 @virtual
 async def test_a_partition_waits_when_too_many_callbacks_are_pending(sensors: int) -> None:
@@ -503,7 +499,7 @@ async def test_a_partition_waits_when_too_many_callbacks_are_pending(sensors: in
         assert [each.value async for each in last.scan()] == [count] * sensors
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("before", "after"), [(500, 2), (30, 2), (2, 8)])
 @virtual
 async def test_a_join_with_another_window_takes_over_and_reports_each_lone_event_once(
@@ -546,8 +542,6 @@ def matching(version: int, window: Sliding | Latest) -> App:
 
 @pytest.mark.parametrize(("before", "after"), [(2, 8), (8, 2), (2.5, 8.9), (8.9, 2), (2, 1.5)])
 @virtual
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_each_order_gets_one_call_when_the_window_of_its_join_changes(
     before: float, after: float
 ) -> None:

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 def universes(count: int, scenario: str, *arguments: object) -> Any:
@@ -19,7 +19,7 @@ def universes(count: int, scenario: str, *arguments: object) -> Any:
 
 
 @pytest.mark.parametrize(
-    "versions", [exhaustive((1, 2)), (1, 2, 1), exhaustive((1, 2, 3))], ids=["upgrade", "rollback", "twice"]
+    "versions", [nightly((1, 2)), (1, 2, 1), nightly((1, 2, 3))], ids=["upgrade", "rollback", "twice"]
 )
 def test_results_and_callbacks_are_exact(versions: tuple[int, ...]) -> None:
     for result in universes(2, "deploying", versions):

@@ -16,6 +16,8 @@ from coterie.events import Sliding, Topic, Tumbling, View
 from coterie.testing import Cluster
 from coterie.testing.simulation import World, universe
 
+pytestmark = pytest.mark.ci
+
 
 class Click(NamedTuple):
     user: str
@@ -94,7 +96,7 @@ async def test_the_last_window_closes_and_all_state_expires(cluster: Cluster) ->
         assert (status.live_version, status.ready, status.lag) == (1, True, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_an_event_out_of_order_counts_in_later_windows(world: World) -> None:
     await click("ada", 0, 10, 14, 5, then_wait_s=0)
@@ -103,7 +105,7 @@ async def test_an_event_out_of_order_counts_in_later_windows(world: World) -> No
     assert await calls.get("bob") == [1, 2, 3, 4, 4, 4]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_a_stalled_partition_is_not_idle(world: World) -> None:
     await stalled.put("ada", True)
@@ -116,7 +118,7 @@ async def test_a_stalled_partition_is_not_idle(world: World) -> None:
         assert {(await anext(events)).partition for _ in range(3)} == {0, 1}, "they have a partition each"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_bad_events_harm_no_others(world: World) -> None:
     now = datetime.now(UTC)
@@ -130,7 +132,7 @@ async def test_bad_events_harm_no_others(world: World) -> None:
     assert (await calls.get("ada"), await recent.get("bad")) == ([1], None)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_contention_loses_no_event(world: World) -> None:
     # Each conflict of a transaction is its last. The universe has its own process.

@@ -10,6 +10,8 @@ from virtual import FaultyCluster, until, virtual
 from coterie import App, Transaction, receive, step
 from coterie.events import Topic
 
+pytestmark = pytest.mark.nightly
+
 app = App("post")
 placed = Topic(app, "placed", int, key=str)
 added = app.signal("added", int)
@@ -37,7 +39,6 @@ async def on_placed(number: int, txn: Transaction) -> None:
     txn.start(collect.options(id="all").with_signal(added, number, id=str(number)), 30)
 
 
-@pytest.mark.slow
 @virtual
 async def test_handlers_that_share_commits_start_and_signal_once() -> None:
     async with FaultyCluster(app) as cluster:

@@ -24,8 +24,7 @@ def test_groups_with_one_partition_spread_as_nodes_join() -> None:
         assert {planned[f"{group}/{topic}"][0] for topic in "tuv"} == set("abc")
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 @given(SIZES, st.lists(MEMBERS, min_size=1, max_size=5))
 def test_partition_plans_are_balanced_and_stable(sizes: dict[str, int], history: list[list[str]]) -> None:
     planned: dict[str, tuple[str, ...]] = {}
@@ -38,7 +37,7 @@ def test_partition_plans_are_balanced_and_stable(sizes: dict[str, int], history:
         assert plans(planned, dict.fromkeys(sizes, members), sizes) == planned
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @given(SIZES, st.data())
 def test_nodes_that_know_different_groups_agree(sizes: dict[str, int], data: st.DataObject) -> None:
     members = {unit: data.draw(MEMBERS) for unit in sizes}

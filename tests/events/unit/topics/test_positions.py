@@ -52,7 +52,7 @@ async def restore_an_older_log(*, saved: bool) -> None:
         await until_sold(20)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("saved", [False, True])
 @virtual
 async def test_a_group_continues_when_an_older_log_was_restored(

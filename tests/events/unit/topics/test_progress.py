@@ -60,7 +60,7 @@ def check(seed: int, kind: type[GroupProgress] = GroupProgress) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_event_is_handled_once_and_in_order() -> None:
     for seed in range(100):
         check(seed)

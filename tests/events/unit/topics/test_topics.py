@@ -103,7 +103,7 @@ async def test_each_group_gets_each_event_in_the_order_of_its_key() -> None:
     await until(lag)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @on_cluster(app, nodes=3, needs_virtual_time=True)
 async def test_partitions_move_when_nodes_come_and_go(cluster: Cluster) -> None:
     async def publish(first: int) -> None:

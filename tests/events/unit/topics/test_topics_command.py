@@ -16,7 +16,7 @@ from coterie._core.node.target import load_app
 from coterie.events import Subscription, Topic
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 POSTS = ("news_for_commands.py", "posts")
 PROGRAM = """

@@ -31,7 +31,7 @@ from coterie._core.node import Node, NodeConfig
 from coterie.errors import CorruptData, InvalidConfiguration
 
 pytestmark = [
-    pytest.mark.exhaustive,
+    pytest.mark.nightly,
     pytest.mark.servers("spark"),
     pytest.mark.filterwarnings(
         "ignore::ResourceWarning", "ignore::DeprecationWarning", "ignore::FutureWarning"

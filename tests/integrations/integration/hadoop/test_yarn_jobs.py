@@ -24,6 +24,8 @@ from coterie.errors import Cancelled, Parked
 from coterie.integrations.yarn import JobFailed
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 TAGGED = "-Dmapreduce.job.tags={tags}"
 SPARK_JOB = """
 import pathlib, sys, time
@@ -195,7 +197,7 @@ async def bad_commands_are_explained(stage: Stage) -> None:
         await (await stage.begin("sh", "-c", f"{two}; wait")).result()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.servers("hadoop", "spark")
 @pytest.mark.timeout(1800)
 async def test_yarn_jobs_run_once_and_are_killed_when_cancelled_or_orphaned(

@@ -25,6 +25,8 @@ from coterie._core.cluster.membership import MembershipBlock
 from coterie._core.node import Node, NodeConfig
 from coterie.errors import InvalidConfiguration
 
+pytestmark = pytest.mark.ci
+
 TOKEN = "a-token-of-some-length"
 HEADERS = {"host": "shop.example", "content-type": "application/json", "authorization": f"Bearer {TOKEN}"}
 GUIDE = Path(__file__).parents[4] / "docs/how-to/integrations/serverless.md"
@@ -38,7 +40,6 @@ def copy_from_guide(name: str, folder: Path) -> Path:
 
 
 @pytest.mark.servers("postgres")
-@pytest.mark.in_ci
 async def test_a_serverless_node_serves_calls_and_leaves_other_work_to_members() -> None:
     async with lab.start("postgres") as server:
         config = NodeConfig(engine=server.engine_url, name="sandbox", http="off", gateway={"api_keys": True})
@@ -93,7 +94,7 @@ async def invoke(
         return (await client.post(emulator.url, json=event)).json()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.servers("postgres", "lambda")
 async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
     tmp_path: Path, request: pytest.FixtureRequest
@@ -130,7 +131,7 @@ async def test_a_payment_counts_once_across_a_freeze_in_the_emulator(
         assert await paid.get("all") == 2
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 async def test_azure_functions_serve_the_app_through_their_adapter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

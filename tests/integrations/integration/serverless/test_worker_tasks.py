@@ -20,6 +20,8 @@ from worker_tasks import Refused, app, behave, linger, order, square
 from coterie._core.node import Node, NodeConfig
 from coterie.errors import Cancelled, CoterieError, RemoteError
 
+pytestmark = pytest.mark.nightly
+
 EXAMPLES = Path(__file__).parents[4] / "examples"
 
 
@@ -61,7 +63,6 @@ async def check_map() -> None:
     assert [type(each) async for each in batch.results()] == [str, RemoteError, str]
 
 
-@pytest.mark.slow
 async def test_the_word_count_example_survives_a_killed_node(tmp_path: Path) -> None:
     folder = tmp_path / "texts"
     folder.mkdir()
@@ -85,7 +86,6 @@ async def check_cancel(file: Path) -> None:
     file.unlink()
 
 
-@pytest.mark.slow
 async def test_workers_run_calls_and_batches_and_stop_cancelled_calls(tmp_path: Path) -> None:
     async with running_node():
         await check_calls()
@@ -93,7 +93,6 @@ async def test_workers_run_calls_and_batches_and_stop_cancelled_calls(tmp_path: 
         await check_cancel(tmp_path / "pid")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.servers("lambda")
 async def test_a_lambda_handler_answers_in_a_task_as_in_the_emulator(
     request: pytest.FixtureRequest,

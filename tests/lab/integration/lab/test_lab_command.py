@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import psutil
 import pytest
 
-pytestmark = pytest.mark.servers("valkey")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("valkey")]
 
 
 async def run(*arguments: str) -> tuple[int | None, str, str]:

@@ -19,7 +19,7 @@ import psutil
 import pytest
 from lab.servers import LabError
 
-pytestmark = pytest.mark.servers("valkey", "postgres")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("valkey", "postgres")]
 
 # A program that starts a cluster, tells of it, and then does nothing.
 PROGRAM = """

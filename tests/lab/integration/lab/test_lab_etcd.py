@@ -10,7 +10,7 @@ import pytest
 from lab.servers import NetworkKind
 from lab_clients import Etcd, eventually
 
-pytestmark = pytest.mark.servers("etcd")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("etcd")]
 
 
 async def test_one_member_keeps_what_it_acknowledged_when_it_is_killed() -> None:

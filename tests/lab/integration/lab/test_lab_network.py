@@ -13,7 +13,7 @@ from lab.servers import Cluster, LabError, NetworkKind
 from lab.servers.admin import redis_command
 from lab.servers.registry import PROGRAMS, find
 
-pytestmark = pytest.mark.servers("valkey", "etcd")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("valkey", "etcd")]
 
 
 class Line:

@@ -8,6 +8,8 @@ from contextlib import ExitStack
 import pytest
 from lab.servers.process_tree import owner_of
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a socket")
 def test_closed_connections_from_the_same_port_do_not_hide_the_owner() -> None:

@@ -12,7 +12,7 @@ import pytest
 from lab.servers import Cluster, LabError
 from lab_clients import eventually
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres")]
 
 
 @asynccontextmanager
@@ -37,7 +37,6 @@ async def has(cluster: Cluster, member: int, wanted: list[int]) -> None:
         raise LookupError(found)
 
 
-@pytest.mark.slow
 async def test_one_member_keeps_what_it_committed_when_it_is_killed() -> None:
     async with lab.start("postgres") as cluster:
         async with connected(cluster) as connection:
@@ -56,7 +55,6 @@ async def test_one_member_keeps_what_it_committed_when_it_is_killed() -> None:
             await cluster.leader(within_s=0.3)
 
 
-@pytest.mark.slow
 async def test_a_cluster_has_started_only_when_its_slow_replicas_have_the_database() -> None:
     async with lab.start("postgres", members=3, settings={"recovery_min_apply_delay": "1s"}) as cluster:
         for replica in (1, 2):
@@ -64,7 +62,6 @@ async def test_a_cluster_has_started_only_when_its_slow_replicas_have_the_databa
                 assert await connection.fetchval("SELECT pg_is_in_recovery()")
 
 
-@pytest.mark.slow
 async def test_a_replica_is_promoted_by_hand_and_the_others_follow() -> None:
     async with lab.start("postgres", members=3, network="proxy") as cluster:
         async with connected(cluster) as connection:
@@ -88,7 +85,6 @@ async def test_a_replica_is_promoted_by_hand_and_the_others_follow() -> None:
                 await connection.execute("INSERT INTO orders VALUES (4)")
 
 
-@pytest.mark.slow  # Only Debian's build speaks TLS.
 async def test_passwords_and_certificates_are_demanded() -> None:
     async with lab.start(
         "postgres",

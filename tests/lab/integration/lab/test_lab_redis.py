@@ -11,7 +11,7 @@ from lab_clients import eventually
 from redis.asyncio import Redis
 from redis.exceptions import ReadOnlyError, RedisError
 
-pytestmark = pytest.mark.servers("redis")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("redis")]
 
 
 def connected(cluster: Cluster, member: int, **login: Any) -> Redis:

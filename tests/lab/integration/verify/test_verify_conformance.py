@@ -16,7 +16,7 @@ from lab.verify.suites import ScratchNamespaces
 from coterie._core.node.engines import open_engine
 from coterie.errors import InvalidArgument
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres")]
 
 
 async def test_each_check_gets_a_fresh_namespace_and_existing_data_is_untouched() -> None:

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from lab.verify import Report, Standing, VerifyConfig, verify
 from lab.verify.judge import PROGRESS
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing.history import check, read_history
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.nightly, pytest.mark.servers]
 
 
 async def run(engine: str, folder: Path, *faults: str, **options: object) -> Report:
@@ -20,18 +20,17 @@ async def run(engine: str, folder: Path, *faults: str, **options: object) -> Rep
     return await verify(config, histories=lambda name: folder / f"{name}.jsonl")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("engine", "members", "faults", "without"),
     [
-        pytest.param("spanner", 1, ("kill", "pause"), {"kill", "log"}, marks=pytest.mark.exhaustive),
+        pytest.param("spanner", 1, ("kill", "pause"), {"kill", "log"}, marks=pytest.mark.nightly),
         ("sqlite", 3, ("kill", "pause", "partition"), {"partition"}),
         ("redis", 1, ("kill", "pause"), set()),
         ("postgres", 1, ("kill", "pause"), set()),
         ("etcd", 3, ("kill", "pause", "partition"), {"log"}),
-        exhaustive("kafka", 3, ("kill", "pause", "partition"), {"register", "set", "lock", "bank", "append"}),
+        nightly("kafka", 3, ("kill", "pause", "partition"), {"register", "set", "lock", "bank", "append"}),
         *(
-            pytest.param(name, 3, ("kill", "pause", "partition"), {"log"}, marks=pytest.mark.exhaustive)
+            pytest.param(name, 3, ("kill", "pause", "partition"), {"log"}, marks=pytest.mark.nightly)
             for name in ("zookeeper", "consul")
         ),
     ],

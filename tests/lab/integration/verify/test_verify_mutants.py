@@ -7,7 +7,7 @@ from broken_stores import BrokenSystem
 from lab.verify import WORKLOADS, Report, Standing, VerifyConfig, verify
 from virtual import virtual
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 async def run(how: str, *workloads: str, time_s: float = 1.0, recovery_s: float = 30.0) -> Report:

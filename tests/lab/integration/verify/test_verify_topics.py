@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 from lab.verify import Fault, Standing, VerifyConfig, verify
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.errors import InvalidArgument
+
+pytestmark = pytest.mark.ci
 
 
 def config(engine: str, time_s: float = 12) -> VerifyConfig:
@@ -21,8 +23,9 @@ def config(engine: str, time_s: float = 12) -> VerifyConfig:
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
-@pytest.mark.parametrize("engine", ["redis", exhaustive("postgres+kafka")])
+@pytest.mark.parametrize("engine", ["redis", nightly("postgres+kafka")])
 async def test_each_event_takes_effect_once_whatever_is_killed(engine: str) -> None:
     node = len(engine.split("+"))
     plan = [

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from lab.verify import Fault, Standing, VerifyConfig, verify
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.servers("redis")
 async def test_redis_loses_acknowledged_writes_when_a_replica_is_promoted() -> None:

@@ -9,7 +9,9 @@ from lab.verify import Fault, Standing, System, VerifyConfig, verify
 from lab.verify.judge import PROGRESS
 from lab.verify.systems.nodes import NodeSystem
 from lab.verify.systems.sqlite import ProcessSystem
-from seeds import exhaustive
+from seeds import nightly
+
+pytestmark = pytest.mark.nightly
 
 NODES = Path(__file__).with_name("broken_nodes.py")
 
@@ -18,9 +20,8 @@ def fault(kind: str, aim: str, at_s: float, duration_s: float) -> Fault:
     return Fault(kind=kind, aim=aim, at_s=at_s, duration_s=duration_s)
 
 
-@pytest.mark.slow
 @pytest.mark.servers
-@pytest.mark.parametrize(("engine", "members"), [("postgres", 1), exhaustive("etcd", 3)])
+@pytest.mark.parametrize(("engine", "members"), [("postgres", 1), nightly("etcd", 3)])
 async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, members: int) -> None:
     config = VerifyConfig(
         engine=engine, members=members, workloads=("workflows",), faults=("kill", "pause"), time_s=12, seed=5
@@ -40,7 +41,6 @@ async def test_trips_complete_or_are_undone_whatever_is_killed(engine: str, memb
     assert ends == {"done", "failed", "cancelled"}
 
 
-@pytest.mark.slow
 async def test_nodes_without_a_journal_are_found() -> None:
     config = VerifyConfig(engine="sqlite", members=1, workloads=("workflows",), time_s=10, seed=5)
     system: System = NodeSystem(ProcessSystem("sqlite", members=1, settings={}), program=f"{NODES}:app")

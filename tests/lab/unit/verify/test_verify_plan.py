@@ -17,8 +17,7 @@ kinds = st.lists(st.sampled_from(list(CLASSES)), min_size=1, unique=True)
 times = st.floats(1, 600)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 @given(seeds, kinds, times)
 def test_the_same_seed_makes_the_same_plan(seed: int, chosen: list[str], time_s: float) -> None:
     assert plan_faults(seed, chosen, time_s=time_s, members=3) == plan_faults(

@@ -14,7 +14,7 @@ from coterie.ledger.ethereum import ChainLog
 from coterie.ledger.ethereum.logs import ContractFollower
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(120)]
 
 
 async def read(topic: Topic[ChainLog], last_tag: int) -> list[tuple[int, int]]:

@@ -33,7 +33,7 @@ from coterie.ledger import Checkpoint
 from coterie.ledger.ethereum import ChainCall, Mined, Rejected
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(120)]
 
 
 async def waiting(anvil: Anvil, count: int) -> bool:

@@ -18,7 +18,7 @@ from coterie.errors import InvalidConfiguration
 from coterie.ledger.ethereum import ChainCall, Rejected
 from coterie.testing import Cluster
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(120)]
 
 PASSWORD, TOKEN = "hunter2", "k3y0fThePr0vider"
 MOODS = ["hangs up", "fails", "redirects", "babbles", "is null", "quotes", "is limited"]

@@ -27,7 +27,7 @@ from coterie import CoterieError
 from coterie.errors import CorruptData
 from coterie.ledger.notes import Signer
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 ANYONE = CScript([OP_TRUE])
 """Coins that need no wallet."""

@@ -22,7 +22,7 @@ from coterie.ledger.merkle import LeafRange, RightEdge, consistency, inclusion, 
 from coterie.ledger.notes import Signer
 from coterie.ledger.receipts import EVENT, Proof, entry_of
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 SEED = sha256(ORIGIN.encode()).digest()
 SIGNER = Signer(ORIGIN, SEED)

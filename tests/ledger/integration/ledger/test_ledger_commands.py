@@ -18,7 +18,7 @@ from coterie._core.node import Node, NodeConfig
 from coterie.errors import InvalidConfiguration
 from coterie.ledger import LedgerSettings
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 PROGRAM = """
 from coterie import App
@@ -59,7 +59,6 @@ async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         await node.close()
 
 
-@pytest.mark.in_ci
 async def test_an_auditor_needs_no_key(shop: object, tmp_path: Path) -> None:
     assert (tmp_path / "sales.key").stat().st_mode & 0o077 == 0
     assert "exists" in await coterie("ledger key shop.example/sales sales.key", 1)
@@ -75,6 +74,7 @@ async def test_an_auditor_needs_no_key(shop: object, tmp_path: Path) -> None:
     assert "entry 0 is missing" in await coterie("ledger verify shop.py sales", 1)
 
 
+@pytest.mark.nightly
 async def test_each_tile_of_the_checkpoint_has_one_path(shop: tuple[Node, Any]) -> None:
     async with httpx.AsyncClient(base_url=f"{shop[0].http_address}/ledgers/", trust_env=False) as web:
         assert (await web.get("sales/checkpoint")).text.startswith("shop.example/sales\n300\n")

@@ -21,7 +21,7 @@ from virtual import until
 from coterie.errors import CorruptData, Unavailable
 from coterie.ledger import verify_receipt
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 
 class Witnesses:

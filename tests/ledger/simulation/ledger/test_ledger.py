@@ -16,7 +16,7 @@ import pytest
 from ledger_kit import ORIGIN, Cluster, Sale, Shop, root_of, shop, witnessing
 from msgspec.structs import replace
 from payload_codecs import Encrypting
-from seeds import exhaustive
+from seeds import nightly
 from virtual import deploy, entries, simulate, until, virtual
 
 from coterie import App, Principal, Transaction, acting_as, step
@@ -39,6 +39,8 @@ from coterie.events.ops.facts import facts_of
 from coterie.ledger import Ledger, verify_receipt
 from coterie.ledger.receipts import Proof
 from coterie.ledger.records import id_key
+
+pytestmark = pytest.mark.ci
 
 by_id = attrgetter("id")
 
@@ -87,8 +89,8 @@ async def sell_under_faults(folder: Path, seed: int) -> None:
         assert root == root_of(tree[:size]), "two trees of one size were signed"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, *map(exhaustive, range(2, 5))])
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", [0, 1, *map(nightly, range(2, 5))])
 def test_each_event_is_in_one_tree_once_under_faults(seed: int, tmp_path: Path) -> None:
     simulate(partial(sell_under_faults, tmp_path, seed), seed)
 
@@ -158,7 +160,7 @@ async def test_no_event_is_left_out_or_encoded_again(tmp_path: Path) -> None:
         assert (await it.ledger.prove("newer")).data == newer
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_retention_waits_for_the_ledger(tmp_path: Path) -> None:
     it = shop(tmp_path, topic={"retention_s": 5})
@@ -192,7 +194,7 @@ async def tamper(it: Shop, attack: str) -> None:
         await storage.parts.put(attack, bytes(32) + (await storage.parts.get(attack))[32:])
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("attack", "complaint"),
     [
@@ -227,7 +229,7 @@ async def test_each_kind_of_tampering_is_detected_and_named(
         assert "schedule_failed" in await findings(cluster)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("mood", ["hangs", "floods", "forges", "lies"])
 @virtual
 async def test_one_bad_witness_delays_nothing_and_two_stop_the_receipts(
@@ -401,7 +403,7 @@ async def test_a_topic_that_once_had_several_partitions_gets_no_ledger(tmp_path:
             await deploy(cluster, shop(tmp_path).app)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_the_events_of_added_partitions_wait_and_are_not_skipped(tmp_path: Path) -> None:
     it, (app, _) = shop(tmp_path, topic={"key": by_id}, id=by_id), wider_shop()

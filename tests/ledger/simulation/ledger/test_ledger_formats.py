@@ -16,6 +16,8 @@ from coterie.ledger.notes import Signer
 from coterie.ledger.policy import Policy
 from coterie.ledger.receipts import Proof, entry_of
 
+pytestmark = pytest.mark.ci
+
 ENTRIES = [b"%d" % number for number in range(66_000)]
 SIGNER, WITNESSES = Signer(ORIGIN, bytes(32)), [Witness(number) for number in range(3)]
 LOG = f"log {SIGNER.verifier}"
@@ -37,7 +39,7 @@ def hashes(spans: list[merkle.LeafRange]) -> list[bytes]:
     return [merkle.root_of(each, tiles()) for each in spans]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @given(sizes, st.lists(st.integers(0, 50), max_size=4))
 def test_appends_from_any_edge_give_the_same_tree(size: int, counts: list[int]) -> None:
     edge = merkle.RightEdge(size, {each: tiles()[each] for each in merkle.RightEdge.tiles_of(size)})
@@ -50,8 +52,6 @@ def test_appends_from_any_edge_give_the_same_tree(size: int, counts: list[int]) 
 
 
 @given(sizes, sizes)
-@pytest.mark.slow
-@pytest.mark.in_ci
 def test_proofs_hold_only_for_their_position(first: int, second: int) -> None:
     old, size = sorted((first, second))
     assert continues(old, root(old), size, root(size), hashes(merkle.consistency(old, size)))

@@ -10,8 +10,9 @@ from requirements import not_tested
 
 from coterie._ops.http.server import _ignore_new_connections
 
+pytestmark = pytest.mark.nightly
 
-@pytest.mark.slow
+
 @pytest.mark.skipif(sys.platform != "linux", reason="socket filters need Linux")
 def test_a_late_client_is_refused_and_an_early_one_is_served() -> None:
     with (

@@ -9,6 +9,8 @@ from ops.http.server.gateway_sample import Sample, Serve
 from coterie._ops.http import GatewayConfig, HttpServer
 from coterie.errors import InvalidConfiguration
 
+pytestmark = pytest.mark.ci
+
 TOKEN = "correct-horse-battery"
 
 

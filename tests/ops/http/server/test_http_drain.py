@@ -11,6 +11,8 @@ from ops.http.server.gateway_sample import Raw, Sample, Serve, eventually
 
 from coterie._ops.http import HttpServer
 
+pytestmark = pytest.mark.ci
+
 
 async def test_a_drain_finishes_accepted_requests(server: HttpServer, sample: Sample) -> None:
     held, streaming, idle = [await Raw.connect(server) for _ in range(3)]

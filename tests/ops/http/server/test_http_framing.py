@@ -16,7 +16,7 @@ from uvicorn.server import ServerState
 
 from coterie._ops.http import GatewayConfig
 
-pytestmark = pytest.mark.usefixtures("each_parser")
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("each_parser")]
 
 Exchange = Callable[[bytes], Awaitable[list[bytes]]]
 

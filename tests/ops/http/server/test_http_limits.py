@@ -12,7 +12,7 @@ from ops.http.server.gateway_sample import Raw, Sample, Serve, eventually
 
 from coterie._ops.http import HttpServer
 
-pytestmark = pytest.mark.usefixtures("each_parser")
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("each_parser")]
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ async def test_a_chunked_body_over_the_limit_gets_413(tight: HttpServer) -> None
     await raw.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_an_endless_body_is_cut_off(tight: HttpServer) -> None:
     raw = await Raw.connect(tight)
     raw.post("/Shop/buy", headers="Transfer-Encoding: chunked\r\n")
@@ -371,7 +371,7 @@ async def test_header_lines_that_together_exceed_the_limit_get_431(serve: Serve,
     await raw.close()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_client_that_pipelines_far_ahead_has_to_wait(
     server: HttpServer, raw: Raw, sample: Sample
 ) -> None:

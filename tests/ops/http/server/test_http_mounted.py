@@ -15,6 +15,8 @@ from starlette.routing import Mount
 
 from coterie._ops.http import GatewayConfig
 
+pytestmark = pytest.mark.ci
+
 
 def _fastapi(sample: Sample) -> Any:
     app = FastAPI()

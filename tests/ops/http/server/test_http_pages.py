@@ -12,6 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from coterie._ops.http import GatewayConfig
 
+pytestmark = pytest.mark.ci
+
 
 async def test_health_and_readiness_are_served(client: httpx.AsyncClient, sample: Sample) -> None:
     reply = await client.get("/healthz")

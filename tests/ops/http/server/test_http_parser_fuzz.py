@@ -33,7 +33,8 @@ CONFIG = GatewayConfig(max_head_bytes=1024)
 AT_ONCE = 20
 """Connections that are open together. They share the iterations of the event loop."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600 + INPUTS / 100)]
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600 + INPUTS / 100)]
 
 BODY = b'{"order":{"id":"7","sku":"a","quantity":1}}'
 POST = b"POST /Shop/buy HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"

@@ -13,6 +13,8 @@ from coterie.peers.tcp import WireConfig
 from coterie.peers.tcp._handshake import CallerHandshake
 from coterie.peers.tcp.messages import Ping, Pong, Reject, Welcome
 
+pytestmark = pytest.mark.ci
+
 HELLO = CallerHandshake("", b"n" * 16).hello()
 
 

@@ -12,6 +12,8 @@ from coterie._core.engines.common.calls import CallReply, CallRequest, Goodbye, 
 from coterie.errors import Outcome, Unavailable
 from coterie.peers.tcp.messages import Ping, Pong, Reject, Welcome
 
+pytestmark = pytest.mark.ci
+
 ONE = b"\x01"
 KEY = "a key of some length"
 LARGE = packed(b"x" * 1_000_000)

@@ -15,6 +15,8 @@ from coterie.peers.tcp._handshake import CallerHandshake, ListenerHandshake
 from coterie.peers.tcp.config import WireConfig
 from coterie.peers.tcp.messages import MAGIC, VERSION, Hello, KeyProof, Message, Reject, Welcome
 
+pytestmark = pytest.mark.ci
+
 KEY = "a key of some length"
 OTHER = "another key, as long"
 ONE = b"\x01"

@@ -38,6 +38,8 @@ from coterie.peers.tcp.messages import (
     encode,
 )
 
+pytestmark = pytest.mark.ci
+
 ONE = b"\x01"
 
 
@@ -306,8 +308,6 @@ async def test_the_largest_float_as_a_timeout_does_not_break_the_connection(wire
     assert await raw.receive() == CallReply(2, ONE)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_a_body_of_the_limit_arrives_and_one_above_does_not(wires: Wires, good: Any) -> None:
     limit = WireConfig().max_body_bytes
     assert await call(good, b"x" * (limit - 5)) == b"x" * (limit - 5)

@@ -16,6 +16,8 @@ from coterie._core.engines.common.calls import CallReply, CallRequest, ErrorRepl
 from coterie.errors import DeadlineExceeded, InvalidConfiguration, Outcome, Unavailable
 from coterie.peers.tcp.messages import Ping, Pong, Reject
 
+pytestmark = pytest.mark.ci
+
 ONE = b"\x01"
 LARGE = 1_000_000
 SIZE = packed(LARGE)
@@ -108,7 +110,7 @@ class Silent:
         await self.server.wait_closed()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_peer_that_vanishes_cancels_its_calls(wires: Wires) -> None:
     await wires.listen()
     raw = await wires.raw()

@@ -15,9 +15,12 @@ from wire_tools import Pki, Wires, call
 from coterie.peers.tcp.channel import CallingConnection
 from coterie.peers.tls import credentials
 
-pytestmark = pytest.mark.skipif(
-    credentials._with_x25519() is None, reason="this Python cannot choose X25519, so Coterie does not try"
-)
+pytestmark = [
+    pytest.mark.ci,
+    pytest.mark.skipif(
+        credentials._with_x25519() is None, reason="this Python cannot choose X25519, so Coterie does not try"
+    ),
+]
 
 X25519_SHARE = bytes.fromhex("0033 0026 0024 001d")
 

@@ -22,6 +22,8 @@ from coterie.peers.tcp import tls
 from coterie.peers.tcp.messages import MAGIC, VERSION, Extend, Hello, Reject
 from coterie.peers.tls.credentials import FileCredentials
 
+pytestmark = pytest.mark.ci
+
 HOUR, DAY = 3600, 86400
 KEY = "cluster1_" + "1" * 64
 HELLO = Hello(MAGIC, VERSION, b"n" * 16)
@@ -244,7 +246,7 @@ def test_half_rotated_files_are_not_used(pki: Pki, name: str, why: str) -> None:
     assert mine.contexts() is before
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_certificates_of_an_external_pki_are_checked_against_the_members(
     wires: Wires, tmp_path: Path
 ) -> None:

@@ -20,6 +20,8 @@ from coterie._core.system import SystemEntropy
 from coterie.peers.tcp import messages
 from coterie.peers.tcp.config import WireConfig
 
+pytestmark = pytest.mark.ci
+
 PAGE = Path(__file__).parents[4] / "docs/reference/wire-format.md"
 MORE = Path(__file__).with_name("transcripts.txt")
 

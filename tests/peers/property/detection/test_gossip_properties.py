@@ -23,6 +23,8 @@ from coterie.peers.detection.config import DetectionConfig
 from coterie.peers.detection.messages import NodeHealth, Rumor
 from coterie.peers.detection.table import Peer
 
+pytestmark = pytest.mark.ci
+
 CONFIG = DetectionConfig()
 rumors = st.builds(
     Rumor,
@@ -35,8 +37,6 @@ rumors = st.builds(
 )
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @given(st.lists(rumors, max_size=5))
 def test_all_nodes_converge_on_one_view_in_any_message_order(heard: list[Rumor]) -> None:
     all_come_to_the_same_view(CONFIG, heard)
@@ -54,8 +54,6 @@ def rounds_until_all_know(size: int, *, loss: float, seed: int) -> float:
 
 
 @pytest.mark.parametrize("size", [10, 100, 1000])
-@pytest.mark.slow
-@pytest.mark.in_ci
 def test_a_rumor_reaches_all_nodes_in_logarithmic_time(size: int) -> None:
     assert rounds_until_all_know(size, loss=0.1, seed=2) <= 1.5 + math.log2(size)
 
@@ -77,7 +75,7 @@ def test_a_crashed_node_is_declared_dead_by_all_nodes(size: int, seed: int) -> N
     a_death_is_noticed(CONFIG, size, seed)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_slow_nodes_cause_few_false_suspicions() -> None:
     slow_nodes_blame_nobody(CONFIG)
 

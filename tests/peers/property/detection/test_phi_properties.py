@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from coterie.errors import InvalidConfiguration
 from coterie.peers.detection.phi import PhiAccrual, PhiConfig
 
+pytestmark = pytest.mark.ci
+
 CONFIG = PhiConfig(expected_s=0.5, window=8)
 gaps = st.lists(st.floats(0, 3.9), max_size=40)
 silences = st.floats(0, 1000)

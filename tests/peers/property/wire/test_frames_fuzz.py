@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from coterie._core.codec.frames import PREFIX, FrameSplitter
 from coterie.errors import ProtocolError
 
+pytestmark = pytest.mark.ci
+
 LIMIT = 40_000
 frames = st.lists(
     st.one_of(

@@ -36,7 +36,8 @@ EDGES = [
     for each in ("00", "c0", "c400", "a0", "91" * 40, "dcffff", "c6ffffffff", "a1ff", "16")
 ]
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600 + INPUTS / 1000)]
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600 + INPUTS / 1000)]
 
 
 @pytest.fixture

@@ -19,6 +19,8 @@ from coterie._core.system import SystemEntropy
 from coterie.peers.tcp import TcpWire
 from coterie.peers.tcp import messages as m
 
+pytestmark = pytest.mark.nightly
+
 ids = st.one_of(st.integers(0, 3), st.integers(0, 2**64 - 1))
 numbers = st.one_of(st.integers(-2, 100), st.integers(-(2**63), 2**64 - 1))
 times = st.none() | st.floats() | numbers
@@ -116,7 +118,6 @@ async def scenario(chunks: list[bytes], *, greeted: bool) -> None:
     assert not escaped
 
 
-@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(streams, st.booleans())
 def test_fuzzed_input_from_one_peer_does_not_affect_another_caller(

@@ -9,6 +9,8 @@ import pytest
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
+pytestmark = pytest.mark.nightly
+
 SCENARIOS = Path(__file__).with_name("detection_scenarios.py")
 
 
@@ -18,7 +20,6 @@ def verdicts(file: Path, scenario: str, universes: int) -> list[tuple[Verdict, s
     return [(result.verdict, f"seed {result.seed}: {result.message}\n{result.detail}") for result in found]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "universes"),
     [("cut_off_from_the_store", 3), ("weather", 12)],

@@ -22,6 +22,8 @@ from coterie.peers.detection.messages import (
 )
 from coterie.peers.detection.table import Peer
 
+pytestmark = pytest.mark.ci
+
 CONFIG = DetectionConfig()
 
 

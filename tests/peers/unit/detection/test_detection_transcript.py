@@ -10,10 +10,14 @@ import heapq
 from itertools import count
 from pathlib import Path
 
+import pytest
+
 from coterie.peers.detection.config import DetectionConfig
 from coterie.peers.detection.gossip import Gossip, OutgoingMessage
 from coterie.peers.detection.messages import Ack, Message, Nack, Ping, PingRequest, Rumor
 from coterie.peers.detection.table import Peer
+
+pytestmark = pytest.mark.ci
 
 GOLDEN = Path(__file__).with_name("transcript.txt")
 

@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 from coterie._core.engines.common.calls import Cancel, printable
 from coterie.peers.tcp.messages import decode
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize("id_", [-1, -(2**63)])
 def test_no_message_has_a_negative_id(id_: int) -> None:

@@ -20,6 +20,8 @@ from coterie.peers.tcp import TcpWire, WireConfig
 from coterie.peers.tcp.listener import AcceptedConnection, TcpListener
 from coterie.peers.tcp.messages import MAGIC, MAX_MESSAGES, VERSION, Hello, decode, encode
 
+pytestmark = pytest.mark.ci
+
 IS_EAGER = sys.version_info >= (3, 12)  # tests/pythons runs this file on every version.
 
 
@@ -186,7 +188,7 @@ async def test_responses_too_large_for_one_frame_are_sent_in_several() -> None:
         assert [message.id for message in end.line.messages()] == list(range(1500))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_large_bodies_both_ways_at_once_do_not_stop_each_other() -> None:
     """Each end writes more than fits between them. If both stopped reading for that, none would go on."""
 

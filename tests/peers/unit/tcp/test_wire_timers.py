@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 
 from coterie.peers.tcp.deadlines import TICK_S, Deadlines
 
+pytestmark = pytest.mark.ci
+
 
 class TurnedLoop:
     """As much of a loop as deadlines use. Calls its timers `early` seconds before their time."""

@@ -27,6 +27,8 @@ from coterie.replicated.merged.spec import CAUSAL
 from coterie.replicated.merged.state.changes import ReplicaChange
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 LONG_S = 300
 Wait = Callable[[float], None]
 
@@ -59,8 +61,6 @@ async def watch(key: str, after: str = "") -> str:
 
 @pytest.mark.parametrize("remote", [False, True])
 @pytest.mark.parametrize("operation", [get, write, put, notes.delete, replies.get, scan, watch])
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_a_replica_that_is_behind_refuses_until_it_has_caught_up(
     split: Cluster, wait_for: Wait, operation: Any, remote: bool
 ) -> None:
@@ -234,8 +234,6 @@ async def test_a_forged_token_holds_up_only_itself_and_is_replaced(
 
 
 @pytest.mark.parametrize("read", [get, watch])
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_a_token_stays_short_after_hundreds_of_writers(
     split: Cluster, wait_for: Wait, read: Any
 ) -> None:

@@ -11,6 +11,8 @@ from coterie.errors import InvalidArgument
 from coterie.replicated import compare_tokens
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 async def test_tokens_are_ordered_within_a_side_of_a_partition_and_concurrent_across(split: Cluster) -> None:
     with split.on(split.nodes[0]):

@@ -51,6 +51,8 @@ from coterie.replicated.edge.shared.protocol import (
 )
 from coterie.replicated.merged.state.patches import Patch
 
+pytestmark = pytest.mark.ci
+
 MINE, VICTIM = FIRST_WRITER + 1, FIRST_WRITER + 2
 
 
@@ -273,7 +275,7 @@ async def test_an_edge_that_contradicts_itself_cannot_split_the_centre() -> None
         assert await on(c.nodes[0], totals()) == await on(c.nodes[1], totals()) == {}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_the_quota_holds_across_nodes_and_restarts_and_deleting_frees_it() -> None:
     async with Halls(2, api_keys=True, max_edge_bytes=3000) as c:
         edge = await c.sensor("eve", "tags,counts=eve/")

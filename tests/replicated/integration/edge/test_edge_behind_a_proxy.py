@@ -14,6 +14,8 @@ from lab.servers.tls import make_certificates
 
 from coterie.replicated import edge_of
 
+pytestmark = pytest.mark.ci
+
 CENTRE = "192.0.2.1"
 """An address for documentation, which only the proxy can reach."""
 PASSWORD = "pr0xy@pass"
@@ -71,8 +73,6 @@ def port_of(centre: Halls) -> int:
     return int(centre.url().rpartition(":")[2])
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_an_edge_syncs_and_calls_through_a_tunnel(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,9 +26,9 @@ from coterie.replicated.edge.centre.block import CentreBlock
 from coterie.services import client, idempotency_key
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+
 async def test_calls_run_in_the_centre_under_its_rules() -> None:
     async with Halls(2, api_keys=True, max_body_bytes=1000) as c:
         edge = await c.sensor("a", "")

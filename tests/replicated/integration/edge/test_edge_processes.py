@@ -14,6 +14,8 @@ import pytest
 from free_ports import free_ports
 from lab.servers.tls import make_certificates
 
+pytestmark = pytest.mark.nightly
+
 PROGRAM = """
 from coterie import App
 from coterie.services import service
@@ -32,7 +34,6 @@ class Hall:
 COTERIE = (sys.executable, "-m", "coterie")
 
 
-@pytest.mark.exhaustive
 def test_an_edge_syncs_over_wss(tmp_path_factory: pytest.TempPathFactory) -> None:
     folder = tmp_path_factory.mktemp("e")  # Short enough for a Unix socket.
     made = asyncio.run(make_certificates(folder, []))
@@ -89,7 +90,6 @@ def test_an_edge_syncs_over_wss(tmp_path_factory: pytest.TempPathFactory) -> Non
         assert "hours=hall-7/" in run("maps copies plant.py")
 
 
-@pytest.mark.slow
 def test_the_example_checks_itself() -> None:
     example = Path(__file__).parents[4] / "examples" / "plant.py"
     lines = subprocess.check_output([sys.executable, example], text=True).splitlines()

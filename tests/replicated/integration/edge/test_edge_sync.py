@@ -47,6 +47,8 @@ from coterie.replicated.merged.persistence import compactor
 from coterie.replicated.merged.persistence.journal import FileJournal
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 async def test_only_subscribed_keys_travel_and_changes_are_pushed() -> None:
     async with Halls(2) as c:
@@ -84,7 +86,7 @@ async def test_an_edge_removes_what_others_have_written_and_a_crash_does_not_und
         assert (set(await tags.get("a/1")), await totals()) == ({"y"}, {"a/1": 2})
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_sync_traffic_depends_on_the_difference_and_not_on_history_or_size() -> None:
     async with Halls() as c:
         await asyncio.gather(*(add(f"a/{n}") for n in range(2000)))
@@ -150,7 +152,7 @@ async def test_a_clean_restart_keeps_the_writer_and_a_restored_disk_does_not() -
             assert await totals() == await on(edge, totals("a/")) == {"a/1": 111}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge() -> None:
     async with Halls(2) as c:
         edge = await c.add_edge("a", "tags=a/")
@@ -175,7 +177,7 @@ async def test_an_edge_avoids_a_stale_node_and_its_overlapping_uploads_converge(
             assert set(await on(node, tags.get("a/1"))) == {"kept"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_removal_waits_until_the_node_has_what_it_removes() -> None:
     with patch.object(client, "PATIENCE_S", 0):
         async with Halls(2) as c:
@@ -228,7 +230,7 @@ async def test_a_fresh_read_on_an_edge_never_misses_a_durable_write() -> None:
         assert (await on(edge, counts.get("a/1", fresh=True))).value == 5
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_an_edge_sends_its_own_writes_again_to_an_engine_that_has_lost_them() -> None:
     async with Halls() as c:
         edge, own = await c.add_edge("a", "counts=a/"), {f"a/{n}": 1 for n in range(6)}
@@ -262,7 +264,7 @@ async def test_a_tick_that_fails_offline_is_not_repeated() -> None:
     assert ticks[0] != ticks[1]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("answered", [False, True])
 async def test_a_crash_at_every_message_loses_nothing_and_the_sync_resumes(
     answered: bool, monkeypatch: pytest.MonkeyPatch
@@ -361,7 +363,7 @@ async def test_strong_maps_work_through_the_centre_and_refuse_without_it() -> No
         assert refused.value.outcome is Outcome.NOT_APPLIED
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_the_centre_takes_the_largest_update_that_an_edge_accepts() -> None:
     async with Halls() as c:
         edge, elements = await c.add_edge("a", "tags"), set(map(str, range(MAX_UPDATE_ENTRIES)))

@@ -16,7 +16,7 @@ import pytest
 
 from coterie._ops.cli.main import main
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 PROGRAM = """
 from cryptography.fernet import Fernet

@@ -23,6 +23,8 @@ from coterie.replicated.merged import inspection
 from coterie.replicated.merged.block import ReplicationBlock
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 app.map("stock", int)
 carts = EventualMap(app, "carts", AddWinsSet[str])

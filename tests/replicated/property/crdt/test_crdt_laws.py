@@ -17,6 +17,8 @@ from coterie.errors import CorruptData
 from coterie.replicated import crdt
 from coterie.replicated.crdt import CrdtEntries, Delta, VersionVector, tree
 
+pytestmark = pytest.mark.ci
+
 STEPS = st.lists(
     st.sampled_from(list(itertools.product(ACTIONS, range(3), range(100)))), min_size=10, max_size=50
 )
@@ -58,13 +60,13 @@ def test_merge_is_commutative_associative_idempotent_and_equals_the_deltas(
     assert not history.settle()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", KINDS)
 def test_long_histories_agree_with_the_model(name: str) -> None:
     run_seeds(name, 300 if name == "counter" else 60)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @given(st.binary(min_size=100, max_size=400))
 @settings(max_examples=25)
 def test_the_tree_is_a_sorted_set_whose_old_versions_do_not_change(toggles: bytes) -> None:

@@ -7,13 +7,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.replicated.crdt import EMPTY, CrdtEntries
 from coterie.testing.simulation import UniverseRequest, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 from coterie.testing.simulation.program.checks.merged_oracle import CausalPast, DeltaWrite, KeyHistory
 from coterie.testing.simulation.program.recording.entries import RecordedOperation
+
+pytestmark = pytest.mark.ci
 
 HERE = Path(__file__).parent
 PATH = (str(HERE), *sys.path)
@@ -28,14 +30,14 @@ COURIERS = Trial(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("trial", "universes", "special"),
     [
         (WANDERERS, 8, "fresh reads"),
         (COURIERS, 3, "operations after tokens"),
-        exhaustive(WANDERERS, 30, "fresh reads"),
-        exhaustive(COURIERS, 10, "operations after tokens"),
+        nightly(WANDERERS, 30, "fresh reads"),
+        nightly(COURIERS, 10, "operations after tokens"),
     ],
 )
 def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: str) -> None:
@@ -47,7 +49,7 @@ def test_merged_maps_keep_their_promises(trial: Trial, universes: int, special: 
         assert campaign.progress.merged[check] > universes
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_nodes_come_back_with_empty_and_cloned_replicas() -> None:
     target = Campaign(replace(WANDERERS, faults=("kill", "crash")), path=PATH, seeds=range(6)).target
     results = list(explore_pinned(target, [UniverseRequest(seed=seed) for seed in range(6)], jobs=1))

@@ -21,6 +21,8 @@ from coterie.replicated.merged.block import ReplicationBlock
 from coterie.replicated.merged.persistence import compactor
 from coterie.testing.review.compatibility import Compatibility, compare
 
+pytestmark = pytest.mark.ci
+
 YEAR_S = 365 * 86_400
 
 
@@ -252,7 +254,7 @@ def test_that(scenario: Scenario) -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_counters_stay_exact_in_more_universes(seed: int) -> None:
     simulate(lambda: counters_stay_exact_and_small_through_crashes(seed), seed)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing.simulation import (
     Result,
@@ -17,6 +17,8 @@ from coterie.testing.simulation import (
     explore_pinned,
 )
 from coterie.testing.simulation.program import Trial
+
+pytestmark = pytest.mark.nightly
 
 
 def universes(scenario: str, count: int) -> Iterator[Result]:
@@ -30,17 +32,15 @@ def universes(scenario: str, count: int) -> Iterator[Result]:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "count"),
-    [("storm", 2), exhaustive("storm", int(os.getenv("EDGE_UNIVERSES", "8"))), ("month", 1)],
+    [("storm", 2), nightly("storm", int(os.getenv("EDGE_UNIVERSES", "8"))), ("month", 1)],
 )
 def test_edges_converge_and_lose_no_acknowledged_write(scenario: str, count: int) -> None:
     for result in universes(scenario, count):
         assert result.verdict is Verdict.OK, (result.seed, result.message)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "verdict"),
     [("scenario", Verdict.OK), ("never_uploads", Verdict.VIOLATED)],

@@ -16,6 +16,8 @@ from coterie.replicated.edge.device.client import PATIENCE_S
 from coterie.replicated.edge.shared.protocol import SILENCE_S
 from coterie.replicated.merged.persistence import compactor, follower
 
+pytestmark = pytest.mark.ci
+
 YEAR_S = 365 * 86_400
 RESTORED = "the engine was restored or replaced"
 
@@ -63,7 +65,7 @@ def expiring(consistency: Any = "eventual", ttl_s: float | None = 30) -> tuple[A
     return program, copied_map(program, "visits", PNCounter, consistency, ttl_s=ttl_s)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("consistency", ["eventual", "causal"])
 @simulated
 async def test_keys_expire_on_all_nodes(site: Site, consistency: str) -> None:
@@ -166,8 +168,6 @@ async def test_a_compactor_that_lags_does_not_lose_the_deletion_of_a_step(
     await site.agree("ab", {"x": 40}, visits)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("wrong", "abc")
 @simulated
 async def test_a_clock_a_year_ahead_neither_expires_keys_nor_keeps_them(site: Site, wrong: str) -> None:
@@ -184,7 +184,7 @@ async def test_a_clock_a_year_ahead_neither_expires_keys_nor_keeps_them(site: Si
     await site.agree("abc", {}, visits)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("writer", "abx")
 @simulated
 async def test_keys_do_not_expire_early_when_a_slow_clock_is_outvoted(site: Site, writer: str) -> None:
@@ -212,8 +212,6 @@ async def test_a_map_that_changes_its_consistency_is_refused(site: Site, begins_
     await site.start("a", strong if begins_strong else spread)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("running", [True, False])
 @simulated
 async def test_a_restored_engine_wins_and_the_nodes_say_so(
@@ -260,7 +258,7 @@ async def test_the_files_from_before_a_restore_have_all_maps(site: Site) -> None
         assert [each.name for each in maps if f"{each.name}/{key}".encode() not in kept] == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_idle_nodes_notice_a_restore(site: Site) -> None:
     await site.start("ab", spread)
@@ -273,7 +271,7 @@ async def test_idle_nodes_notice_a_restore(site: Site) -> None:
     await site.agree("ab", {}, likes)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_a_fold_that_a_restore_has_interrupted_is_completed(
     site: Site, monkeypatch: pytest.MonkeyPatch
@@ -319,7 +317,7 @@ async def test_a_restore_of_only_the_store_is_repaired_by_a_node_that_has_its_di
     assert RESTORED not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("how", ["restored", "deleted"])
 @simulated
 async def test_nodes_continue_from_the_snapshot_if_the_end_of_the_log_is_lost(
@@ -371,8 +369,6 @@ EDGE: dict[str, Any] = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @simulated
 async def test_an_edge_sends_again_what_a_restore_has_lost(site: Site) -> None:
     await site.start("a", spread, **CENTRE)
@@ -392,7 +388,7 @@ async def test_an_edge_sends_again_what_a_restore_has_lost(site: Site) -> None:
     await site.agree("ae", readings | {"total": 8}, likes)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("backed_up", [0, 1, 2])
 @simulated
 async def test_an_edge_sends_again_what_a_restore_has_lost_that_no_node_noticed(
@@ -423,7 +419,7 @@ async def test_an_edge_removes_what_the_centre_has_written(site: Site) -> None:
     await site.agree("ae", {"new": 1}, likes)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("reset", [False, True])
 @simulated
 async def test_an_edge_counts_exactly_after_the_horizon(

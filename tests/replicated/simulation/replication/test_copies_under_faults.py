@@ -18,12 +18,14 @@ from typing import NamedTuple
 
 import pytest
 from replica_site import Site, simulated
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie import App, CoterieError, step
 from coterie.replicated import AddWinsSet, EventualMap, MultiValue, PNCounter, Record
 from coterie.replicated.crdt.counters import spent_resets, totals
 from coterie.replicated.merged.persistence import compactor, journal
+
+pytestmark = pytest.mark.nightly
 
 HOSTS, KEYS, TICKS, TICK_S = "abc", "xy", 140, 0.25
 FAULTS = ("kill", "crash", "disk", "clone", "cut", "cut", "outage", "answers", "late", "restore", "restore")
@@ -227,9 +229,8 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "MIN_CHECKPOINT_BYTES", 2000)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    "seed", [0, 1, *map(exhaustive, range(2, int(os.environ.get("COTERIE_UNIVERSES", "6"))))]
+    "seed", [0, 1, *map(nightly, range(2, int(os.environ.get("COTERIE_UNIVERSES", "6"))))]
 )
 def test_no_update_is_lost_or_doubled(seed: int) -> None:
     universe(seed=seed)

@@ -32,6 +32,8 @@ from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 from coterie.testing.simulation.standin.client import StandInRows
 
+pytestmark = pytest.mark.ci
+
 
 class Post(Record):
     likes: PNCounter
@@ -128,8 +130,6 @@ async def test_operations_that_large_maps_do_not_support_are_refused() -> None:
         assert not await sets.get("s")
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_a_map_does_not_move_silently(tmp_path: Path) -> None:
     url, copied = f"sqlite:///{tmp_path}/shop.db", App("shop")
     EventualMap(copied, "counts", PNCounter)
@@ -215,7 +215,7 @@ async def counted_under_faults(site: Site, seed: int) -> None:
     assert len(certain) > 10
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(int(os.environ.get("COTERIE_UNIVERSES", "4"))))
 def test_on_rows_no_addition_is_lost_or_doubled(seed: int) -> None:
     counted_under_faults(seed=seed)

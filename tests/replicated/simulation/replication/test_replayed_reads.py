@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from uuid import uuid4
 
+import pytest
 from core.effects.test_rules import Twice
 from virtual import virtual
 
 from coterie import App
 from coterie.replicated import EventualMap, PNCounter
 from coterie.testing import Cluster
+
+pytestmark = pytest.mark.ci
 
 
 @virtual

@@ -28,6 +28,8 @@ from coterie.replicated.merged.state.changes import Mutator, Overlay, ReplicaCha
 from coterie.replicated.merged.state.log_state import Delivered, LogState
 from coterie.replicated.merged.state.replica import Replica
 
+pytestmark = pytest.mark.ci
+
 
 def adding(element: str) -> Mutator:
     return lambda entries, dot: carts._kind.update(entries, lambda cart: cart.add(element), dot, 0)
@@ -155,7 +157,7 @@ async def test_a_torn_journal_loses_only_the_write_that_was_torn(site: Site) -> 
     await site.agree("ab", {"ann": {"apple", "pear"}})
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_files_and_the_engine_are_encrypted_and_need_their_key(site: Site) -> None:
     async def start(keys: str, host: str = "a") -> Any:
@@ -291,7 +293,7 @@ def fail_from(disk: Any, step: int, patch: pytest.MonkeyPatch) -> None:
         patch.setattr(disk, name, guarded(getattr(disk, name)))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_a_power_cut_at_any_step_loses_nothing_acknowledged(site: Site) -> None:
     world = site.world

@@ -27,6 +27,8 @@ from coterie.replicated.merged.access.outbox import ReplicaOutbox
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize("layout", [{}, {"consistency": "causal"}], ids=str)
 @simulated
@@ -129,8 +131,6 @@ async def test_the_next_owner_counts_the_update_once(
     await run.ends_with_one("ab".strip(run.host))
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("away_s", [0, 10, 600])
 @pytest.mark.parametrize("fault", ["crash", "partition"])
 @simulated

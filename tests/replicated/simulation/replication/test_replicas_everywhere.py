@@ -26,6 +26,8 @@ from coterie.replicated.merged.access import local
 from coterie.replicated.merged.persistence import compactor, journal
 from coterie.replicated.merged.state import replica
 
+pytestmark = pytest.mark.ci
+
 
 @simulated
 async def test_a_node_alone_stays_ready_restarts_and_merges_later(site: Site) -> None:
@@ -74,7 +76,7 @@ async def test_nodes_find_each_other_at_new_addresses_without_the_engine(site: S
     await site.agree("ab", {"ann": {"apple", "pear"}})
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_idle_nodes_write_nothing_to_their_disks_without_the_engine(site: Site) -> None:
     await site.start("abcd")
@@ -85,7 +87,7 @@ async def test_idle_nodes_write_nothing_to_their_disks_without_the_engine(site: 
     assert site.files("a") == before
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_a_node_works_alone_for_hours(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     """`COTERIE_HOURS=48` makes it days."""
@@ -102,7 +104,7 @@ async def test_a_node_works_alone_for_hours(site: Site, caplog: pytest.LogCaptur
     assert not caplog.records
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_a_start_without_the_engine_defers_what_needs_it(site: Site) -> None:
     program, handled = App("shop"), list[str]()
@@ -162,7 +164,7 @@ def bytes_sent(site: Site) -> list[int]:
     return [site.block(host).messenger.counters.bytes_sent for host in site.nodes]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_healthy_nodes_exchange_no_map_data(site: Site) -> None:
     hosts = "abcdefghij"
@@ -176,7 +178,7 @@ async def test_healthy_nodes_exchange_no_map_data(site: Site) -> None:
     assert bytes_sent(site) == greetings
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_change_reaches_a_hundred_nodes_through_the_engine_in_100_virtual_ms() -> None:
     simulated(_spread_among_a_hundred)()
 
@@ -288,7 +290,7 @@ async def test_a_watch_reaches_the_newest_state_despite_overflows_and_failures(
     assert not watching.done()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_two_versions_share_the_maps_that_both_declare(site: Site) -> None:
     newer = App("shop")

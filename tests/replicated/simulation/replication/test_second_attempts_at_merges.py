@@ -11,6 +11,8 @@ from coterie.errors import Parked
 from coterie.replicated import AddWinsSet, EventualMap, PNCounter
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 @virtual
 async def test_a_scan_does_not_find_what_the_code_has_written_behind_it(

@@ -17,6 +17,8 @@ from coterie.replicated.merged.persistence.follower import ReplicaFollower
 from coterie.replicated.merged.state import changes
 from coterie.replicated.merged.state.log_state import Redone
 
+pytestmark = pytest.mark.ci
+
 with_steps = App("shop")
 visits = EventualMap(with_steps, "visits", PNCounter)
 
@@ -155,7 +157,7 @@ async def test_a_removal_takes_what_steps_had_added_before_the_backup(site: Site
     await site.agree("ab", {}, visits)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @simulated
 async def test_a_distant_node_gets_through_while_steps_keep_the_compactor_busy(site: Site) -> None:
     async def keep_visiting() -> None:

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 from replica_site import Site, simulated, until
-from seeds import exhaustive
+from seeds import nightly
 from test_replica_disks import fail_from
 
 from coterie import App
 from coterie.replicated import EventualMap, PNCounter, Record, RemoveWinsSet
 from coterie.replicated.merged.persistence import compactor
+
+pytestmark = pytest.mark.nightly
 
 
 class Post(Record):
@@ -82,8 +84,7 @@ async def cut_a_restore(site: Site, seed: int, finished: list[bool]) -> None:
     await site.agree("a", EXPECTED, posts)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("scenario", [cut_a_collection, exhaustive(cut_a_restore)])
+@pytest.mark.parametrize("scenario", [cut_a_collection, nightly(cut_a_restore)])
 def test_a_power_cut_at_any_step_changes_no_value_and_the_work_is_completed(scenario: Any) -> None:
     finished: list[bool] = []
     for step in range(100):

@@ -36,6 +36,8 @@ from coterie.errors import (
 from coterie.services import Policy, client, idempotency_key
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 SECRET = "a-secret-that-must-not-appear"
 LINE = Line("tea", Decimal("1.10"), datetime(2027, 1, 2, tzinfo=UTC), b"\x00\xff")
 
@@ -312,8 +314,6 @@ async def test_an_endless_response_is_cut_off(content_type: str) -> None:
             await call
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_certificates_are_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = await make_certificates(tmp_path, [])
     billing = Billing()

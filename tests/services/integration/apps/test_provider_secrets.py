@@ -17,6 +17,8 @@ from commands import coterie
 from coterie import App, CoterieError
 from coterie.services import Policy, client
 
+pytestmark = pytest.mark.ci
+
 SECRET = "a-token-that-must-not-appear"
 _PROBLEM = (
     b'{"type":"urn:coterie:error:unauthorized","code":"unauthorized","detail":"no","outcome":"not_applied"}'

@@ -14,7 +14,7 @@ from coterie import App
 from coterie.errors import DeadlineExceeded, Unavailable
 from coterie.services import client, export_workflow, remote_workflow
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 
 class Invoices:

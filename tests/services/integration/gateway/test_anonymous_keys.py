@@ -17,6 +17,8 @@ from coterie.errors import Parked
 from coterie.services import ServiceSettings, client, idempotent, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 calls: list[str] = []
 KEY = {"idempotency-key": "7"}

@@ -32,6 +32,8 @@ from coterie.replicated import EventualMap, Register
 from coterie.services import cacheable, client, idempotent, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 CUSTOMER = grant(app, Role("customer", "orders:read"), to=["user:*"])
 prices = app.map("prices", int)
@@ -166,7 +168,7 @@ async def test_a_response_is_private_if_it_may_depend_on_more_than_the_url() -> 
     await check_that_users_get_private_answers()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_responses_need_revalidation_when_certificates_identify_users(tmp_path: Path) -> None:
     made = await make_certificates(tmp_path, [])
     files = {"certificate": str(made.certificate), "private_key": str(made.key), "client_ca": str(made.ca)}
@@ -218,7 +220,7 @@ async def test_a_get_may_only_read(path: str) -> None:
     await check_that_a_link_changes_nothing(path)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_get_changes_no_actor_on_another_node() -> None:
     async with Cluster(app, nodes=3), httpx.AsyncClient(transport=httpx.ASGITransport(app.asgi())) as web:
         for key in range(12):
@@ -283,8 +285,6 @@ async def test_keys_are_safe_and_bounded_however_the_query_is_spelled(web: httpx
         assert got.headers["surrogate-key"] == f"Shop.price {key} Shop:count=1"
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_allow_and_openapi_name_get_only_where_it_is_served() -> None:
     async with served() as (node, web):
         for method, path, status, allowed in (

@@ -12,6 +12,8 @@ from ops.http.server.gateway_sample import Sample
 from coterie._core.telemetry.logs import request_id
 from coterie._ops.http import GatewayConfig
 
+pytestmark = pytest.mark.ci
+
 ORDER = {"id": "o1", "sku": "tea", "quantity": 2}
 
 

@@ -16,6 +16,8 @@ from coterie.errors import InvalidConfiguration, Overloaded
 from coterie.services import service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("tickets")
 seats = app.map("seats", str)
 

@@ -10,6 +10,8 @@ from ops.http.server.gateway_sample import Raw, Sample, eventually
 
 from coterie._ops.http import HttpServer
 
+pytestmark = pytest.mark.ci
+
 
 async def test_a_stream_is_one_item_a_line(client: httpx.AsyncClient) -> None:
     reply = await client.post("/Shop/count", json={"to": 3})

@@ -23,6 +23,8 @@ from coterie.errors import InvalidConfiguration
 from coterie.services import ServiceBlock, ServiceSettings
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 app.use(ServiceBlock)
 CUSTOMER = grant(app, Role("customer", "orders:write"), to=["user:*"])
@@ -197,8 +199,6 @@ async def test_an_update_is_answered_once_and_a_run_is_cancelled(cluster: Cluste
     assert (await anybody.post("waiter/result", **run)).json()["code"] == "cancelled"
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @on_cluster(app, needs_virtual_time=True)
 async def test_only_listed_and_permitted_operations_are_reachable(cluster: Cluster) -> None:
     ada, clerk = await client(cluster, "user:ada"), await client(cluster, "service:clerk")
@@ -217,7 +217,7 @@ async def test_only_listed_and_permitted_operations_are_reachable(cluster: Clust
     assert not await inner.find()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @on_cluster(app)
 async def test_a_run_is_reached_by_its_owner_and_by_managers(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
@@ -300,8 +300,6 @@ async def test_declaring_a_workflow_does_not_expose_it_over_http() -> None:
         assert "workflows" not in (await web.get("/openapi.json")).text
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_the_openapi_document_has_the_workflow_types() -> None:
     async with on_loopback(SERVED) as (_, web):
         document = (await web.get("/openapi.json")).json()

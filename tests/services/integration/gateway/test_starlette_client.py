@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from starlette.testclient import TestClient
 
 from coterie import App
 from coterie.services import service
 from coterie.testing import cluster_fixture
+
+pytestmark = pytest.mark.ci
 
 app = App("mailing")
 cluster = cluster_fixture(app)

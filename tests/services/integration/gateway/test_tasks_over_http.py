@@ -19,6 +19,8 @@ from coterie.errors import PermissionDenied, TooLarge
 from coterie.services import ServiceBlock, ServiceSettings
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.nightly
+
 
 class Serving(Cluster):
     async def _start(self, config: NodeConfig) -> Node:
@@ -51,7 +53,6 @@ class WebShop(Shop):
         return await self.task.handle(answer.json()["id"]).result()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 async def test_a_task_behaves_the_same_over_http(
     place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -17,6 +17,8 @@ from coterie.services import client, service
 from coterie.services.resilience import BreakerConfig, Policy
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 GET, PAY = "/x.Prices/Get", "/x.Prices/Pay"
 PATIENT = Policy(timeout_s=300, retry=Retry(attempts=3))
 

@@ -19,6 +19,8 @@ from coterie import App
 from coterie.services import service
 from coterie.services.grpc import connection
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 EMPTY = bytes(5)
 HEALTH, LARGE = b"/grpc.health.v1.Health/Check", b"/shop.Shop/Large"
@@ -81,7 +83,7 @@ async def is_served(client: Client) -> bool:
     return len(await client.value("Shop/Large", metadata=[BEARER])) == 1_000_000
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_bad_calls_are_refused_without_a_word_in_the_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -128,7 +130,7 @@ async def test_an_unauthenticated_connection_is_evicted_for_a_caller(tmp_path: P
         await stranger.until_closed()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_an_idle_connection_is_closed_and_its_client_does_not_notice(tmp_path: Path) -> None:
     async with serving(app, tmp_path, TOKEN, keep_alive_s=0.1) as client, raw(client) as idle:
         assert await is_served(client)

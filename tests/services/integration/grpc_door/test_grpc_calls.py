@@ -22,6 +22,8 @@ from coterie.access import ANYONE, allow, restrict
 from coterie.errors import InvalidConfiguration, Outcome, Unavailable
 from coterie.services import ServiceSettings, idempotent, service
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 paid = app.map("paid", int)
 approved = app.signal("approved", bool)
@@ -200,8 +202,6 @@ async def test_a_stream_that_nobody_reads_waits_and_is_dropped(tmp_path: Path, s
             _ = [each async for each in call]
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_a_run_is_started_followed_and_signalled(client: Client) -> None:
     run = {"id": (await client.value("WorkflowsShip/Start", {"arguments": {"sku": "tea"}})).id}
     states = client.begin("WorkflowsShip/Follow", run)
@@ -226,7 +226,7 @@ async def test_unauthenticated_callers_can_only_check_health(tmp_path: Path) -> 
         assert "shop.Shop" in [each.name for each in answer.list_services_response.service]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_large_slow_and_silent_requests_are_refused(tmp_path: Path) -> None:
     limits = {"max_body_bytes": 1000, "body_timeout_s": 0.5, "head_timeout_s": 2}
     async with serving(app, tmp_path, "", **limits) as client:

@@ -25,6 +25,8 @@ from coterie.services.grpc.schema import ProtoSchema, field_number
 from coterie.services.grpc.text import proto_text
 from coterie.services.spec import describe
 
+pytestmark = pytest.mark.ci
+
 
 class Size(enum.Enum):
     SMALL = "small"
@@ -132,7 +134,7 @@ def echoing(kind: Any) -> type:
     return type("Echo", (), {"echo": echo})
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", VALUES, ids=str)
 def test_a_value_comes_back_as_it_was_and_protoc_reads_the_same_schema(kind: Any, tmp_path: Path) -> None:
     schema = ProtoSchema("my-shop", [describe(echoing(kind))])
@@ -200,7 +202,7 @@ async def test_zero_and_an_empty_list_are_not_taken_for_the_default(tmp_path: Pa
         assert await client.value("Shop/Patch", exact) == "12345678901234567.80 {'tags': []}"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_absent_fields_count_towards_the_size_of_a_request(tmp_path: Path) -> None:
     async with serving(app, tmp_path) as client:
         told = await refusal(client.begin("Shop/Count", {"orders": [{}] * 50_000}))
@@ -231,7 +233,7 @@ async def test_a_result_beyond_64_bits_is_an_error_and_not_another_number(tmp_pa
         assert (await refusal(client.begin("Shop/Huge")))[:2] == ("INTERNAL", "unknown")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_command_describes_the_services_and_the_served_workflows(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(
         "from coterie import App\nfrom coterie.services import ServiceBlock\n"

@@ -15,6 +15,8 @@ from coterie import App, principal
 from coterie.access import Role, grant
 from coterie.services import service
 
+pytestmark = pytest.mark.nightly
+
 app = App("shop")
 CLERK = grant(app, Role("clerk", "orders:read"), to=["cert:localhost"])
 
@@ -30,7 +32,6 @@ class Safe:
     async def open(self) -> None: ...
 
 
-@pytest.mark.slow
 async def test_a_certificate_names_the_caller_and_is_rotated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,7 +15,7 @@ import pytest
 from outside_site import Site
 from process_harness import PATIENCE_S, eventually
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 SAFE = "connect-failure,refused-stream,reset-before-request,retriable-headers"
 

@@ -17,7 +17,7 @@ from coterie._ops.http.api_keys import ApiKeys
 from coterie.access import ANYONE
 from coterie.services import cacheable, service
 
-pytestmark = pytest.mark.exhaustive
+pytestmark = pytest.mark.nightly
 
 LOOKS_UP_ALL = 'sub vcl_recv { if (req.method == "GET") { return (hash); } }\n'
 """By default, Varnish leaves requests with credentials alone. Many CDNs do not."""

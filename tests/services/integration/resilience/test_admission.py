@@ -14,6 +14,8 @@ from coterie.services import Policy, client, limit, service, set_defaults
 from coterie.services.resilience import QueueConfig
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class Site:
     """What the service was asked, in the order in which it began; it answers once the gate is open."""

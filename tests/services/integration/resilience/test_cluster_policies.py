@@ -33,6 +33,8 @@ from coterie.services.resilience import (
 )
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 QUICK = Retry(base_s=0.001, longest_s=0.002)
 GENEROUS = Retry(attempts=6, base_s=0.001, longest_s=0.002)
 AMPLE = RetryBudgetConfig(ratio=5, burst=1000)

@@ -26,6 +26,8 @@ from coterie.services import Policy, idempotency_key, idempotent, service, set_d
 from coterie.services.resilience import RetryBudgetConfig
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 POLICY = Policy(
     retry=Retry(attempts=20, base_s=0.001, longest_s=0.01), retry_budget=RetryBudgetConfig(burst=1000)
 )

@@ -16,6 +16,8 @@ from coterie.services import Policy, RateLimit, client, idempotency_key, service
 from coterie.services.resilience import Guard
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("outcomes")
 things = app.map("things", int)
 scarce = RateLimit(app, "scarce", rate=20.0, per=1.0, burst=2)

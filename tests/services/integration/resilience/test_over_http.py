@@ -8,11 +8,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import httpx
+import pytest
 
 from coterie import App
 from coterie._core.node import Node, NodeConfig
 from coterie.errors import Unavailable
 from coterie.services import RateLimit, idempotent, service
+
+pytestmark = pytest.mark.ci
 
 
 @asynccontextmanager

@@ -33,6 +33,8 @@ from coterie.services.resilience import Rate
 from coterie.services.resilience.shared_rate import RateBinding, SharedRate
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 RATE = Rate(rate=10, per=1.0, burst=8)
 
 

@@ -16,6 +16,8 @@ from coterie.services import Policy, client, priority, service, set_defaults
 from coterie.services.resilience import QueueConfig, RetryBudgetConfig
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 PATIENT = Policy(
     retry=Retry(attempts=50, base_s=0.01, longest_s=0.05), retry_budget=RetryBudgetConfig(burst=1000)
 )

@@ -19,6 +19,8 @@ from coterie.services import client, service
 from coterie.services.resilience import Policy
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class Site:
     def __init__(self) -> None:

@@ -12,6 +12,8 @@ from service_place import PLACES, Place, eventually, open_place
 from coterie._core.ports.context import Metadata, current
 from coterie.errors import DeadlineExceeded, Outcome, Overloaded, RemoteError, Unavailable
 
+pytestmark = pytest.mark.ci
+
 
 class Worker:
     def __init__(self) -> None:

@@ -27,6 +27,8 @@ from coterie.errors import (
     Unavailable,
 )
 
+pytestmark = pytest.mark.ci
+
 
 class SoldOut(Exception):
     def __init__(self, sku: str, left: int) -> None:

@@ -15,6 +15,8 @@ from virtual import virtual
 from coterie._core.ports.wire import Failure, Handlers, Request
 from coterie.errors import DeadlineExceeded, NotFound, Outcome, Overloaded, Unavailable
 
+pytestmark = pytest.mark.ci
+
 
 class Where:
     """Tells on which node it runs; every call is counted for good."""

@@ -20,6 +20,8 @@ from coterie.errors import (
 )
 from coterie.services import Replicated, idempotent, quorum
 
+pytestmark = pytest.mark.ci
+
 
 class Stale(Exception):
     pass

@@ -17,6 +17,8 @@ from coterie.services.catalog import services_of
 from coterie.services.directory import ServiceDirectory
 from coterie.services.resilience import Breaker, BreakerState, idempotency_key
 
+pytestmark = pytest.mark.ci
+
 
 class Broken(Exception):
     pass

@@ -20,6 +20,8 @@ from service_place import Place
 
 from coterie.errors import InvalidArgument, Outcome, RemoteError
 
+pytestmark = pytest.mark.ci
+
 
 class Colour(enum.Enum):
     RED = "red"
@@ -170,8 +172,6 @@ def echo_of(tp: Any) -> Any:
     return type("Echo", (), {"echo": echo, "twice": twice})()
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize(("tp", "values"), CASES, ids=lambda case: None if type(case) is list else str(case))
 async def test_values_arrive_as_they_were(place: Place, tp: Any, values: list[Any]) -> None:
     echo = await place.serve(echo_of(tp))

@@ -15,6 +15,8 @@ from coterie.errors import InvalidArgument, NotFound, Outcome
 from coterie.services import quorum
 from coterie.services.spec import describe
 
+pytestmark = pytest.mark.ci
+
 
 class Kind(enum.Enum):
     BOOK = "book"

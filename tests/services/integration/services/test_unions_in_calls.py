@@ -10,6 +10,8 @@ from coterie import App
 from coterie.services import client, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("values")
 
 

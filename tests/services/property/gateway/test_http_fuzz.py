@@ -28,7 +28,7 @@ from coterie.errors import InvalidArgument
 from coterie.services.http.arguments import arguments
 from coterie.services.spec import describe
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 SKIPPED = "^/Shop/(hold|trickle|quiet|fail)$"
 """They wait for a test, or fail on purpose."""

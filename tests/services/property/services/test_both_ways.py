@@ -26,6 +26,8 @@ from coterie.services.spec import describe
 sys.path.append(str(Path(__file__).parents[3] / "services/integration/services"))
 from service_place import open_place
 
+pytestmark = pytest.mark.nightly
+
 
 class Colour(Enum):
     RED = "red"
@@ -148,7 +150,6 @@ async def outcome(kind: str, service: type, value: Any) -> list[str]:
     return seen
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(st.data())
 def test_calls_behave_the_same_in_process_and_over_the_wire(data: st.DataObject) -> None:

@@ -20,6 +20,8 @@ from coterie.services.block import ServiceBlock
 from coterie.services.resilience import Guard
 from coterie.services.spec import describe_method
 
+pytestmark = pytest.mark.ci
+
 NEVER_S = 1e6
 CRASHES: dict[str, Fault] = {
     "the node dies after it": ("killed", 0),
@@ -157,7 +159,7 @@ async def charge_despite(number: int, fault: Fault) -> int:
         return commits
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("crash", CRASHES)
 def test_there_is_one_effect_whichever_commit_the_node_fails_at(crash: str) -> None:
     commits = simulate(lambda: charge_despite(0, CRASHES[crash]))
@@ -260,7 +262,7 @@ async def replies_despite(number: int, trouble: str, *, decline: bool) -> int:
         return commits
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("decline", [False, True])
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_all_get_one_reply_whatever_happens_to_a_commit(trouble: str, decline: bool) -> None:
@@ -345,7 +347,7 @@ async def test_a_duplicate_does_not_read_the_replies_of_keys_with_the_same_prefi
         assert not any(b"foreign" in value for value in read)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_pending_keys_are_bounded_while_the_store_does_not_respond() -> None:
     async def call(number: int) -> None:

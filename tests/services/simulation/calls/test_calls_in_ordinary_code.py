@@ -15,6 +15,8 @@ from coterie.errors import Conflict, Overloaded
 from coterie.services import Policy, client, fallback, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 @virtual
 async def test_a_call_for_one_principal_is_not_replayed_for_another() -> None:
@@ -64,7 +66,7 @@ async def test_no_fallback_hides_the_write_of_a_method_that_then_says_it_is_over
         assert await charged.get("times") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @virtual
 async def test_a_method_that_has_answered_does_not_run_again_after_a_crash() -> None:
     app = App("orders")

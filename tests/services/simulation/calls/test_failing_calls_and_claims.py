@@ -10,9 +10,9 @@ from virtual import FaultyCluster, virtual
 from coterie import App, services
 from coterie.services import idempotency_key, idempotent, service
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+
 @virtual
 async def test_many_failing_calls_do_not_cost_a_healthy_one_its_claim() -> None:
     app = App("bank")

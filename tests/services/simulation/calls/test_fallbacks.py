@@ -34,6 +34,8 @@ from coterie.services import (
 from coterie.services.calling import fallbacks
 from coterie.services.resilience import Guard, PolicyEvent
 
+pytestmark = pytest.mark.ci
+
 DOWN = Unavailable("down", outcome=Outcome.NOT_APPLIED)
 
 

@@ -13,6 +13,8 @@ from coterie._core.schedules import TickRecord
 from coterie.errors import RemoteError
 from coterie.services import client, quorum, service
 
+pytestmark = pytest.mark.ci
+
 
 class Office(FaultyCluster):
     def __init__(self) -> None:

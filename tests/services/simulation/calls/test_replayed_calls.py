@@ -11,6 +11,8 @@ from coterie.errors import Unavailable
 from coterie.services import client, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize("inside_remember", [False, True])
 @virtual

@@ -8,12 +8,15 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+import pytest
 from over_http import http
 from virtual import virtual
 
 from coterie import App
 from coterie.services import service
 from coterie.testing import Cluster
+
+pytestmark = pytest.mark.ci
 
 
 class Line(msgspec.Struct, omit_defaults=True, rename="camel"):

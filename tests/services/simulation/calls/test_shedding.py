@@ -16,6 +16,8 @@ from coterie.services import Policy, client, service, set_defaults
 from coterie.services.resilience import PowerOfTwo
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 async def outcomes(
     work: Callable[[], Awaitable[None]], phases: list[tuple[int, float]], limit: int | None = None
@@ -47,8 +49,6 @@ async def outcomes(
     return counts
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_at_three_times_its_capacity_a_method_keeps_working_and_then_recovers() -> None:
     pool = asyncio.Semaphore(2)

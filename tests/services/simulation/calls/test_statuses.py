@@ -22,6 +22,8 @@ from coterie.errors import Outcome, Overloaded, RateLimited
 from coterie.services import service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 Fail = Callable[[str, Outcome, bool], Awaitable[None]]
 REPEATED = {408, 421, 425, 429, 503}
 OURS = {
@@ -76,7 +78,7 @@ def failing_shop() -> tuple[App, list[str], Fail]:
     return app, list(kinds), fail
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("path", ["/Shop/fail", "/Shop/ask", "/Shop/stream", "/own"])
 @virtual
 async def test_no_error_invites_a_retry_unless_nothing_has_happened(path: str) -> None:

@@ -9,10 +9,11 @@ from peers.simulation.detection.test_detection_simulation import verdicts
 
 from coterie.testing.simulation import Verdict
 
+pytestmark = pytest.mark.nightly
+
 SCENARIOS = Path(__file__).with_name("suspicion_scenarios.py")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "universes"),
     [("a_killed_node", 5), ("a_frozen_node", 5)],

@@ -15,6 +15,8 @@ from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
 
+pytestmark = pytest.mark.ci
+
 DEADLINE_S = 0.5
 CALLS = 20
 

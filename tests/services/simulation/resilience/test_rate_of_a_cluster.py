@@ -17,7 +17,7 @@ from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 NODES = ("a", "b", "c")
 RATE, BURST, LAST_S = 20, 10, 30.0

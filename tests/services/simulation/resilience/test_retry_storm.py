@@ -11,7 +11,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 EXAMPLE = Path(__file__).parents[4] / "examples/retry_storm.py"
 
@@ -64,7 +64,6 @@ def test_with_only_a_retry_budget_a_storm_ends_once_the_queue_drains(
     assert storms.recovered_after_s(course) is not None
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [2, 3, 4])
 def test_a_protected_cluster_recovers_from_a_retry_storm_with_other_seeds(
     storms: ModuleType, seed: int

@@ -18,7 +18,7 @@ from coterie.services.resilience import Balancer, PowerOfTwo
 from coterie.testing.simulation.nodes import connected
 from coterie.testing.simulation.standin import StandIn
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 NODES = ("a", "b", "c", "d", "e")
 START_S, WARM_S, LAST_S = 5.0, 5.0, 15.0

@@ -27,6 +27,8 @@ from coterie.events import Topic
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class Stock:
     """The caller's copy, which knows nothing about idempotency."""

@@ -21,6 +21,8 @@ from coterie.events import Topic
 from coterie.services import client, export_workflow, idempotent, remote_workflow, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 happened: list[str] = []
 ONCE = Retry(attempts=1)
 Receipt = make_dataclass("Receipt", [("number", int)])

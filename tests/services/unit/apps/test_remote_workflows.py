@@ -25,6 +25,8 @@ from coterie.errors import (
 from coterie.services import export_workflow, remote_workflow
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 shipping = App("shipping")
 web = App("web")
 portal = App("portal")

@@ -8,6 +8,8 @@ import pytest
 from commands import Ran, coterie
 from ops.cli.test_commands import Run, check_refusal
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = '''
 from coterie import App
 from coterie.services import service

@@ -8,12 +8,15 @@ from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
 
 import pydantic
+import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from coterie import App
 from coterie._ops.http import GatewayConfig
 from coterie.services.http.openapi import openapi
 from coterie.services.spec import describe
+
+pytestmark = pytest.mark.ci
 
 T = TypeVar("T")
 

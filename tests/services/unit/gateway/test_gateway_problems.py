@@ -12,6 +12,8 @@ from coterie.errors import CoterieError, InvalidArgument, Outcome, Unavailable
 from coterie.services.http.arguments import argument_fault
 from coterie.services.spec import describe
 
+pytestmark = pytest.mark.ci
+
 NONE_DECLARED = ErrorRegistry()
 
 

@@ -11,6 +11,8 @@ from coterie._ops.http.guard import RequestGuard
 from coterie.services.http.streams import send_stream
 from coterie.services.spec import describe
 
+pytestmark = pytest.mark.ci
+
 
 class Numbers:
     async def count(self) -> AsyncIterator[int]:

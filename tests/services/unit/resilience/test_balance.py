@@ -13,6 +13,8 @@ from coterie.errors import InvalidConfiguration
 from coterie.services.resilience import BalancerTarget, ConsistentHash, Loads, PowerOfTwo, QueueConfig
 from coterie.services.resilience.queue import AdmissionQueue
 
+pytestmark = pytest.mark.ci
+
 FIVE = [BalancerTarget(f"node-{n}") for n in range(5)]
 
 

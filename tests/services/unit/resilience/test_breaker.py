@@ -10,6 +10,8 @@ from coterie.errors import InvalidConfiguration
 from coterie.services.resilience import Breaker, BreakerConfig, BreakerState
 from coterie.services.resilience.breaker import OutcomeWindow
 
+pytestmark = pytest.mark.ci
+
 CONFIG = BreakerConfig(min_calls=4, open_s=1.0, longest_open_s=3.0, probes=2, slow_s=0.5, window_s=10.0)
 
 TRANSCRIPT = """

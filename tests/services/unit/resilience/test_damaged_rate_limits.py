@@ -10,6 +10,8 @@ from coterie.errors import CorruptData
 from coterie.services import RateLimit
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 async def test_a_damaged_rate_limit_record_raises_a_coterie_error_wherever_it_is_read() -> None:
     app = App("damaged")

@@ -24,6 +24,8 @@ from coterie.services.resilience import (
     RetryBudgetConfig,
 )
 
+pytestmark = pytest.mark.ci
+
 QUICK = Retry(base_s=0.001, longest_s=0.002)
 
 
@@ -227,7 +229,7 @@ async def test_a_higher_priority_call_displaces_a_lower_priority_waiter() -> Non
     await important
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_no_call_waits_longer_than_the_queue_allows() -> None:
     limiter = Limiter(1, QueueConfig(length=5, target_s=0.01, interval_s=0.02), name="it")
     await limiter.enter()

@@ -15,6 +15,8 @@ from virtual import virtual
 from coterie.errors import Unavailable
 from coterie.services.resilience import Guard, Policy
 
+pytestmark = pytest.mark.ci
+
 MakeError = Callable[[int, dict[str, str]], Exception]
 
 

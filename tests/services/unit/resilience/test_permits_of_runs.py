@@ -14,6 +14,8 @@ from coterie.events import Topic
 from coterie.services import RateLimit
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class Shop:
     def __init__(self) -> None:

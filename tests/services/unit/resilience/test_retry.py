@@ -14,6 +14,8 @@ from coterie.services.resilience import Gcra, Policy, Rate, RetryBudget, RetryBu
 from coterie.services.resilience.latency import PeakEwma
 from coterie.services.resilience.retry import allows, backoff_s
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize(
     ("error", "alone", "idempotent"),

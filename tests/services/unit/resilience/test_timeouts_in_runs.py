@@ -17,6 +17,8 @@ from coterie.services import Policy, client, service, set_defaults
 from coterie.services.resilience import Guard
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class Shop:
     """An app with one slow operation behind each kind of call. `began` counts how often it has begun."""

@@ -18,6 +18,8 @@ from coterie.services.resilience import (
 )
 from coterie.services.resilience.queue import AdmissionQueue
 
+pytestmark = pytest.mark.ci
+
 Step = Callable[[float, list[str]], str]
 MACHINES: dict[str, tuple[Callable[[], Step], str]] = {}
 

@@ -9,6 +9,8 @@ from coterie import App
 from coterie.errors import NotFound, Outcome
 from coterie.services import client, service
 
+pytestmark = pytest.mark.ci
+
 app = App("desk")
 effects: list[str] = []
 

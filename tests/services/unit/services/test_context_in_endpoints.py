@@ -14,6 +14,8 @@ from coterie.services import Policy, client, idempotency_key, idempotent, servic
 from coterie.services.resilience import Guard
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 visits = app.map("visits", int)
 

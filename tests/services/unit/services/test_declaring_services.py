@@ -11,6 +11,8 @@ from coterie.errors import InvalidConfiguration
 from coterie.services import service
 from coterie.services.catalog import services_of
 
+pytestmark = pytest.mark.ci
+
 
 class Greeter:
     async def greet(self, name: str) -> str:

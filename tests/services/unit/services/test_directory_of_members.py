@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
 from core.cluster.test_machine import change, member
 
 from coterie._core.cluster.members import MemberView
 from coterie._core.cluster.membership import Member, MemberState
 from coterie._core.ports.store import ChangeBatch
 from coterie.services.directory import ServiceDirectory
+
+pytestmark = pytest.mark.ci
 
 
 def host(id_: str, service: str = "S", **facts: object) -> Member:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+import pytest
 from core.locks.coordination_place import until
 from virtual import virtual
 
 from coterie import App
 from coterie.services import Instance, Instances, service
 from coterie.testing import Cluster
+
+pytestmark = pytest.mark.ci
 
 
 @virtual

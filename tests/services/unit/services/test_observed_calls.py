@@ -15,6 +15,8 @@ from coterie.errors import NotFound, Outcome, PermissionDenied
 from coterie.services import client, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 def program() -> tuple[App, Any]:
     app = App("shop")

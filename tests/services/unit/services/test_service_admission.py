@@ -12,6 +12,8 @@ from coterie.services import limit, priority, set_defaults
 from coterie.services.resilience import QueueConfig
 from coterie.services.spec import Admission, describe
 
+pytestmark = pytest.mark.ci
+
 
 class Shop:
     @limit(3, queue=QueueConfig(length=1))

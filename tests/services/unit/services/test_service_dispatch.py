@@ -14,6 +14,8 @@ from coterie.errors import DeadlineExceeded, Outcome
 from coterie.services.serving.dispatch import CallDispatcher
 from coterie.services.spec import describe
 
+pytestmark = pytest.mark.ci
+
 
 class Slow:
     async def forever(self) -> None:

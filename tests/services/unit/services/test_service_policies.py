@@ -12,6 +12,8 @@ from coterie.services.policies import policy_of
 from coterie.services.resilience import Policy
 from coterie.services.spec import describe
 
+pytestmark = pytest.mark.ci
+
 OF_METHOD, OF_SERVICE = Policy(timeout_s=1.0), Policy(timeout_s=2.0)
 OF_APP, OF_CLIENT = Policy(timeout_s=3.0), Policy(timeout_s=4.0)
 

@@ -22,6 +22,8 @@ from coterie.errors import (
     Unavailable,
 )
 
+pytestmark = pytest.mark.ci
+
 
 class Plain(Exception):
     pass

@@ -17,6 +17,8 @@ from coterie.services.directory import ServiceEndpoint
 from coterie.services.resilience import Breaker, Policy
 from coterie.services.spec import describe
 
+pytestmark = pytest.mark.ci
+
 
 class Reader:
     async def read(self) -> int:

@@ -14,6 +14,8 @@ from coterie.services.calling.routing import Peer, Router
 from coterie.services.directory import ServiceEndpoint
 from coterie.services.resilience import BreakerConfig, BreakerState, PolicyEventKind
 
+pytestmark = pytest.mark.ci
+
 BREAKER = BreakerConfig(min_calls=4, open_s=1.0)
 
 addresses = st.sampled_from("abcdefgh")

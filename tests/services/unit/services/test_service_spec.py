@@ -15,6 +15,8 @@ from coterie._core.codec import UNREADABLE
 from coterie.errors import InvalidArgument, InvalidConfiguration, NotFound
 from coterie.services.spec import describe
 
+pytestmark = pytest.mark.ci
+
 T = TypeVar("T")
 
 

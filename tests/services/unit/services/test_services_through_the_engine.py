@@ -17,6 +17,8 @@ from coterie.services import client, service
 from coterie.services.resilience import ConsistentHash
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 counts = app.map("counts", int)
 

@@ -16,7 +16,7 @@ from requirements import program
 from coterie import App, CoterieError
 from coterie.events.formats.registry import Registry
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 PASSWORD = "hunter2"
 

@@ -12,7 +12,7 @@ from attack_hosts import HTTP_PORT, KEY, PORT, Hosts
 from lab.servers.tls import make_certificates
 from requirements import not_tested
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 async def flood(hosts: Hosts, port: int, start: Any, call: Any) -> list[Any]:

@@ -28,6 +28,8 @@ from coterie._ops.http import GatewayConfig, https
 from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import InvalidConfiguration
 
+pytestmark = pytest.mark.ci
+
 
 @asynccontextmanager
 async def trusting(**options: str) -> AsyncIterator[Any]:
@@ -39,7 +41,7 @@ async def trusting(**options: str) -> AsyncIterator[Any]:
             yield provider, node, lambda token: web.post("/Shop/buy", headers=bearer(token))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_each_forgery_is_refused_with_its_reason() -> None:
     async with trusting() as (provider, _, buy):
         token = provider.token
@@ -107,7 +109,7 @@ async def test_claims_become_the_principal() -> None:
         assert (await buy(provider.token(**claims | {"email_verified": "false"}))).status_code == 401
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_signing_keys_rotate_and_the_issuer_may_be_down() -> None:
     async with trusting() as (provider, _, buy):
         old, new, brief = provider.token(), provider.token(NEW), provider.token(exp=provider.now + 1)
@@ -163,7 +165,7 @@ async def test_api_keys_and_the_default_for_strangers() -> None:
         assert (await web.post("/Shop/buy", headers=bearer(key))).status_code == 401
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_https_and_client_certificates_work(
     run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

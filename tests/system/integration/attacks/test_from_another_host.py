@@ -31,7 +31,7 @@ from coterie._ops.http.api_keys import ApiKeys
 from coterie.errors import CorruptData, Unavailable
 from coterie.peers import PeersBlock
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 SETTINGS = """
 [gateway]

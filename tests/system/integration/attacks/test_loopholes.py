@@ -25,6 +25,8 @@ from coterie.ledger.files import write_private
 from coterie.services import client, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 ADA = Principal("user", "ada")
 
 

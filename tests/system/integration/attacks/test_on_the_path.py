@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from attack_hosts import KEY, Hosts
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 GOLD = "gold " * 1000
 """So long that the attacker can tell the call from the handshake by its size."""
 

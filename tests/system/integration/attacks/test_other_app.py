@@ -21,6 +21,8 @@ from coterie.peers import PeersBlock
 from coterie.peers.detection import DetectionBlock
 from coterie.services import service
 
+pytestmark = pytest.mark.ci
+
 REFUSED = "is not among the members of"
 
 
@@ -104,7 +106,7 @@ async def test_another_app_gets_nothing_over_the_wire(company: Company, identity
     assert not refunds
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_tls_members_admits_only_the_identities_that_it_lists(company: Company) -> None:
     refunds: list[None] = []
     config = replace(company.config("billing"), tls_members="spiffe://coterie/ops/*")
@@ -118,7 +120,7 @@ async def test_tls_members_admits_only_the_identities_that_it_lists(company: Com
     assert len(refunds) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("identity", ["spiffe://coterie/app/blog/node/1", "spiffe://test/app/billing/node/1"])
 async def test_another_app_cannot_pose_as_a_member(company: Company, identity: str) -> None:
     refunds: list[None] = []

@@ -11,6 +11,8 @@ from guarded_shop import bearer, bought, served
 from coterie import Principal
 from coterie._ops.http.api_keys import ApiKeys
 
+pytestmark = pytest.mark.ci
+
 FRIEND = "https://friend.example"
 ADA = Principal("user", "ada", roles=("coterie-viewer",))
 

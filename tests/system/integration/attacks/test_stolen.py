@@ -15,7 +15,7 @@ from coterie._core.system import SystemClock
 from coterie.peers.tcp.messages import MAGIC, VERSION, Hello, Pong, Welcome, decode, encode
 from coterie.peers.tls.credentials import FileCredentials
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 async def intrude(hosts: Hosts, admitted: asyncio.Event) -> str:

@@ -28,6 +28,8 @@ from coterie.errors import InvalidArgument, Unavailable
 from coterie.services import client, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 TOKEN, PRIVATE = "t" * 16, "ada@example.org"
 SAME_HASH = [1 + number * sys.hash_info.modulus for number in range(100)]
 UUIDS = [str(UUID(int=each)) for each in SAME_HASH]

@@ -19,6 +19,8 @@ from coterie.errors import AlreadyExists, InvalidConfiguration, NotFound, Unavai
 from coterie.services import service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class World:
     """An app whose services tell on which node they ran."""

@@ -22,6 +22,8 @@ from coterie.replicated.merged.block import ReplicationBlock
 from coterie.services import client, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 likes = EventualMap(app, "likes", PNCounter)
 

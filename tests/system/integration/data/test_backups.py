@@ -26,6 +26,8 @@ from coterie._core.concurrency.background import cancel_and_wait
 from coterie._core.node import Node, NodeConfig
 from coterie.events import Topic
 
+pytestmark = pytest.mark.ci
+
 PAGE = (Path(__file__).parents[4] / "docs/how-to/deployment/backups.md").read_text()
 
 app = App("bank")
@@ -86,6 +88,7 @@ async def test_a_sqlite_backup_can_be_restored(tmp_path: Path, monkeypatch: pyte
         assert after > before
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 async def test_a_postgres_backup_can_be_restored(tmp_path: Path) -> None:
     async with lab.start("postgres") as old, transferring(old.url) as before:
@@ -96,6 +99,7 @@ async def test_a_postgres_backup_can_be_restored(tmp_path: Path) -> None:
             assert after > before
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("redis")
 async def test_a_redis_backup_can_be_restored(tmp_path: Path) -> None:
     async with lab.start("redis") as old, transferring(old.url) as before:
@@ -109,7 +113,7 @@ async def test_a_redis_backup_can_be_restored(tmp_path: Path) -> None:
             assert after > before
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.servers("etcd")
 async def test_an_etcd_backup_can_be_restored(tmp_path: Path) -> None:
     """`etcdctl snapshot save` uses this request."""
@@ -159,7 +163,7 @@ async def send(letter: int) -> list[int]:
     return found
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.servers("kafka")
 async def test_snapshots_of_brokers_can_be_restored(tmp_path: Path) -> None:
     """A copy of a frozen broker's files stands for a snapshot of its volume. Try COTERIE_BROKERS=3."""

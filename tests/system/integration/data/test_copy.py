@@ -25,6 +25,8 @@ from coterie._ops.data import Copied, copy_data
 from coterie.errors import Conflict, CorruptData, Fenced, Unavailable
 from coterie.services import ServiceBlock, client, idempotency_key, idempotent, service
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = """
 from coterie import App, sleep, step, receive
 from coterie.events import Topic
@@ -103,6 +105,7 @@ async def fill(shop: Any, entries: int = 300) -> None:
         await shop.sales.publish_many(range(entries))
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 async def test_open_runs_sleeps_and_schedules_survive_a_move_to_postgres(
     shop: Any, postgres_url: str
@@ -130,8 +133,6 @@ async def test_open_runs_sleeps_and_schedules_survive_a_move_to_postgres(
     assert not set(shop.done[len(before) :]) & set(before), "nothing was done twice"
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_an_interrupted_copy_is_not_served_and_can_be_repeated(shop: Any) -> None:
     await fill(shop)
 
@@ -164,8 +165,6 @@ async def test_a_write_during_the_copy_is_noticed(shop: Any) -> None:
         await copy_data(shop.app, NodeConfig(engine=OLD), NEW, progress=write)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_a_running_app_an_empty_source_and_a_used_target_are_refused(shop: Any) -> None:
     assert "has no data of the app 'shop'" in (await copy(NEW)).stderr
     async with running(shop.app, OLD):

@@ -11,6 +11,8 @@ import pytest
 from coterie import App, Transaction
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 SIZE = 5000
 
 

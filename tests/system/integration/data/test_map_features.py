@@ -13,7 +13,7 @@ from coterie._core.node import NodeConfig
 from coterie._ops.data import copy_data
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.ci, pytest.mark.servers]
 
 app = App("club")
 seats, blobs = app.map("seats", int), app.map("blobs", bytes)

@@ -26,6 +26,8 @@ from coterie._core.system import SystemClock, SystemEntropy
 from coterie.actors import Actor, actor
 from coterie.errors import CoterieError, Fenced, LeaseLost, Unavailable
 
+pytestmark = pytest.mark.nightly
+
 patience_s = 300.0
 Fault = Callable[[lab.Cluster, Path], Awaitable[None]]
 
@@ -119,7 +121,6 @@ async def until_same(running: Store, fresh: Store, replay: Replay) -> None:
         ) from None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("overtaken", [False, True], ids=["", "overtaken"])
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.servers

@@ -17,6 +17,8 @@ from coterie.services.calling.binding import ServiceBinding
 from coterie.services.catalog import services_of
 from coterie.services.directory import ServiceEndpoint
 
+pytestmark = pytest.mark.ci
+
 
 def wires() -> pytest.MarkDecorator:
     return pytest.mark.parametrize("tcp", [False, True], ids=["memory", "tcp"])
@@ -36,7 +38,7 @@ def samples(place: Place, name: str) -> dict[tuple[str, ...], Any]:
     return {sample.labels: sample.value for sample in family.samples}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @wires()
 async def test_a_silent_node_is_suspected_by_all_and_stays_a_member(tcp: bool) -> None:
     async with open_place("a", "b", "c", tcp=tcp) as place:

@@ -22,6 +22,8 @@ from coterie import App, services
 from coterie.replicated import EventualMap, PNCounter
 from coterie.two_phase import Database
 
+pytestmark = pytest.mark.ci
+
 ROOT = Path(__file__).parents[4]
 FOLDER = ROOT / "deploy/monitoring"
 RULES = [
@@ -93,14 +95,12 @@ def samples(scrapes: list[tuple[str, str]]) -> list:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_promtool_accepts_a_scrape(scrapes: list[tuple[str, str]]) -> None:
     for text, _ in scrapes:
         promtool("check", "metrics", given=text)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 def test_the_docs_list_every_metric_and_queue(scrapes: list[tuple[str, str]]) -> None:
     page, text = (ROOT / "docs/reference/metrics.md").read_text(), "".join(text for text, _ in scrapes)
     metrics = re.findall(r"# TYPE (?!coterie_engine_)(\w+) (\w+)", text)
@@ -124,7 +124,7 @@ def test_every_query_names_metrics_and_labels_that_nodes_expose(samples: list) -
             assert any(used <= each.keys() and equal <= each.items() for each in exposed[name]), query
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_every_alert_fires_in_a_unit_test() -> None:
     tested = re.findall(r'alertname="(\w+)"', (FOLDER / "alerts.test.yml").read_text())
     assert set(tested) == {rule["alert"] for rule in RULES if "alert" in rule}
@@ -132,7 +132,7 @@ def test_every_alert_fires_in_a_unit_test() -> None:
     promtool("test", "rules", "alerts.test.yml")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_dashboards_are_up_to_date_and_promtool_parses_their_queries(tmp_path: Path) -> None:
     assert runpy.run_path(str(FOLDER / "dashboards.py"))["FILES"] == DASHBOARDS
     rules = [{"record": f"panel_{number}", "expr": query} for number, query in enumerate(QUERIES)]

@@ -20,6 +20,8 @@ from coterie._ops.admin.metrics import history, top
 from coterie.services.ops.admin import topology
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 async def test_rate_errors_and_duration_of_each_kind_of_work(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
@@ -38,7 +40,7 @@ async def test_rate_errors_and_duration_of_each_kind_of_work(tmp_path: Path) -> 
             assert took.sum > 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_full_service_is_saturated_and_what_it_refuses_counts_as_errors(tmp_path: Path) -> None:
     async with running(tmp_path) as node, httpx.AsyncClient(base_url=node.http_address, timeout=None) as http:
         calls = []

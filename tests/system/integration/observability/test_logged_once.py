@@ -21,6 +21,8 @@ from coterie.events import Topic
 from coterie.services import idempotent, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("bugs")
 raised: list[str] = []
 """The node of each exception, by the program's own account."""

@@ -26,6 +26,8 @@ from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster, run_workflow
 from coterie.testing.review.compatibility import compare
 
+pytestmark = pytest.mark.ci
+
 KINDS = """
     argument result signal update answer query step-result large-argument large-result child-argument
     child-result batch-input batch-result schedule open-argument open-step open-signal step-journal
@@ -229,7 +231,7 @@ class Clinic:
         return run
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("codec", [None, Encrypting()], ids=["without a codec", "with a codec"])
 async def test_the_files_show_each_payload_unless_there_is_a_codec(
     tmp_path: Path, codec: PayloadCodec | None
@@ -296,8 +298,6 @@ async def test_work_is_replayed_after_a_crash_although_each_encoding_differs() -
     assert attempts == [(12, 1, 600_000)] * 2
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("codec", [None, Encrypting()], ids=["without a codec", "with a codec"])
 @virtual
 async def test_a_parked_batch_and_a_failed_call_of_a_view_are_replayed(codec: PayloadCodec | None) -> None:
@@ -472,7 +472,7 @@ def test_an_external_topic_is_not_encoded() -> None:
     assert clicks._outgoing("home").value == b'"home"'
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_django_project_names_its_codec_in_a_setting(tmp_path: Path) -> None:
     program = """
 from django.conf import settings

@@ -18,7 +18,7 @@ from process_harness import Coterie
 from process_lab import NODES, SECRET, Lab, running
 from seeds import SEED
 
-pytestmark = pytest.mark.servers("redis")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("redis")]
 KEYS = [f"k{n}" for n in range(12)]
 
 

@@ -12,6 +12,8 @@ import httpx
 import pytest
 from process_harness import PATIENCE_S, Coterie, command, eventually
 
+pytestmark = pytest.mark.nightly
+
 YEAR_S = 365 * 86_400
 PROGRAM = """
 import os, time
@@ -88,7 +90,6 @@ def site(start: Callable[..., Coterie], tmp_path: Path) -> Iterator[Site]:
         yield Site(start, tmp_path, http)
 
 
-@pytest.mark.slow
 def test_a_clock_a_year_off_is_reported_and_blocks_no_write(site: Site) -> None:
     first = site.run("a")
     site.run("b")
@@ -102,7 +103,6 @@ def test_a_clock_a_year_off_is_reported_and_blocks_no_write(site: Site) -> None:
     assert "this machine's clock" not in first.stderr
 
 
-@pytest.mark.slow
 def test_nodes_cope_with_a_restored_copied_retyped_or_damaged_replica(site: Site, tmp_path: Path) -> None:
     site.run("a")
     node = site.run("b")
@@ -130,7 +130,6 @@ def test_nodes_cope_with_a_restored_copied_retyped_or_damaged_replica(site: Site
     site.agree("ab", members=["bob", "cleo"], visits=3)
 
 
-@pytest.mark.slow
 def test_a_node_that_returns_after_the_horizon_loses_no_addition(site: Site) -> None:
     late = site.run("b", NO_DELIVERY="")
     site.call("b", "join", who="ada")

@@ -15,7 +15,7 @@ import pytest
 from commands import Ran, coterie
 from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, clean_environment, command
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 TARGET = str(SAMPLE)
 

@@ -29,7 +29,7 @@ from coterie import App
 from coterie._core.kernel.settings.config import DEFAULT_DRAIN_S
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 ROOT = Path(__file__).parents[4]
 UNIT = (ROOT / "deploy/peers/shop@.service").read_text()

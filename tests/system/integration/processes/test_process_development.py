@@ -20,7 +20,7 @@ from coterie import App
 from coterie.errors import InvalidArgument
 from coterie.testing import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 Start = Callable[..., Coterie]
 RUN = ("run", "shop.py", "--http", "127.0.0.1:0", "--json")

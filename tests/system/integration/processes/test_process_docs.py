@@ -14,6 +14,8 @@ from process_harness import COTERIE, PATIENCE_S, clean_environment
 
 from coterie._ops.cli.main import EXIT_CODES
 
+pytestmark = pytest.mark.ci
+
 ROOT = Path(__file__).parents[4]
 PAGE = (ROOT / "docs/reference/cli.md").read_text()
 ENGINES = (ROOT / "docs/how-to/deployment/change-engine.md").read_text()
@@ -79,7 +81,7 @@ def check(process: subprocess.Popen[str], printed: list[str]) -> None:
     process.wait(PATIENCE_S)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("page", [PAGE, ENGINES], ids=["cli", "engines"])
 def test_the_commands_of_the_cli_page_run_as_shown(folder: Path, page: str) -> None:
     background: list[subprocess.Popen[str]] = []

@@ -16,6 +16,8 @@ from coterie import App, CoterieError
 from coterie._ops.doctor.doctor import doctor
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.parametrize(
     ("server", "settings", "lack"),
@@ -47,7 +49,6 @@ async def test_a_full_engine_is_found_although_it_answers_reads(
         assert [(each.check, lack in each.summary) for each in found] == [("engine_full", True)]
 
 
-@pytest.mark.slow
 @pytest.mark.servers("postgres")
 async def test_a_locked_table_is_named_with_the_process_that_holds_it(tmp_path: Path) -> None:
     (tmp_path / "a.py").write_text('from coterie import App\napp = App("a")')

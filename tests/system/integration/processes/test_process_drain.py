@@ -23,7 +23,7 @@ from coterie.errors import Unavailable
 from coterie.services import client
 from coterie.services.catalog import services_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 StartNode = Callable[..., Coterie]
 

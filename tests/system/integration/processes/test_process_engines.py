@@ -13,6 +13,8 @@ import pytest
 from process_harness import SAMPLE, Coterie, alive, command
 from servers import fresh_name, shared
 
+pytestmark = pytest.mark.nightly
+
 Start = Callable[..., Coterie]
 
 
@@ -45,7 +47,6 @@ def test_nodes_share_their_state_on_a_real_engine(start: Start, option: str, ser
     assert not any(alive(node["pid"]) for node in nodes)
 
 
-@pytest.mark.slow
 def test_the_bare_name_of_an_engine_is_refused(tmp_path: Path) -> None:
     told = command("up", str(SAMPLE), "--engine", "etcd", folder=tmp_path)
     assert told.returncode == 2

@@ -15,7 +15,7 @@ from lab.servers.namespaces import Namespaces
 from process_harness import SAMPLE, Coterie, command, eventually
 from requirements import require_network_namespaces
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 KEY = {"COTERIE_CLUSTER_KEY": "the secret of this cluster"}
 
@@ -55,6 +55,7 @@ def hosts(start: Callable[..., Coterie], tmp_path: Path) -> Hosts:
     return Hosts(start, tmp_path)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("wildcard", "own"), [("0.0.0.0", "10.83.0.1"), ("[::]", "[fd00::1]")])
 def test_the_only_address_of_a_host_replaces_a_wildcard(hosts: Hosts, wildcard: str, own: str) -> None:
     hosts.add_address("a", "fd00::1/64", "nodad")
@@ -68,6 +69,7 @@ def test_the_only_address_of_a_host_replaces_a_wildcard(hosts: Hosts, wildcard: 
     node.kill()
 
 
+@pytest.mark.nightly
 def test_a_node_does_not_guess_between_two_addresses(hosts: Hosts) -> None:
     hosts.add_address("a", "10.83.0.9/32")
     node = hosts.run("a", "--listen", "0.0.0.0:7400")
@@ -77,7 +79,6 @@ def test_a_node_does_not_guess_between_two_addresses(hosts: Hosts) -> None:
     assert "--advertise" in said
 
 
-@pytest.mark.in_ci
 def test_a_node_that_others_cannot_reach_says_so_until_they_can(hosts: Hosts) -> None:
     wrong = hosts.run("a", "--listen", "0.0.0.0:7400", "--advertise", "10.83.0.9")
     hosts.run("b", "--listen", "0.0.0.0:7400")
@@ -90,6 +91,7 @@ def test_a_node_that_others_cannot_reach_says_so_until_they_can(hosts: Hosts) ->
     assert "cannot reach" not in local.stderr, "a default address causes no warning"
 
 
+@pytest.mark.nightly
 def test_a_frozen_node_that_was_replaced_exits_and_names_its_successor(hosts: Hosts) -> None:
     hosts.run("c").wait_event("ready")  # It is the writer of the SQLite file, which must not freeze.
     old = hosts.run("a", "--name", "alpha")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from process_harness import Coterie, clean_environment, command
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 def python(folder: Path, *words: str) -> str:

@@ -13,7 +13,7 @@ import httpx
 import pytest
 from process_harness import COTERIE, PATIENCE_S, Coterie, clean_environment, command
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 PROGRAM = """
 import logging

@@ -22,7 +22,7 @@ from coterie.errors import Unavailable
 from coterie.services import service
 from coterie.services.directory import OFFER
 
-pytestmark = pytest.mark.usefixtures("here")
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("here")]
 
 
 @pytest.fixture
@@ -113,7 +113,7 @@ async def test_without_the_middleware_an_endpoint_finds_the_node_while_it_runs()
         assert len(program.app._presence.running) == 1, "the endpoint has opened no connection"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_node_runs_mounted_within_a_custom_lifespan() -> None:
     program = Program()
     node = program.app.asgi()
@@ -198,7 +198,7 @@ async def test_a_failed_node_start_is_reported_to_the_asgi_server() -> None:
     assert "not a SQLite database" in sent[0]["message"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_asgi_server_runs_the_app_standalone(tmp_path: Path) -> None:
     # In a process of its own, since uvicorn takes the signals of the one that it is in.
     script = f"""
@@ -244,7 +244,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_script_calls_nodes_that_run(shared: Any) -> None:
     environment = clean_environment(shared.folder, {"PYTHONPATH": str(SAMPLE.parent)})
     done = subprocess.run(

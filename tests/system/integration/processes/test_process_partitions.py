@@ -26,7 +26,7 @@ from seeds import SEED
 from coterie.errors import Outcome, Unavailable
 from coterie.testing.history import Recorder, check
 
-pytestmark = pytest.mark.servers("redis")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("redis")]
 
 PROGRAM = str(Path(__file__).with_name("process_forum.py"))
 KEYS, SETS = "xyz", ("tags", "labels")

@@ -13,6 +13,8 @@ import pytest
 from lab import servers as lab
 from process_harness import PATIENCE_S, Coterie, command, eventually
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = """
 from coterie import App
 from coterie.services import service
@@ -39,8 +41,8 @@ class Shop:
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["postgres", "etcd+redis", "redis"])
 async def test_nodes_restart_and_converge_while_the_engine_is_down(
     engine: str, start: Callable[..., Coterie], tmp_path: Path
@@ -92,8 +94,6 @@ async def test_nodes_restart_and_converge_while_the_engine_is_down(
                 node.kill()
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 def test_nothing_is_lost_when_all_nodes_are_replaced_at_once(
     start: Callable[..., Coterie], tmp_path: Path
 ) -> None:
@@ -122,6 +122,7 @@ def test_nothing_is_lost_when_all_nodes_are_replaced_at_once(
             assert http.post(f"{url}/Shop/reviews").json() == ["sour"]
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 async def test_a_node_that_stops_with_undelivered_changes_fails_and_delivers_them_later(
     start: Callable[..., Coterie], tmp_path: Path
@@ -156,6 +157,7 @@ async def test_a_node_that_stops_with_undelivered_changes_fails_and_delivers_the
             await asyncio.to_thread(afterwards)
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("etcd")
 async def test_an_engine_without_a_log_is_refused(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)

@@ -21,6 +21,8 @@ from lab import servers as lab
 from process_harness import PATIENCE_S, clean_environment
 from test_process_docs import ROOT, commands, plain
 
+pytestmark = pytest.mark.ci
+
 *PAGES, PRODUCTION = (page.read_text() for page in sorted((ROOT / "docs/tutorial").glob("*.md")))
 DEVELOPMENT = "".join(PAGES)
 SERVER = "tickets:secret@localhost:5432/tickets"
@@ -108,13 +110,13 @@ class Reader:
             process.communicate(timeout=PATIENCE_S)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_tutorial_runs_from_the_first_task_to_the_fixed_bug(tmp_path: Path) -> None:
     assert len(list(commands(DEVELOPMENT))) == DEVELOPMENT.count("\n$ ") > 15
     Reader(tmp_path).follow(DEVELOPMENT)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 async def test_the_production_part_of_the_tutorial_runs(tmp_path: Path) -> None:
     assert len(list(commands(PRODUCTION))) == PRODUCTION.count("\n$ ") > 5
@@ -124,7 +126,7 @@ async def test_the_production_part_of_the_tutorial_runs(tmp_path: Path) -> None:
         await asyncio.to_thread(Reader(tmp_path).follow, only_files + page)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_pipeline_with_an_approval_is_debugged_and_continued_as_the_guide_says(tmp_path: Path) -> None:
     Reader(tmp_path, "news.py").follow((ROOT / "docs/how-to/tasks/debug.md").read_text())
 

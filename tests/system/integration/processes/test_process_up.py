@@ -20,7 +20,7 @@ import pytest
 from free_ports import free_ports
 from process_harness import COTERIE, PATIENCE_S, SAMPLE, Coterie, alive, clean_environment, eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 Start = Callable[..., Coterie]
 UP = ("up", str(SAMPLE), "--http", "127.0.0.1:0", "--json")

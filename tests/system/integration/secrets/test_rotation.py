@@ -15,7 +15,7 @@ from coterie._core.node import Node, NodeConfig
 from coterie._core.node.settings import resolve
 from coterie.services import client, service
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 OLD, NEW = (f"cluster1_{digit * 64}" for digit in "01")
 STEPS = ((OLD,), (OLD, NEW), (NEW, OLD), (NEW,))

@@ -17,6 +17,8 @@ from coterie.events import Topic
 from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 async def test_what_a_plain_function_does_through_handles_happens_once() -> None:
     app, attempts = App("jobs"), Counter[str]()

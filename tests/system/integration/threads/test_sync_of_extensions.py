@@ -20,6 +20,8 @@ from coterie.services import RateLimit, client, service
 from coterie.testing import Cluster, cluster_fixture
 from coterie.testing.sync_types import BlockingCluster
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 stock, sold = app.map("stock", int), Topic(app, "sold", str)
 likes, api = CausalMap(app, "likes", PNCounter, wait_s=30), RateLimit(app, "api", rate=1, per=3600)
@@ -64,7 +66,7 @@ class Door(Actor[Visits]):
 till, door = client(app, Till), client(app, Door)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_sync_api_supports_maps_and_topics(cluster: Any) -> None:
     stock.sync.put_many({"tea": 2, "rum": 5})
     sold.sync.publish("tea")

@@ -23,6 +23,8 @@ from coterie.peers import PeersBlock
 from coterie.peers.tls.certificates import Root, parse_pem
 from coterie.peers.tls.credentials import FileCredentials
 
+pytestmark = pytest.mark.ci
+
 DAY, CLOCK = 86400, SystemClock()
 app = App("shop")
 app.use(PeersBlock)
@@ -85,7 +87,7 @@ async def test_a_root_near_its_end_is_reported_and_not_outlived(site: Site) -> N
     await warning(await site.node("a"), "the newest root expires at")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_guess_at_a_weak_key_costs_scrypt() -> None:
     weak = "correct horse battery"
     cost: dict[str, Any] = {"n": 32768, "r": 8, "p": 1, "maxmem": 1 << 26, "dklen": 32}

@@ -15,7 +15,7 @@ from coterie._core.node import Node, NodeConfig
 from coterie.peers.tls.certificates import parse_pem
 from coterie.services import client, service
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 app = App("shop")
 

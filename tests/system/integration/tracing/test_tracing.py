@@ -25,6 +25,8 @@ from coterie.events import Event, Topic
 from coterie.services import client, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 HEADERS = {"traceparent": f"00-{TRACE}-{SPAN}-01", "baggage": "campaign=green"}
 
@@ -164,7 +166,7 @@ async def test_runs_of_different_requests_do_not_share_a_trace(spans: Spans) -> 
         assert (await path_to("note alone", spans))[0] == "start note"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_synchronous_code_continues_the_trace_of_its_thread(spans: Spans, tmp_path: Path) -> None:
     app = App("jobs")
 
@@ -250,12 +252,12 @@ async def test_a_mounted_gateway_nests_below_the_span_of_its_framework(spans: Sp
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_worker_process_continues_the_trace_of_each_task() -> None:
     subprocess.run([sys.executable, Path(__file__).with_name("traced_worker.py")], check=True)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_program_without_a_provider_does_not_import_opentelemetry() -> None:
     program = """
 import sys

@@ -15,6 +15,8 @@ from .kinds import persist
 from .programs import Block, Do, Gather, If, Locked, Program, Try
 from .sweep import Case, failures, provoke, report
 
+pytestmark = pytest.mark.ci
+
 GET_A, GET_B, PUT_A, PUT_B = Do("get", "a"), Do("get", "b"), Do("put", "a"), Do("put", "b")
 COUNT, DEPOSIT, PUBLISH, RANDOM = Do("count", "a"), Do("deposit"), Do("publish"), Do("random")
 RACE = Gather((Do("get", "a", share=True), PUT_A), (Do("get", "b", share=True), PUT_B))
@@ -38,16 +40,12 @@ RULES: dict[str, tuple[Block, list[str]]] = {
 """For each rule, a program and the faults under which it needs that rule."""
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("rule", RULES)
 def test_each_replay_rule_holds(rule: str) -> None:
     body, story = RULES[rule]
     check(Case(Program(body, ("locked",) if rule == "locks" else ()), "call"), *story)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize(("rule", "verdict"), [("recorded reads", "NEEDLESS"), ("digests", "WRONG")])
 def test_a_disabled_replay_rule_is_detected(rule: str, verdict: str) -> None:
     body, story = RULES[rule]
@@ -55,26 +53,24 @@ def test_a_disabled_replay_rule_is_detected(rule: str, verdict: str) -> None:
         assert verdict in {finding.verdict for finding in provoke(Case(Program(body, ()), "call"), *story)}
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 def test_a_message_with_a_value_from_outside_is_a_new_one() -> None:
     findings = provoke(Case(Program((RANDOM, PUBLISH, GET_A, GET_B)), "call"), "outage")
     assert {each.verdict for each in findings} == {"right", "sent more by the outside"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["handler", "message"])
 def test_a_late_commit_does_not_land_once_the_journal_is_deleted(kind: str) -> None:
     check(Case(Program((PUBLISH,) * 6), kind), "late")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["call", "message"])
 def test_a_caller_is_not_told_that_a_lock_was_lost(kind: str) -> None:
     check(Case(Program((Locked((GET_A,)), Try((Locked((PUT_A,)),), (PUT_B,), broad=True))), kind), "stall")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("body", "story"),
     [
@@ -90,12 +86,12 @@ def test_a_critical_section_resumes_if_no_other_holder_has_had_its_lock(
     check(Case(Program((Locked(body),)), "call"), *story)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_outage_while_a_replay_fills_a_cache_is_no_divergence() -> None:
     check(Case(Program((Do("setting"), PUT_A, PUT_B, PUT_A, PUT_B)), "call"), "outage", "refused")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_read_beside_a_replay_is_recorded() -> None:
     check(Case(Program((Gather((GET_A, PUT_A), (PUT_B, PUT_B)),)), "call"), "outage", "outage")
 
@@ -133,18 +129,18 @@ async def test_a_branch_that_outlives_an_error_acts_at_most_once(pause_s: float,
         assert await payments.get("ada") == paid
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_an_error_on_its_way_out_of_a_nested_gather_is_no_divergence() -> None:
     nested = Gather((Gather((PUT_A,), (PUT_B,)),), (COUNT,))
     check(Case(Program((nested, PUT_A)), "step"), "outage", "outage")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_stalled_attempt_that_requests_the_lock_is_not_another_holder() -> None:
     check(Case(Program((Locked((PUT_A, DEPOSIT, PUT_B)),)), "reminder", layout="two nodes"), "stall", "stall")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("effect", ["publish", "remember"])
 def test_a_branch_has_no_effect_once_its_message_has_failed(
     effect: str, monkeypatch: pytest.MonkeyPatch
@@ -154,6 +150,6 @@ def test_a_branch_has_no_effect_once_its_message_has_failed(
     check(Case(Program((Gather((Do(effect),), (Do(effect),)),)), "message", layout="two nodes"), "outage")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_critical_section_resumes_if_a_sibling_branch_has_stored_its_start() -> None:
     check(Case(Program((Gather((Locked((GET_A, GET_A)),), (PUT_B,)),)), "message"), "outage")

@@ -8,8 +8,10 @@ from .oracle import DECLINED, Data, allowed
 from .programs import Do, Gather, Locked, Program
 from .sweep import Case, failures, report, sweep
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.slow
+
+@pytest.mark.nightly
 @few_or_all("programs", 2, 5)
 @pytest.mark.parametrize("kind", KINDS)
 def test_generated_programs_keep_the_promise(kind: str, programs: int) -> None:

@@ -21,6 +21,8 @@ from coterie.testing.simulation import Members, World, run
 from coterie.testing.simulation.nodes import connected, run_node
 from coterie.testing.simulation.standin import StandIn
 
+pytestmark = pytest.mark.ci
+
 LEASE_S, WORK_S = 30.0, 0.1
 app = App("shop")
 counts, orders = app.map("counts", int), Topic(app, "orders", str, key=str)
@@ -132,8 +134,6 @@ def own(cluster: FaultyCluster) -> dict[str, object]:
     return {"wire": cluster.network._wire("caller"), "store": cluster.store}
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("kind", KINDS)
 def test_work_resumes_within_half_a_second_of_a_crash_and_counts_once(kind: str, seed: int) -> None:
@@ -176,7 +176,7 @@ def check_no_stale_read(method: str) -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("method", ["size", "glance"])
 def test_an_actor_that_is_mistaken_for_crashed_answers_nothing_from_memory(method: str) -> None:
     check_no_stale_read(method)
@@ -199,7 +199,7 @@ def call_a_frozen_node(method: str, *, pause_s: float, lease_s: float = LEASE_S)
     return run(scenario, seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_retryable_call_leaves_a_node_as_soon_as_the_node_is_suspected() -> None:
     answer, took_s = call_a_frozen_node("look", pause_s=60)
     assert (answer, took_s < 4) == (places[1], True)
@@ -240,6 +240,6 @@ def scans_for_orphans(nodes: int) -> float:
     return float(simulate(scenario))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_cost_of_finding_orphans_does_not_grow_with_the_cluster() -> None:
     assert scans_for_orphans(16) < 1.5 * scans_for_orphans(4)

@@ -24,6 +24,8 @@ from coterie.testing.simulation import World, run
 from coterie.testing.simulation.nodes import HostWatcher, open_ports, run_node
 from coterie.testing.simulation.standin import StandIn
 
+pytestmark = pytest.mark.nightly
+
 FLAPS, SHELVES = 6, 8
 BRIEF_S, LONG_S, BACK_S = 0.7, 5.0, 2.0
 """A brief absence gets a node suspected; a long one outlasts its lease."""
@@ -170,7 +172,6 @@ def check_effects(seen: Seen) -> None:
     assert (set(seen.effects), seen.taken) == ({1}, seen.orders)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "away_s", "check", "summary"),
     [

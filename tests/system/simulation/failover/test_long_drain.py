@@ -14,6 +14,8 @@ from coterie.events import Topic
 from coterie.services import client, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 app = App("shop")
 orders = Topic(app, "orders", int, key=str)
 sessions = app.map("sessions", int)

@@ -11,6 +11,8 @@ from virtual import FaultyCluster, virtual
 from coterie import App
 from coterie.errors import Unavailable
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize("after_s", [0, 2], ids=["at its start", "when it is due"])
 @pytest.mark.parametrize("idle_s", [1, 101])

@@ -29,6 +29,8 @@ from coterie.events import Topic
 from coterie.services import Policy, client, fallback, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 def hosted(kind: str, app: App, code: Code) -> Code:
     """Declare `code` as an execution. Return what begins it, and gives it a minute."""

@@ -17,6 +17,8 @@ from coterie.replicated import EventualMap, PNCounter
 from coterie.services import client, idempotent, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 @virtual
 async def test_an_effect_with_a_value_from_outside_is_not_made_twice() -> None:

@@ -21,6 +21,8 @@ from coterie.replicated import EventualMap, PNCounter
 from coterie.services import idempotency_key, idempotent, service
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 
 class Forgetful(Cluster):
     """Keeps replies for a minute."""
@@ -29,8 +31,6 @@ class Forgetful(Cluster):
         return await super()._start(config.with_settings(services.ServiceSettings(replies_s=60)))
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 @virtual
 async def test_a_call_whose_key_has_expired_is_not_sent_again() -> None:
     app, bugs = App("bank"), [KeyError("a bug")]

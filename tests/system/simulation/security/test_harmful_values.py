@@ -18,6 +18,8 @@ from coterie.errors import InvalidArgument
 from coterie.events import Json, Topic
 from coterie.testing import Cluster
 
+pytestmark = pytest.mark.ci
+
 T = TypeVar("T")
 COLLIDING = [str(UUID(int=1 + number * sys.hash_info.modulus)) for number in range(100)]
 

@@ -12,7 +12,7 @@ from kill_scenarios import SCENARIOS
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 def universes(victim: str) -> Any:

@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
+
+pytestmark = pytest.mark.nightly
 
 
 def universe(seed: int, scenario: str, *arguments: object) -> Any:
@@ -19,14 +21,12 @@ def universe(seed: int, scenario: str, *arguments: object) -> Any:
     return result
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("seed", "faults"), [exhaustive(0, False), (1, True)])
+@pytest.mark.parametrize(("seed", "faults"), [nightly(0, False), (1, True)])
 def test_the_attacker_gains_nothing(seed: int, faults: bool) -> None:
     result = universe(seed, "siege", faults)
     assert result.verdict is Verdict.OK, f"{result.message}\n{result.detail}"
 
 
-@pytest.mark.slow
 def test_without_tls_the_attacks_succeed() -> None:
     """The attacker draws its moves, and in about one universe of eight none of them hits a call."""
     assert any(universe(seed, "siege_without_tls").verdict is Verdict.OK for seed in range(4))

@@ -6,18 +6,19 @@ import sys
 from pathlib import Path
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing.simulation import Target, UniverseRequest, Verdict, explore_pinned
 
+pytestmark = pytest.mark.nightly
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize(
     ("scenario", "universes"),
     [
         ("rotation_drops_no_call", 1),
         ("rotation_under_faults", 1),
-        exhaustive("rotation_under_faults", 4),
+        nightly("rotation_under_faults", 4),
         ("every_certificate_expires", 1),
         ("a_replica_outlives_its_certificate", 1),
     ],

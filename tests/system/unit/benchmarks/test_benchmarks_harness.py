@@ -89,7 +89,7 @@ def test_saved_results_can_be_shown(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert "| put | 1 | ours | 800 per s | 800 to 800 |  | 0.80x raw | >= 900 per s: missed (800) |" in shown
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_harness_runs(tmp_path: Path) -> None:
     saved = tmp_path / "saved.json"
     done = subprocess.run(
@@ -108,7 +108,7 @@ def test_the_harness_runs(tmp_path: Path) -> None:
     assert any(row["goals"] for row in rows)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("query", QUERIES)
 def test_a_query_of_nexmark_has_the_results_of_a_plain_loop(query: int, tmp_path: Path) -> None:
     events = generate(QUERIES[query].kinds, 1000)
@@ -117,7 +117,7 @@ def test_a_query_of_nexmark_has_the_results_of_a_plain_loop(query: int, tmp_path
     assert nexmark.coterie(query, events, expected, tmp_path) > 0  # It raises if they differ.
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 def test_a_benchmark_runs_a_provider_on_the_previous_release() -> None:
     command = [sys.executable, "-m", "benchmarks.services.apps", "--quick", "--json"]
@@ -125,7 +125,7 @@ def test_a_benchmark_runs_a_provider_on_the_previous_release() -> None:
     assert PREVIOUS in {row["name"] for row in json.loads(done.stdout)}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 def test_the_books_of_the_soak_balance_after_each_fault() -> None:
     command = [sys.executable, "-m", "benchmarks.cluster.soak", "--quick", "--json"]

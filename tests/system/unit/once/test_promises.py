@@ -14,6 +14,8 @@ import servers
 import sqlalchemy as sa
 from system.unit.once.table import CELLS
 
+pytestmark = pytest.mark.ci
+
 PROGRAM = Path(__file__).with_name("program.py")
 
 
@@ -50,7 +52,6 @@ def new_database(driver: str) -> str:
     return server.set(drivername=driver, database=name).render_as_string(hide_password=False)
 
 
-@pytest.mark.in_ci
 @pytest.mark.servers("postgres")
 def test_every_cell_keeps_its_promise_on_postgres(tmp_path: Path) -> None:
     shared = new_database("postgresql")  # As by default, Django's database is also the engine.

@@ -74,7 +74,7 @@ async def test_a_process_that_only_reads_and_verifies_needs_no_key(tmp_path: Pat
         assert await ledger.verify() == 1
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_keys_appear_in_no_log_line_status_or_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

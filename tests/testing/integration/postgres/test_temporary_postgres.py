@@ -18,6 +18,8 @@ from coterie.testing import Cluster
 from coterie.testing.postgres import temporary_postgres
 from coterie.testing.postgres.programs import find_programs
 
+pytestmark = pytest.mark.ci
+
 needs_postgres = pytest.mark.servers("postgres")
 
 HOLD = """
@@ -42,6 +44,7 @@ def server_of(url: str) -> tuple[psutil.Process, Path]:
     return psutil.Process(int((data / "postmaster.pid").read_text().split()[0])), data.parent
 
 
+@pytest.mark.nightly
 @needs_postgres
 def test_a_server_has_its_settings_and_ends_with_the_block() -> None:
     with temporary_postgres(settings={"max_prepared_transactions": 7, "cluster_name": "it's mine"}) as url:
@@ -55,6 +58,7 @@ def test_a_server_has_its_settings_and_ends_with_the_block() -> None:
     assert not folder.exists()
 
 
+@pytest.mark.nightly
 @needs_postgres
 async def test_an_async_test_runs_a_cluster_on_a_temporary_postgres() -> None:
     app = App("counting")
@@ -68,6 +72,7 @@ async def test_an_async_test_runs_a_cluster_on_a_temporary_postgres() -> None:
         await connection.close()
 
 
+@pytest.mark.nightly
 @needs_postgres
 def test_a_wrong_setting_is_reported_with_the_servers_log() -> None:
     with (
@@ -77,6 +82,7 @@ def test_a_wrong_setting_is_reported_with_the_servers_log() -> None:
         pass
 
 
+@pytest.mark.nightly
 @needs_postgres
 def test_nothing_outlives_a_process_that_is_killed() -> None:
     with subprocess.Popen([sys.executable, "-c", HOLD], stdout=subprocess.PIPE, text=True) as holder:

@@ -16,7 +16,7 @@ from coterie.testing.races.locks import PausedTransaction, Transaction, WouldWai
 from coterie.testing.races.statements import parse_statement
 from coterie.testing.races.tables import Catalog
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.in_ci]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres")]
 
 TABLES = """
 CREATE TABLE basket (code text PRIMARY KEY, total int);

@@ -15,7 +15,7 @@ import servers
 import sqlalchemy as sa
 from requirements import not_tested
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 FOUND = [
     ("done twice", "faulty_payment"),
@@ -81,6 +81,7 @@ def findings_in(output: str) -> list[tuple[str, str]]:
     return re.findall(r'^    "([a-z ]+): POST \w+\.(\w+),', output, re.MULTILINE)
 
 
+@pytest.mark.nightly
 @pytest.mark.servers
 @pytest.mark.parametrize("version", ["oldest", "newest"])
 @pytest.mark.parametrize(("style", "database"), SUITES)
@@ -93,18 +94,19 @@ def test_each_fault_is_found_and_no_cure_is_reported(
     assert "with_for_update()" in output
 
 
-@pytest.mark.in_ci
 def test_fastapi_with_a_shared_async_session(tmp_path: Path) -> None:
     output = run(tmp_path, "aiosqlite", "checks.py::test_async_shared", "-k", "total", "--races")
     assert findings_in(output) == [("wrong value", "faulty_total")], output
     assert "2 tried, 0 not tried" in output
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("version", ["oldest", "newest"])
 def test_each_call_loads_the_instances_of_a_shared_session_anew(tmp_path: Path, version: str) -> None:
     run(tmp_path, "sqlite", "checks.py::test_instance_of_the_test", status=0, version=version)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("version", ["oldest", "newest"])
 def test_common_habits_neither_hide_nor_invent_a_race(tmp_path: Path, version: str) -> None:
     output = run(tmp_path, "sqlite", "habits.py", "--races", version=version)
@@ -122,10 +124,7 @@ def test_common_habits_neither_hide_nor_invent_a_race(tmp_path: Path, version: s
 
 
 @pytest.mark.servers
-@pytest.mark.in_ci
-@pytest.mark.parametrize(
-    "database", ["sqlite", pytest.param("postgres-psycopg", marks=pytest.mark.exhaustive)]
-)
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres-psycopg", marks=pytest.mark.nightly)])
 def test_limits_mocks_and_constraints_hide_no_race(tmp_path: Path, database: str) -> None:
     output = run(tmp_path, database, "limits.py", "-k", "not stuck and not hangs", "--races")
     assert findings_in(output) == [
@@ -144,19 +143,18 @@ def test_limits_mocks_and_constraints_hide_no_race(tmp_path: Path, database: str
     assert 'race(lambda: as_ada.post("/warned_seat"), lambda: as_bob.post("/warned_seat"))' in output
 
 
-@pytest.mark.in_ci
 def test_a_stuck_fork_is_replaced(tmp_path: Path) -> None:
     output = run(tmp_path, "sqlite", "limits.py::test_first_fork_is_stuck", "--races", status=0)
     assert "fails once: POST limits.warned_seat" in output
 
 
-@pytest.mark.in_ci
 def test_a_run_ends_even_if_every_fork_hangs(tmp_path: Path) -> None:
     output = run(tmp_path, "sqlite", "limits.py::test_hangs", "--races")
     assert "limits.hangs_without_a_timer: it did not finish within 1 s" in output
     assert "limits.warned_seat: it got stuck in os.fork() 3 times" in output
 
 
+@pytest.mark.nightly
 def test_a_run_that_tried_nothing_fails_with_the_reasons(tmp_path: Path) -> None:
     output = run(tmp_path, "sqlite", "checks.py", "-k", "unknown", "--races")
     assert "POST /orders/{id}: it is sent by a client other than" in output
@@ -164,6 +162,7 @@ def test_a_run_that_tried_nothing_fails_with_the_reasons(tmp_path: Path) -> None
     assert "FAILS because nothing was tried" in output
 
 
+@pytest.mark.nightly
 def test_without_the_flag_the_plugin_imports_no_framework(tmp_path: Path) -> None:
     test = "import sys\ndef test(): assert not {'coterie', 'django', 'sqlalchemy'} & sys.modules.keys()"
     (tmp_path / "test_it.py").write_text(test)

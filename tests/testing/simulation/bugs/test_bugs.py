@@ -9,11 +9,13 @@ from __future__ import annotations
 import os
 
 import pytest
-from seeds import exhaustive, few_or_all
+from seeds import few_or_all, nightly
 
 from coterie.testing.simulation import UniverseRequest, Verdict, run_pinned
 
 from .catalogue import CLASSICS, MAX_UNIVERSES, PAGE, hunt, row, target, universes
+
+pytestmark = pytest.mark.ci
 
 UNIVERSES = int(os.environ.get("COTERIE_UNIVERSES", "100"))
 MAX_FAULTS = 3
@@ -22,8 +24,8 @@ IN_CI = {"ack_before_sync", "charged_twice", "lost_update", "stale_replica", "zo
 """The bugs that CI hunts. The others take longer to find and to shrink."""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", [name if name in IN_CI else exhaustive(name) for name in NAMES])
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", [name if name in IN_CI else nightly(name) for name in NAMES])
 def test_each_classic_bug_is_found_and_shrunk(name: str) -> None:
     found = hunt(name)
     smallest = found.shrunk.result
@@ -41,7 +43,7 @@ def test_each_classic_bug_is_found_and_shrunk(name: str) -> None:
     assert twin.verdict is Verdict.OK, f"the same recipe breaks the twin: {twin.message}"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(60 + UNIVERSES // 2)
 @few_or_all("count", 10, UNIVERSES)
 @pytest.mark.parametrize("name", NAMES)

@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.errors import InvalidConfiguration
 from coterie.testing.simulation import Verdict, World
@@ -24,7 +24,7 @@ from coterie.testing.simulation.program.scenario import scenario
 from coterie.testing.simulation.universes.fork_server import ForkServer, Target, explore_pinned
 from coterie.testing.simulation.universes.universe import Result, Scenario, UniverseRequest
 
-pytestmark = pytest.mark.servers("postgres")
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres")]
 
 PROGRAMS = Path(__file__).with_name("programs")
 EXAMPLES = Path(__file__).parents[4] / "examples"
@@ -68,7 +68,6 @@ def test_clocks_timeouts_cancellations_and_notifications_are_in_virtual_time() -
     assert campaign.progress.idle() == []
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="it poses as i686, for which there is no seal")
 def test_the_drivers_need_no_seal(tmp_path: Path) -> None:
     options = ("--universes", "1", "--time", "4s", "--nodes", "1", "--faults", "none")
@@ -76,7 +75,7 @@ def test_the_drivers_need_no_seal(tmp_path: Path) -> None:
     subprocess.run(command, cwd=tmp_path, check=True)
 
 
-@pytest.mark.parametrize("seeds", [1, exhaustive(3)])
+@pytest.mark.parametrize("seeds", [1, nightly(3)])
 def test_a_seed_repeats_under_contention_whatever_runs_beside_it(seeds: int) -> None:
     results = results_of("sql_contention:app", [*range(seeds)] * 2, jobs=2, duration_s=3, faults=BRIEF)
     assert [each.message for each in results if each.verdict is not Verdict.OK] == []
@@ -129,15 +128,14 @@ def test_the_examples_keep_their_promises(app: str, monkeypatch: pytest.MonkeyPa
     assert campaign.progress.workflows
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "promise"),
     [
         ("lost_update", "always balances_match_deposits"),
-        exhaustive("check_then_insert", "always a_coupon_is_used_once"),
-        exhaustive("not_idempotent", "always an_order_is_paid_once"),
+        nightly("check_then_insert", "always a_coupon_is_used_once"),
+        nightly("not_idempotent", "always an_order_is_paid_once"),
         ("before_commit", "eventually every_order_is_confirmed"),
-        exhaustive("on_commit", "eventually every_order_is_confirmed"),
+        nightly("on_commit", "eventually every_order_is_confirmed"),
     ],
 )
 def test_a_common_bug_of_django_is_found(bug: str, promise: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,7 +162,6 @@ def folder() -> Iterator[Path]:
         yield Path(name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_nothing_is_left_when_the_command_is_ended(number: int, folder: Path, tmp_path: Path) -> None:
     command = [

@@ -11,7 +11,7 @@ import pytest
 from coterie.testing.simulation import UniverseRequest, Verdict, explore_pinned
 from coterie.testing.simulation.program import Campaign, Trial
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 PATH = (str(Path(__file__).parent / "programs"), *sys.path)
 

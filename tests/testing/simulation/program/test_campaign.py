@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.errors import InvalidConfiguration
 from coterie.testing.simulation import Verdict
 from coterie.testing.simulation.program import Campaign, ShrunkFailure, Trial, importable
+
+pytestmark = pytest.mark.ci
 
 HERE = Path(__file__).parent
 PROGRAMS = HERE / "programs"
@@ -46,7 +48,7 @@ def test_the_shop_keeps_its_promises_in_one_universe() -> None:
     assert progress.faults
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_the_shop_keeps_its_promises() -> None:
     progress = explored("shop:app", 8).progress
     assert progress.verdicts == {Verdict.OK: 8}
@@ -59,7 +61,7 @@ def test_the_shop_keeps_its_promises() -> None:
     assert progress.idle() == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_shop_keeps_its_promises_while_nodes_join_and_leave() -> None:
     progress = explored("shop:app", 3, faults=("scale",)).progress
     assert progress.verdicts == {Verdict.OK: 3}
@@ -67,7 +69,7 @@ def test_the_shop_keeps_its_promises_while_nodes_join_and_leave() -> None:
     assert progress.calls["unknown"] == 0  # Whoever leaves answers first.
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_idempotent_methods_have_one_effect_and_the_first_reply() -> None:
     progress = explored("counters:keyed", 3, duration_s=30.0).progress
     assert progress.verdicts == {Verdict.OK: 3}
@@ -77,7 +79,7 @@ def test_idempotent_methods_have_one_effect_and_the_first_reply() -> None:
     assert "had different replies to one key of Till.spend" in finding.result.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_step_that_is_done_again_after_a_crash_is_found() -> None:
     progress = explored("counters:booked", 4, duration_s=30.0, faults=("crash",)).progress
     assert progress.verdicts == {Verdict.OK: 4}
@@ -86,7 +88,7 @@ def test_a_step_that_is_done_again_after_a_crash_is_found() -> None:
     assert "step 1 of Desk.book" in finding.result.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> None:
     progress = explored("counters:toured", 2, duration_s=20.0, faults=("crash",)).progress
     assert progress.verdicts == {Verdict.OK: 2}
@@ -96,7 +98,7 @@ def test_a_step_of_a_workflow_that_is_done_again_after_a_crash_is_found() -> Non
     assert re.match(r"step \S+ of tour/.* was committed twice", finding.result.message)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_shop_that_charges_twice_is_found_and_shrunk() -> None:
     finding = found("charges_again:app", 30, budget=40, faults=("kill", "crash"))
     result = finding.result
@@ -112,10 +114,10 @@ def test_a_shop_that_charges_twice_is_found_and_shrunk() -> None:
 
 
 # An old answer needs no fault. The others need one, and may need a second before it.
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("weak", "faults"),
-    [("stale-reads", {0}), exhaustive("lost-writes", {1, 2}), exhaustive("repeated-writes", {1, 2})],
+    [("stale-reads", {0}), nightly("lost-writes", {1, 2}), nightly("repeated-writes", {1, 2})],
 )
 def test_a_weak_engine_is_found_without_any_test_code(weak: str, faults: set[int]) -> None:
     finding = found("shop:app", 200, weak=(weak,), faults=("engine",), duration_s=30)
@@ -126,24 +128,24 @@ def test_a_weak_engine_is_found_without_any_test_code(weak: str, faults: set[int
     assert any(event.detail.get("witness") for event in finding.result.record)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_correct_program_passes() -> None:
     progress = explored("counters:right", 6, duration_s=20).progress
     assert progress.verdicts == {Verdict.OK: 6}
     assert progress.looks > 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_final_check_counts_as_progress() -> None:
     assert explored("counters:hopeful", 2, duration_s=5).progress.looks == 2
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_transactions_keep_pairs_equal() -> None:
     assert explored("counters:pairs", 6, duration_s=20).progress.verdicts == {Verdict.OK: 6}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_lost_update_is_found_without_any_fault() -> None:
     result = found("counters:torn", 10, duration_s=20, faults=()).result
     assert result.promise == "eventually nothing_is_lost"
@@ -151,19 +153,19 @@ def test_a_lost_update_is_found_without_any_fault() -> None:
     assert result.fired == ()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_client_that_is_stuck_is_found() -> None:
     result = found("counters:stuck", 1, duration_s=5).result
     assert (result.verdict, result.promise) == (Verdict.VIOLATED, "liveness")
     assert "the client waits-1 is stuck" in result.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_workload_without_end_passes_if_it_gets_answers() -> None:
     assert explored("counters:endless", 2, duration_s=5).failing is None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_bug_in_a_workload_is_reported_with_its_own_traceback() -> None:
     result = found("counters:faulty", 1, duration_s=5).result
     assert result.promise == "workload divides"
@@ -172,7 +174,7 @@ def test_a_bug_in_a_workload_is_reported_with_its_own_traceback() -> None:
     assert "clients.py" not in result.detail
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_leaving_a_campaign_ends_it() -> None:
     tried = campaign("counters:right", 100)
     steps = tried.run()
@@ -201,8 +203,8 @@ def test_a_program_that_cannot_be_imported_by_its_name_is_refused(
             importable(f"{tmp_path / name}:right")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("universes", [1, exhaustive(6)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("universes", [1, nightly(6)])
 def test_transactions_that_share_commits_keep_every_promise(universes: int) -> None:
     progress = explored("hot_stock:app", universes, duration_s=5.0).progress
     assert progress.verdicts == {Verdict.OK: universes}

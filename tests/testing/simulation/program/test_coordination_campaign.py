@@ -8,8 +8,9 @@ from coterie.testing.simulation import Verdict
 
 from .test_campaign import explored, found
 
+pytestmark = pytest.mark.nightly
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("app", ["locked", "ticking"])
 def test_coordination_primitives_keep_their_promises(app: str) -> None:
     progress = explored(f"coordinated:{app}", 5, duration_s=20.0).progress
@@ -17,7 +18,6 @@ def test_coordination_primitives_keep_their_promises(app: str) -> None:
     assert progress.idle() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "sentence"),
     [("two_holders", " while node-"), ("same_tokens", " acquired with the token 1")],
@@ -29,7 +29,6 @@ def test_a_lock_with_a_safeguard_taken_away_is_found(program: str, sentence: str
     assert any(event.detail.get("witness") for event in result.record)
 
 
-@pytest.mark.slow
 def test_ticks_that_are_decided_without_a_check_are_found() -> None:
     result = explored("unchecked_ticks:app", 60, duration_s=10.0).failing
     assert result is not None

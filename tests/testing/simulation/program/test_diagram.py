@@ -16,6 +16,8 @@ from coterie.testing.simulation.universes.forks import run_forked
 
 from .. import scenarios
 
+pytestmark = pytest.mark.ci
+
 VOID = {"meta", "br", "hr", "img", "link", "input"}
 
 

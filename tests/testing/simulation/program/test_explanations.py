@@ -11,8 +11,9 @@ import pytest
 
 from .test_sim_command import PROGRAMS, run
 
+pytestmark = pytest.mark.nightly
 
-@pytest.mark.slow
+
 def test_a_race_shrinks_to_two_runs_and_their_writes_without_a_fault(tmp_path: Path) -> None:
     source = Path(shutil.copy(PROGRAMS / "crowded.py", tmp_path)).read_text().splitlines()
     options = (

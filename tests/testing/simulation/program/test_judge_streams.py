@@ -14,6 +14,8 @@ from coterie.testing.simulation.program.recording.history import SimulationHisto
 
 from .test_campaign import explored
 
+pytestmark = pytest.mark.ci
+
 
 class Book(SimulationHistory):
     def __init__(self) -> None:
@@ -84,7 +86,7 @@ def test_an_abandoned_or_broken_stream_is_not_a_violation() -> None:
     assert book.sentence() is None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_streams_keep_their_promises() -> None:
     progress = explored("streaming:app", 6, duration_s=20.0).progress
     assert progress.verdicts == {Verdict.OK: 6}

@@ -10,7 +10,7 @@ from coterie.testing.simulation import Verdict
 
 from .test_campaign import explored, found
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 ONLY_TIME = {"faults": ("time",), "duration_s": 3.0}
 

@@ -13,10 +13,12 @@ from coterie.testing.simulation import Verdict
 
 from .test_campaign import explored, found
 
+pytestmark = pytest.mark.ci
+
 AIMED: dict[str, Any] = {"faults": ("aimed",), "duration_s": 15.0}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("program", ["pays_outside", "fake_mailer"])
 def test_a_correct_program_tolerates_faults_of_external_systems(program: str) -> None:
     progress = explored(f"{program}:app", 2, **AIMED).progress
@@ -24,11 +26,11 @@ def test_a_correct_program_tolerates_faults_of_external_systems(program: str) ->
     assert progress.faults["aimed"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("program", "bug", "said"),
     [
-        pytest.param("pays_outside", "key", "nobody_pays_twice", marks=pytest.mark.slow),
+        pytest.param("pays_outside", "key", "nobody_pays_twice", marks=pytest.mark.nightly),
         ("pays_outside", "webhook", "each_charge_is_credited_once"),
         (
             "pays_outside",
@@ -39,7 +41,7 @@ def test_a_correct_program_tolerates_faults_of_external_systems(program: str) ->
             "pays_outside",
             "stand-in",
             "the stand-in on api.provider.example raised AssertionError",
-            marks=pytest.mark.slow,
+            marks=pytest.mark.nightly,
         ),
         ("fake_mailer", "key", "nobody_is_welcomed_twice"),
     ],

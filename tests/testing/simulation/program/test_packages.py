@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.nightly
+
 PROGRAM = {
     "store/__init__.py": "",
     "store/core.py": """
@@ -43,7 +45,6 @@ async def customer() -> None:
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("target", ["store.users", "store/users.py:app"])
 def test_a_program_of_several_files_can_be_simulated(target: str, tmp_path: Path) -> None:
     for name, text in PROGRAM.items():

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing.simulation import Edits, Verdict
 
 from .test_campaign import campaign, explored, found
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 def test_a_synchronous_program_keeps_its_promises_while_its_workers_die() -> None:
@@ -20,7 +20,7 @@ def test_a_synchronous_program_keeps_its_promises_while_its_workers_die() -> Non
     assert any("loses a worker process" in fired.what for fired in finding.result.fired)
 
 
-@pytest.mark.parametrize("seeds", [2, exhaustive(12)])
+@pytest.mark.parametrize("seeds", [2, nightly(12)])
 def test_each_input_of_a_map_has_exactly_one_outcome(seeds: int) -> None:
     tried = explored("mapped:app", seeds, duration_s=6.0)
     assert tried.failing is None

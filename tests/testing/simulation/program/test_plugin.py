@@ -13,6 +13,8 @@ import pytest
 from coterie.errors import InvalidArgument
 from coterie.testing.simulation import World, universe
 
+pytestmark = pytest.mark.ci
+
 HERE = Path(__file__).parent
 TESTS = """
 import asyncio
@@ -82,14 +84,14 @@ def run(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_correct_test_passes_with_hypothesis_and_fixtures_too(project: Path) -> None:
     done = run(project, "--deselect", "test_echo.py::test_fails")
     assert done.returncode == 0, done.stdout
     assert "4 passed, 1 deselected" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_failure_is_fully_reported_and_its_seed_is_tried_first_next_time(project: Path) -> None:
     done = run(project, "test_echo.py::test_fails", "--universe-jobs", "2")
     assert done.returncode == 1
@@ -112,7 +114,7 @@ def test_a_failure_is_fully_reported_and_its_seed_is_tried_first_next_time(proje
     assert f"universe {seed}: " in replayed.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_wrong_options_are_refused(project: Path) -> None:
     for option, value, least in (("--universes", "0", 1), ("--universe-seed", "x", 0)):
         done = run(project, option, value)
@@ -141,7 +143,7 @@ async def with_an_app(world: World) -> None:
             assert await both() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_handles_of_an_app_work_in_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(HERE / "programs")
     with_an_app()

@@ -11,15 +11,17 @@ from coterie.testing.simulation.host.environment import Stretch
 
 from .test_campaign import explored
 
+pytestmark = pytest.mark.ci
 
-@pytest.mark.slow
+
+@pytest.mark.nightly
 def test_a_limit_of_the_cluster_is_kept() -> None:
     progress = explored("limited:app", 6, duration_s=20.0).progress
     assert progress.verdicts == {Verdict.OK: 6}
     assert progress.idle() == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_clocks_that_jump_and_drift_are_allowed_for() -> None:
     """In two of these universes more passes than would if all clocks were right."""
     progress = explored("limited:app", 3, seed=13, faults=("clock",)).progress
@@ -47,7 +49,7 @@ def test_the_world_knows_how_far_a_clock_was_off() -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_limit_with_a_safeguard_taken_away_is_found() -> None:
     result = explored("unchecked_rates:app", 5, duration_s=20.0).failing
     assert result is not None

@@ -8,7 +8,7 @@ from coterie.testing.simulation import Verdict
 
 from .test_campaign import explored
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 
 def test_scans_keep_their_promises() -> None:

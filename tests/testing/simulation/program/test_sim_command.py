@@ -16,10 +16,12 @@ from pathlib import Path
 
 import psutil
 import pytest
-from seeds import exhaustive
+from seeds import nightly
 
 from coterie.testing.cli.sim_report import TextReport
 from coterie.testing.simulation.program import Campaign, Trial
+
+pytestmark = pytest.mark.ci
 
 ROOT = Path(__file__).parents[4]
 PROGRAMS = Path(__file__).parent / "programs"
@@ -73,7 +75,7 @@ def beginning(line: str) -> str:
     return " ".join(re.sub(r"\d[\d,.]*", "#", line).replace("'", " ").split()[:2])
 
 
-@pytest.mark.exhaustive
+@pytest.mark.nightly
 def test_the_documented_sim_commands_work_as_shown(folder: Path) -> None:
     """In one folder, one after the other, since some use what others leave."""
     commands = shown()
@@ -90,7 +92,7 @@ def test_the_documented_sim_commands_work_as_shown(folder: Path) -> None:
         assert [line for line in missing if not line.startswith(("The map", "    ", "  at"))] == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_sim_reports_a_failure_as_text(folder: Path) -> None:
     done = run(
         "sim", "counters.py:torn", "--time", "20s", "--faults", "none", "--universes", "10", cwd=folder
@@ -109,7 +111,7 @@ def test_sim_reports_a_failure_as_text(folder: Path) -> None:
     assert "breaks a promise (eventually nothing_is_lost)" in again.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_sim_reports_a_failure_as_json(folder: Path) -> None:
     done = run("sim", "counters.py:faulty", "--time", "5s", "--universes", "3", "--json", cwd=folder)
     assert (done.returncode, done.stderr) == (1, "")
@@ -125,7 +127,7 @@ def test_sim_reports_a_failure_as_json(folder: Path) -> None:
     assert universe["replay"].startswith("coterie sim counters.py:faulty --time 5s --replay ")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_sim_reports_a_pass_with_its_coverage(folder: Path) -> None:
     words = (
         "sim",
@@ -157,7 +159,7 @@ def test_sim_reports_an_inconclusive_result(capsys: pytest.CaptureFixture[str]) 
     assert f"{line}, rate limit web in 1 universe" in capsys.readouterr().out.splitlines()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -195,8 +197,8 @@ def started(folder: Path) -> subprocess.Popen[str]:
     return process
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGINT, exhaustive(signal.SIGTERM), exhaustive(signal.SIGHUP)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("number", [signal.SIGINT, nightly(signal.SIGTERM), nightly(signal.SIGHUP)])
 def test_a_signal_shows_what_was_found_and_leaves_nothing_behind(
     folder: Path, number: signal.Signals
 ) -> None:
@@ -211,7 +213,7 @@ def test_a_signal_shows_what_was_found_and_leaves_nothing_behind(
     assert alive == []
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_universes_stop_with_the_sim_command_even_when_it_is_killed(folder: Path) -> None:
     with started(folder) as process:
         below = psutil.Process(process.pid).children(recursive=True)

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from seeds import exhaustive, few_or_all
+from seeds import few_or_all, nightly
 
 from coterie.testing.cli.check import old_program
 from coterie.testing.simulation import Edits, Verdict
 from coterie.testing.simulation.program import Campaign, Trial
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 ROOT = Path(__file__).parents[4]
 BROKEN = ROOT / "tests" / "examples" / "broken_upgrades"
@@ -96,9 +96,9 @@ def test_a_call_whose_steps_another_version_calls_in_another_order_is_found() ->
     ("name", "promise"),
     [
         ("dropped_field", "always a_price_stays"),
-        exhaustive("ignored_argument", "workload clerk"),
-        exhaustive("shifted_arguments", "workload customer"),
-        exhaustive("removed_method", "workload customer"),
+        nightly("ignored_argument", "workload clerk"),
+        nightly("shifted_arguments", "workload customer"),
+        nightly("removed_method", "workload customer"),
         ("new_member", "map articles"),
         ("new_step", "workflow travel"),
     ],

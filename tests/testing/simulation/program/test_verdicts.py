@@ -17,6 +17,8 @@ from coterie.testing.simulation.database.drivers import DRIVERS
 from coterie.testing.simulation.program import Trial
 from coterie.testing.simulation.program.scenario import scenario
 
+pytestmark = pytest.mark.ci
+
 PROGRAMS = Path(__file__).parent / "programs"
 PARTS = {
     "method": "the method Desk.ask",
@@ -53,7 +55,7 @@ def universe(faults: tuple[str, ...] = (), duration_s: float = 4, app: str = "ra
     return run_forked(scenario(trial), UniverseRequest(seed=1))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("part", PARTS)
 def test_an_exception_fails_the_universe_wherever_it_is(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", part)
@@ -64,7 +66,7 @@ def test_an_exception_fails_the_universe_wherever_it_is(part: str, monkeypatch: 
     assert "_ = 1 // 0" in result.detail
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("error", ["declared", "handled"])
 def test_an_expected_exception_is_not_a_failure(error: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", "method,actor,hook,step,task,handler,leader,kept task,callback")
@@ -73,7 +75,7 @@ def test_an_expected_exception_is_not_a_failure(error: str, monkeypatch: pytest.
     assert result.verdict is Verdict.OK, result.detail
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("error", "faults", "raised"),
     [
@@ -94,14 +96,14 @@ def test_a_fault_excuses_only_what_it_can_cause(
     assert raised in result.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_pool_job_may_fail_if_its_result_is_retrieved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", "seen job")
     result = universe()
     assert result.verdict is Verdict.OK, result.detail
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("part", "error"), [("worker", "no .sync"), ("workload", ".sync on the loop")])
 def test_misuse_of_sync_is_reported_as_a_bug(part: str, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAISES", part)
@@ -111,7 +113,7 @@ def test_misuse_of_sync_is_reported_as_a_bug(part: str, error: str, monkeypatch:
     assert ".sync" in result.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["coroutine", "generator"])
 def test_a_promise_that_was_never_evaluated_does_not_count_as_kept(
     kind: str, monkeypatch: pytest.MonkeyPatch
@@ -122,7 +124,7 @@ def test_a_promise_that_was_never_evaluated_does_not_count_as_kept(
     assert f"the {kind} that it returns is always true" in result.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kind", "said"), [("none", "it returns None"), ("localhost", "a connection to localhost:6379")]
 )
@@ -135,14 +137,14 @@ def test_neither_none_nor_a_missing_local_server_passes_amid_faults(
     assert said in result.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_a_client_for_tests_cannot_hide_the_exception_of_a_view() -> None:
     result = universe(app="hiding:browsing")
     assert result.verdict is Verdict.VIOLATED
     assert "ZeroDivisionError" in result.message
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(("how", "is_found"), [("crossed", True), ("leaked", True), ("slow", False)])
 @pytest.mark.parametrize("where", ["thread", "task"])
 def test_a_wait_for_a_lock_fails_only_if_it_cannot_end(
@@ -166,7 +168,7 @@ def simulate(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_report_lists_what_never_ran(tmp_path: Path) -> None:
     done = simulate(tmp_path, "--json")
     facts = json.loads(done.stdout)
@@ -182,7 +184,7 @@ def test_the_report_lists_what_never_ran(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("environment", "doubt"),
     [

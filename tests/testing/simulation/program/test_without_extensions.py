@@ -12,6 +12,8 @@ import pytest
 
 import coterie
 
+pytestmark = pytest.mark.nightly
+
 KEPT = {"_core", "_ops", "testing"}
 PROGRAM = """
 import asyncio
@@ -73,19 +75,16 @@ def python(folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
 def test_a_cluster_and_a_workflow_run(folder: Path) -> None:
     assert python(folder, "-c", "import coterie; print(coterie.__file__)").startswith(str(folder))
     assert python(folder, "plain.py").split() == ["1", "2"]
 
 
-@pytest.mark.slow
 def test_a_program_is_simulated(folder: Path) -> None:
     options = ("--universes", "1", "--time", "4s", "--faults", "aimed,time")
     assert "Every promise was kept." in python(folder, "-m", "coterie", "sim", "plain.py", *options)
 
 
-@pytest.mark.slow
 def test_a_program_is_reviewed_and_compared(folder: Path) -> None:
     assert "1 strong" in python(folder, "-m", "coterie", "check", "plain.py")
     assert "no change affects" in python(
@@ -93,7 +92,6 @@ def test_a_program_is_reviewed_and_compared(folder: Path) -> None:
     )
 
 
-@pytest.mark.slow
 def test_importing_the_package_loads_neither_the_simulator_nor_tools(folder: Path) -> None:
     loaded = python(folder, "-c", "import sys, coterie.testing; print(*sys.modules)").split()
     assert {"coterie.testing.simulation", "pytest", "click", "rich", "aiohttp"}.isdisjoint(loaded)

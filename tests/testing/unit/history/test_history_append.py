@@ -258,7 +258,7 @@ def without_time(recorded: History) -> list[Interval]:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=500, deadline=None)
 @given(seeds, st.sampled_from(["strict", "snapshot", "committed", "uncommitted"]))
 def test_agrees_with_trying_every_order(seed: int, level: str) -> None:

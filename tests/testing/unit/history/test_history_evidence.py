@@ -75,8 +75,7 @@ def test_a_result_that_may_mean_failure_is_refused(model: str, row: tuple[Any, .
         check(done(row), model)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("repeated", [False, True])
 def test_a_compare_and_set_that_returns_false_counts_as_not_applied(repeated: bool) -> None:
     def then(expected: int, read: int) -> History:

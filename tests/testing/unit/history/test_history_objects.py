@@ -99,8 +99,7 @@ def test_each_anomaly_of_a_set_is_named(anomaly: str) -> None:
     assert 1 <= len(verdict.witness) <= 4
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 @settings(max_examples=400, deadline=None)
 @given(seeds)
 def test_a_set_agrees_with_trying_every_order(seed: int) -> None:
@@ -151,7 +150,7 @@ def lock_step(state: Any, op: Interval) -> tuple[Any] | None:
     return (None,) if state == op.process else None
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=500, deadline=None)
 @given(seeds, st.sampled_from([0.0, 0.5]))
 def test_a_lock_agrees_with_trying_every_order(seed: int, broken: float) -> None:

@@ -104,7 +104,7 @@ def test_histories_survive_a_file(tmp_path: Path) -> None:
     assert read_history(tmp_path / "h.jsonl").operations == recorded.operations
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_values_that_are_not_json_are_refused() -> None:
     with pytest.raises(InvalidArgument, match="record 0 of the history is not JSON"):
         encode_history([HistoryRecord(process=0, type="invoke", f="write", value=object())])

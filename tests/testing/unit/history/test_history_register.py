@@ -240,7 +240,7 @@ def test_operations_that_do_not_fit_the_model_are_refused() -> None:
         check(done((0, "cas", None, 3, None)), "register")
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=300, deadline=None)
 @given(seeds, st.booleans(), st.booleans())
 def test_histories_of_an_atomic_register_are_linearizable(seed: int, distinct: bool, swaps: bool) -> None:
@@ -256,7 +256,7 @@ def test_histories_of_an_atomic_register_are_linearizable(seed: int, distinct: b
     assert verdict.ok, str(verdict)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=600, deadline=None)
 @given(seeds, st.booleans(), st.booleans())
 def test_agrees_with_trying_every_order(seed: int, distinct: bool, swaps: bool) -> None:
@@ -269,7 +269,7 @@ def test_agrees_with_trying_every_order(seed: int, distinct: bool, swaps: bool) 
         assert not brute_force(verdict.witness, None, register_step), "the witness proves the violation"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=300, deadline=None)
 @given(seeds, st.booleans())
 def test_the_sorting_and_searching_checkers_agree(seed: int, swaps: bool) -> None:

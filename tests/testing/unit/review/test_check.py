@@ -69,9 +69,8 @@ def answers(printed: str) -> dict[str, tuple[str, str]]:
     }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("program", sorted(PROGRAMS.glob("*_mistakes.py")), ids=lambda path: path.stem)
-@pytest.mark.slow
-@pytest.mark.in_ci
 def test_mistakes_are_found_at_their_lines_and_near_misses_are_not(check: Check, program: Path) -> None:
     code, printed = check(program, "--json")
     found: dict[str, Any] = json.loads(printed)
@@ -86,8 +85,7 @@ def test_each_rule_has_a_broken_program() -> None:
     }
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "example", [*EXAMPLES, ROOT / "examples" / "busy_shop.py"], ids=lambda path: path.stem
 )
@@ -100,7 +98,7 @@ def test_the_examples_have_no_findings(check: Check, example: Path, tmp_path: Pa
     assert not list(tmp_path.iterdir())  # The embedded engine was not opened.
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_django_example_has_no_findings(tmp_path: Path) -> None:
     manage = ROOT / "examples" / "django_shop" / "manage.py"
     environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
@@ -199,6 +197,7 @@ def test_check_cannot_answer_questions_about_an_unreachable_engine(check: Check)
     assert "hush" not in printed
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("postgres")
 async def test_postgres_says_how_many_nodes_it_carries_and_gets_no_tables(check: Check) -> None:
     async with lab.start("postgres", settings={"max_connections": "43"}) as server:
@@ -212,6 +211,7 @@ async def test_postgres_says_how_many_nodes_it_carries_and_gets_no_tables(check:
     assert said["failure"][0] == "the engine"
 
 
+@pytest.mark.nightly
 @pytest.mark.servers("redis")
 @pytest.mark.parametrize(("appendfsync", "rules"), [("everysec", ["cache-as-coordinator"]), ("always", [])])
 async def test_locks_on_a_cache_are_found(check: Check, appendfsync: str, rules: list[str]) -> None:

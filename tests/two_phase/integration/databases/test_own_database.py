@@ -26,10 +26,7 @@ from coterie.errors import Fenced, InvalidConfiguration, Outcome, Unavailable
 from coterie.testing import Cluster
 from coterie.two_phase import Database, SqlConnection
 
-pytestmark = [
-    pytest.mark.servers("postgres"),
-    pytest.mark.asyncio(loop_scope="module"),
-]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres"), pytest.mark.asyncio(loop_scope="module")]
 
 app = App("shop")
 sold = app.map("sold", int)

@@ -12,10 +12,7 @@ from safeguards import without
 
 from coterie.testing import run_workflow
 
-pytestmark = [
-    pytest.mark.servers("postgres"),
-    pytest.mark.asyncio(loop_scope="module"),
-]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres"), pytest.mark.asyncio(loop_scope="module")]
 
 
 async def test_a_workflow_saves_all_or_nothing_whichever_write_its_node_dies_at(outside: Accounts) -> None:
@@ -42,7 +39,6 @@ async def test_money_is_conserved_whenever_the_node_fails(outside: Accounts, fau
         assert not wrong, f"{'before' if before else 'after'} moment {number}: {wrong}"
 
 
-@pytest.mark.slow
 async def test_a_missing_fence_is_found(outside: Accounts) -> None:
     with without("fence of a two-phase commit"):
         for number, before in moments():

@@ -17,7 +17,7 @@ from coterie.services import client, idempotency_key, idempotent, service
 from coterie.testing import Cluster
 from coterie.two_phase import Database
 
-pytestmark = [pytest.mark.servers("postgres"), pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres"), pytest.mark.asyncio(loop_scope="module")]
 
 app = App("steps")
 bank = Database(app, "bank")

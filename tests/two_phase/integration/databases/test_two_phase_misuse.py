@@ -29,10 +29,7 @@ from coterie.errors import (
 from coterie.testing import Cluster
 from coterie.two_phase import Database, SqlConnection, TwoPhaseBlock
 
-pytestmark = [
-    pytest.mark.servers("postgres"),
-    pytest.mark.asyncio(loop_scope="module"),
-]
+pytestmark = [pytest.mark.nightly, pytest.mark.servers("postgres"), pytest.mark.asyncio(loop_scope="module")]
 Body = Callable[[SqlConnection], Any]
 
 
@@ -201,7 +198,6 @@ async def test_a_manually_resolved_prepared_transaction_parks_the_run(
         assert await outside.cents() == [0, 55]  # As nobody has mended the bank.
 
 
-@pytest.mark.slow
 async def test_a_database_that_dies_after_the_decision_commits_when_it_is_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -19,10 +19,7 @@ from coterie._ops.doctor.doctor import doctor
 from coterie.errors import HeuristicOutcome
 from coterie.testing import Cluster
 
-pytestmark = [
-    pytest.mark.servers("postgres"),
-    pytest.mark.asyncio(loop_scope="module"),
-]
+pytestmark = [pytest.mark.ci, pytest.mark.servers("postgres"), pytest.mark.asyncio(loop_scope="module")]
 PROGRAM = str(Path(money.__file__))
 
 
@@ -41,8 +38,6 @@ async def node(url: str, folder: Path) -> AsyncIterator[asyncio.subprocess.Proce
         await process.wait()
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci
 async def test_money_is_conserved_though_nodes_are_killed(outside: Accounts, tmp_path: Path) -> None:
     async with app.connect(outside.url) as connection:
         await outside.reset()
@@ -60,7 +55,7 @@ async def test_money_is_conserved_though_nodes_are_killed(outside: Accounts, tmp
         assert [await purse.get("ada"), *await outside.cents()] == [ALL - 200, 100, 100]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_command_lists_in_doubt_transactions(
     outside: Accounts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,7 +12,7 @@ from coterie.engines.kafka.config import KafkaConfig
 from coterie.engines.kafka.topics import kafka_name, log_name
 from coterie.errors import InvalidArgument, InvalidConfiguration
 
-pytestmark = [pytest.mark.slow, pytest.mark.in_ci]  # `make test` does not install what this file imports.
+pytestmark = pytest.mark.ci
 
 
 def test_common_names_stay_as_they_are() -> None:

@@ -64,7 +64,7 @@ def test_rabbitmq_is_refused_as_a_log_and_the_error_names_alternatives(
     assert "at=URL" in hint
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_lab_does_not_verify_rabbitmq_as_a_log() -> None:
     command = [sys.executable, "-m", "lab", "verify", "postgres+rabbitmq", "--json"]
     ran = subprocess.run(command, cwd=Path(__file__).parents[5], capture_output=True, check=False)
